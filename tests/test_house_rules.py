@@ -26,16 +26,17 @@ LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
 
 # A package of kvp2p imports only those before it.
 PACKAGES = ("core", "store", "net", "client", "server", "cli")
+_OTHER_MACHINES = ("core.edges", "core.archive", "core.bucket")
 # Inside a package: the folders that a folder must not import.
 MAY_NOT_IMPORT = {
-    "core/data": ("core.transaction", "core.wire", "core.machine", "core.edges", "core.archive"),
-    "core/transaction": ("core.wire", "core.machine", "core.edges", "core.archive"),
-    "core/machine": ("core.wire", "core.edges", "core.archive"),
+    "core/data": ("core.transaction", "core.wire", "core.machine", *_OTHER_MACHINES),
+    "core/transaction": ("core.wire", "core.machine", *_OTHER_MACHINES),
+    "core/machine": ("core.wire", *_OTHER_MACHINES),
     "server/gateway": ("server.api", "server.node"),
     "server/api": ("server.gateway", "server.node"),
     "server/node": ("server.gateway", "server.api"),
 }
-MODULES_MAX = 304
+MODULES_MAX = 322
 
 # The core has no clock, no randomness, no I/O and no logging. So it must not import these modules.
 NOT_IN_CORE = {

@@ -7,6 +7,7 @@
     ├── LinkClosed               the link to a peer ended; the last messages may be lost
     ├── TlsFailed                an encrypted connection could not be opened
     ├── RequestError             the request of a client is invalid
+    │   └── ValueUnavailable     the key exists, but its value is not cached and cannot be fetched
     ├── ConfigError              a setting, flag or file is wrong
     ├── StoreError               the data directory cannot be used
     │   ├── StoreLocked          another node uses the data directory
@@ -106,7 +107,7 @@ class RequestError(KvError):
     client that may retry should wait for `retry_after_s`, or for a second if it is 0.
     """
 
-    blame = "caller"
+    blame: ClassVar[Blame] = "caller"
 
     def __init__(
         self,
@@ -122,6 +123,18 @@ class RequestError(KvError):
         self.limit = limit
         self.given = given
         self.retry_after_s = retry_after_s
+
+
+class ValueUnavailable(RequestError):
+    """The key exists, but its value is not in the node's cache, and cannot be fetched now."""
+
+    retryable = True
+    blame = "world"
+
+    def __init__(self, reason: str) -> None:
+        message = f"the key exists, but this node cannot fetch its value: {reason}"
+        super().__init__("value_unavailable", message)
+        self.reason = reason
 
 
 class ConfigError(KvError):

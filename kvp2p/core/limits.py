@@ -514,6 +514,34 @@ ARCHIVE_RETENTION_SECONDS_DEFAULT: Final = 30 * 86_400
 ARCHIVE_RETENTION_SECONDS_MIN: Final = 3_600
 ARCHIVE_RETENTION_SECONDS_MAX: Final = 3_660 * 86_400
 
+# --- Values in a bucket
+
+# A namespace stores longer values as objects. Guess: a row of 16 KiB costs as much disk on each
+# member as a hundred keys.
+BUCKET_THRESHOLD_BYTES_DEFAULT: Final = 16 * 1024
+BUCKET_THRESHOLD_BYTES_MIN: Final = 1024  # the row of an object has about 150 bytes itself
+BUCKET_THRESHOLD_BYTES_MAX: Final = INLINE_VALUE_BYTES_MAX
+BUCKET_KEEP_SECONDS_DEFAULT: Final = ARCHIVE_RETENTION_SECONDS_DEFAULT
+BUCKET_KEEP_SECONDS_MIN: Final = 60  # as long as a response may take
+BUCKET_KEEP_SECONDS_MAX: Final = ARCHIVE_RETENTION_SECONDS_MAX
+BUCKET_UPLOADS_MAX: Final = 32  # requests of one member at a time, each in a thread; guess
+BUCKET_UPLOAD_BYTES_MAX: Final = 64 * 1024 * 1024  # their objects, which are in memory; guess
+BUCKET_WRITES_MAX: Final = 1_024  # writes that wait for their uploads; guess
+BUCKET_WRITE_BYTES_MAX: Final = 32 * 1024 * 1024  # their values, without those in chunks; guess
+
+# --- The cache of values
+
+CACHE_BYTES_DEFAULT: Final = 1024 * 1024 * 1024  # the default of `cache_bytes_max`; guess
+CACHE_VALUES_MAX: Final = 1_000_000  # each takes about 400 bytes of memory
+CACHE_FREE_BYTES_MIN: Final = 4 * STORE_RESERVE_BYTES  # of the disk, for the store; guess
+CACHE_MEMORY_BYTES_MAX: Final = 128 * 1024 * 1024  # values that pass without a file; guess
+CACHE_FETCHES_MAX: Final = 32  # at a time, each in a thread of a member; guess
+CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a node; guess
+CACHE_READ_ATTEMPTS_MAX: Final = 3  # rows that one read tries, if each is replaced meanwhile
+CACHE_WAIT_SECONDS: Final = 10.0  # a reader waits this long for each chunk; guess
+# Values that the bulk gets of one process have read from the cache. A token may have one half.
+HTTP_BULK_CACHED_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
+
 # --- Edges. `core/edges/` has the timeouts of the protocol.
 
 EDGES_MAX: Final = 20_000  # twice the number that `scripts/simulate --edges` runs

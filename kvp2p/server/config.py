@@ -28,6 +28,7 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import (
     BACKLOG_BYTES_DEFAULT,
     BACKLOG_BYTES_MIN,
+    CACHE_BYTES_DEFAULT,
     CLOCK_OFFSET_MS_MAX,
     HISTORY_BYTES_DEFAULT,
     HTTP_BODY_TIMEOUT_SECONDS,
@@ -52,6 +53,7 @@ LOCK_FILE: Final = "lock"
 STORE_DIRECTORY: Final = "store"
 SOCKET_FILE: Final = "node.sock"
 API_SOCKET_FILE: Final = "api.sock"
+BUCKET_SOCKET_FILE: Final = "bucket.sock"
 SOCKET_PATH_BYTES_MAX: Final = 107
 PIDS_FILE: Final = "pids.json"
 
@@ -81,10 +83,13 @@ class StoreSettings:
     #: Room for writes that wait for the archive, but at most half of the free disk space. Beyond
     #: it, the archive gets a gap.
     backlog_bytes_max: int = BACKLOG_BYTES_DEFAULT
+    #: Room on the disk for values that the node fetches, such as those in a bucket. 0 keeps none.
+    cache_bytes_max: int = CACHE_BYTES_DEFAULT
 
     def __post_init__(self) -> None:
         _require_range("map_bytes", self.map_bytes, MAP_BYTES_MIN, MAP_BYTES_MAX)
         _require_range("history_bytes_max", self.history_bytes_max, 0, MAP_BYTES_MAX)
+        _require_range("cache_bytes_max", self.cache_bytes_max, 0, MAP_BYTES_MAX)
         _require_range(
             "backlog_bytes_max", self.backlog_bytes_max, BACKLOG_BYTES_MIN, MAP_BYTES_MAX
         )

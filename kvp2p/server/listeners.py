@@ -18,9 +18,11 @@ from pathlib import Path
 
 import trio
 
+from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.net.addresses import is_loopback, parse_mesh_url
 from kvp2p.server.child_process import EXIT_MOVED, ChildProcess, Drain
 from kvp2p.server.config import AUTO, LOOPBACK, NodeConfig
+from kvp2p.store.reads.cached_values import CACHE_SOCKET_FILE
 
 ADDRESS_CHECK_SECONDS = 1.0  # guess
 
@@ -105,14 +107,16 @@ def open_listener(host: str, port: int, *, backlog: int, is_shared: bool = False
     return listener
 
 
-def open_unix_listener(path: str, *, backlog: int, mode: int) -> socket.socket:
+def open_unix_listener(
+    path: str, *, backlog: int, mode: int, kind: int = socket.SOCK_STREAM
+) -> socket.socket:
     """Listen on a unix socket. Replace the socket file that an earlier process may have left.
 
     `path` may have 107 bytes at most. Raises OSError.
     """
     if Path(path).is_socket():
         Path(path).unlink()
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listener = socket.socket(socket.AF_UNIX, kind)
     try:
         listener.setblocking(False)
         listener.bind(path)
@@ -122,6 +126,11 @@ def open_unix_listener(path: str, *, backlog: int, mode: int) -> socket.socket:
         listener.close()
         raise
     return listener
+
+
+def open_cache_listener(path: str = CACHE_SOCKET_FILE) -> socket.socket:
+    """Listen on the socket at which readers ask for values. Raises OSError."""
+    return open_unix_listener(path, backlog=API_BACKLOG_MAX, mode=0o600, kind=socket.SOCK_SEQPACKET)
 
 
 async def end_at_new_address(config: NodeConfig, process: ChildProcess, drain: Drain) -> None:

@@ -22,7 +22,7 @@ from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreFull
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.server.archiver import restore
-from kvp2p.server.archiver.bucket import ObjectStoreBucket
+from kvp2p.server.bucket.object_store import ObjectStoreBucket
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.restored_cluster import found_restored_cluster
 from kvp2p.store import lmdb_store

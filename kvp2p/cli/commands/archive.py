@@ -84,7 +84,7 @@ def start(
       kvp2p archive start s3://bucket/kv --key file:archive.key
       kvp2p archive start file:///mnt/nas/kv --key file:archive.key --retention-days 7
     """
-    from kvp2p.server.archiver.bucket import checked_url
+    from kvp2p.server.bucket.object_store import checked_url
 
     try:
         bucket = checked_url(bucket)
@@ -355,8 +355,8 @@ def _read_key(key: str | None) -> bytes:
 
 def _open_reader(url: str, key: str | None) -> ArchiveReader:
     """Return a reader of the archive at a URL. Raises Failure."""
-    from kvp2p.server.archiver.bucket import ObjectStoreBucket
     from kvp2p.server.archiver.reader import ArchiveReader
+    from kvp2p.server.bucket.object_store import ObjectStoreBucket
 
     present_ms = time.time_ns() // 1_000_000 + _CLOCK_ERROR_MS_MAX
     try:

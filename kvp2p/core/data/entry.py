@@ -8,7 +8,7 @@ store and on the wire.
 
 Layout of a row, big-endian. The first 48 bytes are its head:
 
-    0   kind (1)           0 tombstone, 1 value, 2 value in chunks
+    0   kind (1)           0 tombstone, 1 value, 2 value in chunks, 3 value in an object
     1   flags (1)          bit 0 has metadata, bit 1 metadata is ASCII
     2   metadata length (2)
     4   expires_at (8)     unix seconds, 0 = never
@@ -19,6 +19,10 @@ Layout of a row, big-endian. The first 48 bytes are its head:
 The body of a value in chunks: length of the value (8) ‖ length of a chunk (4) ‖ chunk ids (32
 each). Only the last chunk may be shorter than this length. A chunk id is the BLAKE2b-256 hash of
 the content. So equal chunks are stored once, and a wrong chunk from a peer is always detected.
+
+The body of a value in an object: such a list of chunks ‖ the epoch that has uploaded it (4) ‖ the
+id of the object (16) ‖ its key (32). No store has these chunks. An id is the time of the upload in
+unix milliseconds (6) ‖ random bytes (10).
 
 Source: last-writer-wins register of Shapiro et al., *Conflict-free Replicated Data Types* (2011).
 In kvp2p, no two writes have the same version.
@@ -35,7 +39,7 @@ from typing import NamedTuple, NewType
 from xxhash import xxh3_128_digest, xxh3_128_intdigest
 
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import NamespaceId, Version
+from kvp2p.core.ids import EpochId, NamespaceId, Version
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     CHUNKS_PER_VALUE_MAX,
@@ -51,6 +55,7 @@ ROW_START = struct.Struct(">BBHQ")  # kind, flags, length of the metadata, expir
 _HEAD_BYTES = 12
 CHUNK_ID_BYTES = 32
 _CHUNK_LIST_HEAD = struct.Struct(">QI")
+_OBJECT_END = struct.Struct(">4s16s32s")
 ROW_HEAD_BYTES = 48
 FLAG_METADATA = 1
 FLAG_METADATA_ASCII = 2
@@ -63,6 +68,7 @@ class Kind(IntEnum):
     TOMBSTONE = 0
     VALUE = 1
     CHUNKED = 2
+    OBJECT = 3
 
 
 # Plain integers are faster, and the kind of every row is checked. In Python 3.11, reading a member
@@ -70,7 +76,8 @@ class Kind(IntEnum):
 _TOMBSTONE = int(Kind.TOMBSTONE)
 _VALUE = int(Kind.VALUE)
 _CHUNKED = int(Kind.CHUNKED)
-_KINDS = (_TOMBSTONE, _VALUE, _CHUNKED)
+_OBJECT = int(Kind.OBJECT)
+_KINDS = (_TOMBSTONE, _VALUE, _CHUNKED, _OBJECT)
 
 
 class ChunkList(NamedTuple):
@@ -81,12 +88,21 @@ class ChunkList(NamedTuple):
     ids: tuple[ChunkId, ...]
 
 
+class ValueObject(NamedTuple):
+    """What a row says about the object that has its value. `key` encrypts only this object."""
+
+    chunks: ChunkList
+    epoch: EpochId
+    id: bytes
+    key: bytes
+
+
 @dataclass(frozen=True, slots=True)
 class Entry:
     """The newest write of a key: a value or a tombstone.
 
-    `expires_at` is in unix seconds, 0 for never. For a value in chunks, `value` is the encoded
-    chunk list.
+    `expires_at` is in unix seconds, 0 for never. For a value in chunks or in an object, `value` is
+    the body of the row.
     """
 
     namespace: NamespaceId
@@ -144,6 +160,11 @@ def is_chunked(row: bytes) -> bool:
     return row[0] == _CHUNKED
 
 
+def is_object(row: bytes) -> bool:
+    """Return whether a row names the object that has its value."""
+    return row[0] == _OBJECT
+
+
 def chunk_id(content: bytes) -> ChunkId:
     """Return the id of a chunk with this content."""
     return ChunkId(blake2b(content, digest_size=CHUNK_ID_BYTES).digest())
@@ -179,6 +200,32 @@ def decode_chunk_list(body: bytes) -> ChunkList:
     )
 
 
+def encode_object(stored: ValueObject) -> bytes:
+    """Encode the body of a row whose value is in an object."""
+    return encode_chunk_list(stored.chunks) + _OBJECT_END.pack(*stored[1:])
+
+
+def decode_object(body: bytes) -> ValueObject:
+    """Decode the body of a row whose value is in an object. Raises RemoteProtocolError."""
+    chunks = decode_chunk_list(body[: -_OBJECT_END.size])
+    return ValueObject(chunks, *_OBJECT_END.unpack(body[-_OBJECT_END.size :]))
+
+
+def row_object_id(row: bytes) -> bytes:
+    """Return the id of the object that a row names, without decoding the row."""
+    return row[-48:-32]
+
+
+def make_object_id(uploaded_ms: int, random: bytes) -> bytes:
+    """Return the id of a new object. `random` has 10 bytes."""
+    return uploaded_ms.to_bytes(6, "big") + random
+
+
+def object_uploaded_ms(object_id: bytes) -> int:
+    """Return when an object was uploaded, in unix milliseconds."""
+    return int.from_bytes(object_id[:6], "big")
+
+
 def row_value_at(row: bytes) -> int:
     """Return the offset of the value, or of the chunk list, in a row."""
     return ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big")
@@ -194,11 +241,17 @@ def row_chunks(row: bytes) -> tuple[ChunkId, ...]:
 
 def counted_bytes(key: bytes, row: bytes) -> int:
     """Return what a row counts for a quota: its key, its head, its metadata and its whole value."""
-    if row[0] != _CHUNKED:
+    if row[0] < _CHUNKED:
         return len(key) + len(row)
+    return len(key) + row_value_at(row) + row_value_bytes(row)
+
+
+def row_value_bytes(row: bytes) -> int:
+    """Return the size of the value of a row, wherever it is stored."""
     at = row_value_at(row)
-    value_bytes = int.from_bytes(row[at : at + 8], "big")
-    return len(key) + at + min(value_bytes, VALUE_BYTES_MAX)  # the row may be damaged
+    if row[0] not in (_CHUNKED, _OBJECT):
+        return len(row) - at
+    return min(int.from_bytes(row[at : at + 8], "big"), VALUE_BYTES_MAX)  # it may be damaged
 
 
 def row_version(row: bytes) -> Version:
@@ -259,8 +312,9 @@ def check_row(key: bytes, row: bytes) -> None:
         raise RemoteProtocolError("a row has metadata, but its flags say that it has none")
     if flags != expected_flags or (kind == _TOMBSTONE and (value_bytes or metadata_bytes)):
         raise RemoteProtocolError("the flags or the kind of a row do not fit its content")
-    if kind == _CHUNKED:
-        decode_chunk_list(row[ROW_HEAD_BYTES + metadata_bytes :])
+    if kind >= _CHUNKED:
+        body = row[ROW_HEAD_BYTES + metadata_bytes :]
+        (decode_chunk_list if kind == _CHUNKED else decode_object)(body)
     if not row_checksum_holds(row):
         raise RemoteProtocolError("a row does not match its checksum")
 

@@ -13,6 +13,7 @@ times as long.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -57,6 +58,10 @@ class Put(NamedTuple):
     value itself but the list of its chunks (`encode_chunk_list`). The chunks are staged on the node
     that received the write.
 
+    With `to_bucket`, a member sends the write to its bucket process. This uploads the value, and
+    passes on a Put with `is_object`, whose `value` names the object (`encode_object`). The leader
+    ignores `to_bucket`. An atomic write has neither, so that its watchers get all its values.
+
     Each operation of a write gets its own version, unless all have `is_atomic` set. Then they share
     one version, and every node applies them in one transaction.
     """
@@ -71,6 +76,8 @@ class Put(NamedTuple):
     expires_in: int = 0
     is_chunked: bool = False
     is_atomic: bool = False
+    to_bucket: bool = False
+    is_object: bool = False
 
 
 class Delete(NamedTuple):
@@ -189,6 +196,11 @@ def is_atomic(operation: Operation) -> bool:
 def is_large(operations: tuple[Operation, ...]) -> bool:
     """Return whether a write stores a value in chunks."""
     return any(isinstance(operation, Put) and operation.is_chunked for operation in operations)
+
+
+def goes_to_bucket(operations: Iterable[Operation]) -> bool:
+    """Return whether a write has a value that must be uploaded to the bucket first."""
+    return any([one.to_bucket for one in operations if type(one) is Put])  # noqa: C419  faster
 
 
 def chunks_of(operations: tuple[Operation, ...]) -> tuple[ChunkId, ...]:

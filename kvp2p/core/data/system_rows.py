@@ -8,7 +8,8 @@ that row. The id of a deleted namespace is never used again. Only the hash of a 
 the token itself.
 In and out: converts typed values to (key, compact JSON), and back.
 
-    namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?, "mode"?}
+    namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?, "mode"?,
+                          "bucket_threshold"?, "is_moving"?}
                          Without this value, the rows of the namespace count as deleted.
                          If the row has an expiry, the namespace is hidden.
     token/{64 hex}       {"id", "name", "account", "permissions", "namespaces", "expires_at",
@@ -39,7 +40,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeGuard, TypeVa
 from msgspec import Meta, Struct, convert, to_builtins
 
 from kvp2p.core.data.entry import is_value, row_expires_at
-from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
+from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge, Condition, Put
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
@@ -88,7 +89,11 @@ class Permission(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class StoredNamespace:
-    """A namespace that is not deleted. Its row leaves out the fields that are ""."""
+    """A namespace that is not deleted. Its row leaves out the fields that have their defaults.
+
+    bucket_threshold  values of more bytes are stored in the bucket. 0: all values are local
+    is_moving         some values may not be where `bucket_threshold` says
+    """
 
     namespace: NamespaceId
     account: AccountId
@@ -96,6 +101,8 @@ class StoredNamespace:
     created_ms: int
     jurisdiction: str = ""
     mode: str = ""
+    bucket_threshold: int = 0
+    is_moving: bool = False
 
 
 class Quota(Struct, frozen=True, omit_defaults=True):
@@ -210,6 +217,8 @@ class _NamespaceValue(Struct, omit_defaults=True):
     created_ms: int
     jurisdiction: str = ""
     mode: str = ""
+    bucket_threshold: int = 0
+    is_moving: bool = False
 
 
 class _TokenValue(Struct, omit_defaults=True):
@@ -310,6 +319,8 @@ def encode_namespace(namespace: StoredNamespace) -> tuple[bytes, bytes]:
         namespace.created_ms,
         namespace.jurisdiction,
         namespace.mode,
+        namespace.bucket_threshold,
+        namespace.is_moving,
     )
     return namespace_key(namespace.namespace), encode_value(value)
 
@@ -320,9 +331,14 @@ def decode_namespace(key: bytes, value: bytes) -> StoredNamespace:
     if namespace is None or row is None:
         raise RemoteProtocolError(f"the system row {key[:80]!r} is not a namespace")
     account = AccountId(bytes.fromhex(row.account))
-    return StoredNamespace(
-        namespace, account, row.title, row.created_ms, row.jurisdiction, row.mode
-    )
+    labels, storage = (row.jurisdiction, row.mode), (row.bucket_threshold, row.is_moving)
+    return StoredNamespace(namespace, account, row.title, row.created_ms, *labels, *storage)
+
+
+def namespace_put(namespace: StoredNamespace, replaced: Version) -> Put:
+    """Return the write that stores a namespace's row if it still has the version `replaced`."""
+    key, value = encode_namespace(namespace)
+    return Put(SYSTEM_NAMESPACE, key, value, None, 0, Condition.VERSION_IS, replaced)
 
 
 def token_key(token_hash: bytes) -> bytes:

@@ -191,6 +191,8 @@ def _check(
 ) -> None:
     if not all(isinstance(one, Put | Delete) for one in operations):
         raise RequestError("forbidden", "through an edge, clients can only put and delete keys")
+    if any(isinstance(one, Put) and one.is_object for one in operations):
+        raise RequestError("forbidden", "only a member can store an object")
     for namespace in {one.namespace for one in operations}:
         owner = namespace_owner_in(txn.row(SYSTEM_NAMESPACE, namespace_key(namespace)))
         if namespace not in holding.namespaces or owner is None:

@@ -24,6 +24,7 @@ from typing import assert_never
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX
+from kvp2p.core.data.bucket_row import BUCKET_KEY
 from kvp2p.core.data.entry import (
     ChunkId,
     Kind,
@@ -82,10 +83,11 @@ from kvp2p.core.transaction.system_state import (
     voters_of,
 )
 
-# Each epoch has its own leader, voters and archive, so these rows are not saved in the journal.
+# Each epoch has its own leader, voters, archive and sweeps, so the journal omits these rows.
 _NOT_JOURNALED = (
     (SYSTEM_NAMESPACE, system_rows.LEADER_KEY),
     (SYSTEM_NAMESPACE, system_rows.VOTERS_KEY),
+    (SYSTEM_NAMESPACE, BUCKET_KEY),
     ARCHIVE_ROW,
 )
 

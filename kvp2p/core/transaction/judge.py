@@ -7,6 +7,7 @@ Keeps true
 * A write is accepted completely or not at all, and all its rows are in one entry.
 * The rows of an atomic write all have the version of its last position.
 * I7: a row that has expired by the leader's clock counts as absent, as it does for readers.
+* B2: a row names only an object of this epoch that was uploaded after the cutoff.
 * A hidden namespace counts as deleted, except for an undelete and for a delete that is final.
 In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
 """
@@ -21,15 +22,18 @@ from typing import Final, NamedTuple, assert_never, cast
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
 from kvp2p.core.data.archive_row import ARCHIVE_KEY
+from kvp2p.core.data.bucket_row import BUCKET_KEY, decode_bucket_row
 from kvp2p.core.data.edges import EDGE_PREFIX
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     Kind,
     decode_chunk_list,
+    decode_object,
     encode_plain_row,
     encode_row,
     is_tombstone,
     is_value,
+    object_uploaded_ms,
     row_expires_at,
     row_version,
 )
@@ -95,6 +99,10 @@ _TOO_MANY_EDGES: Final = refused(
     "edge_limit",
     f"the cluster has {EDGES_MAX} edges, which is the limit. First remove one with "
     "`kvp2p edge remove`",
+)
+NOT_IN_BUCKET: Final = not_applied("storage_changed", "the namespace keeps its values locally")
+_OLD_UPLOAD: Final = not_applied(
+    "deadline_passed", "the value was uploaded to the bucket too long ago, or in another epoch"
 )
 # The last fields of a Put without expiry, condition and chunks. No other operation has as many.
 _SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:]
@@ -254,7 +262,7 @@ class _Judge:
         A delete of a missing key only adds a tombstone. A client could use up the reserve with such
         deletes, and then no token could be revoked. So at least half of the keys must exist.
         """
-        prefixes = (system_rows.TOKEN_PREFIX, system_rows.ACCOUNT_PREFIX, ARCHIVE_KEY)
+        prefixes = (system_rows.TOKEN_PREFIX, system_rows.ACCOUNT_PREFIX, ARCHIVE_KEY, BUCKET_KEY)
         if all(is_system_put(one, *prefixes) for one in operations):
             return self._quotas.is_of_cluster(tokens)
         if not all(isinstance(one, _NEEDS_NO_ROOM) for one in operations):
@@ -337,11 +345,11 @@ class _Judge:
             case Put() | Delete():
                 if not self._is_live(operation.namespace):
                     return _no_namespace(operation.namespace)
-                if isinstance(operation, Put) and (
-                    operation.expires_in or operation.expires_at or operation.is_chunked
-                ):
-                    refusal = _expiry_refusal(operation, group.wall_ms) or self._chunks_refusal(
-                        operation
+                if isinstance(operation, Put):
+                    refusal = (
+                        _expiry_refusal(operation, group.wall_ms)
+                        or self._chunks_refusal(operation)
+                        or self._object_refusal(operation)
                     )
                     if refusal is not None:
                         return refusal
@@ -435,6 +443,18 @@ class _Judge:
             return not_applied("bad_request", f"the leader lacks {missing} chunks of the write")
         return None
 
+    def _object_refusal(self, operation: Put) -> Outcome | None:
+        if not operation.is_object:
+            return None
+        namespace = self._namespace(operation.namespace)
+        bucket = decode_bucket_row(self._row(SYSTEM_NAMESPACE, BUCKET_KEY))
+        if namespace is None or bucket is None or not namespace.bucket_threshold:
+            return NOT_IN_BUCKET
+        stored = decode_object(operation.value)
+        # A sweep may have found no row for an older object, and will remove it [B2].
+        is_old = stored.epoch != self._epoch or object_uploaded_ms(stored.id) < bucket.cutoff_ms
+        return _OLD_UPLOAD if is_old else None
+
     def _condition_refusal(self, operation: Put | Delete, wall_ms: int) -> Outcome | None:
         if operation.condition == Condition.ALWAYS:
             return None
@@ -477,6 +497,7 @@ class _Judge:
             case Put():
                 namespace, key = operation.namespace, operation.key
                 kind = Kind.CHUNKED if operation.is_chunked else Kind.VALUE
+                kind = Kind.OBJECT if operation.is_object else kind
                 in_s = _seconds_after(wall_ms, operation.expires_in)
                 expires_at = in_s if operation.expires_in else operation.expires_at
                 row = encode_row(kind, operation.value, operation.metadata, expires_at, version)

@@ -26,7 +26,6 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     counted_bytes,
-    decode_chunk_list,
     is_tombstone,
     is_value,
 )
@@ -359,7 +358,8 @@ def _counted_bytes(operation: Put | Delete) -> int:
     if isinstance(operation, Delete):
         return size
     value = operation.value
-    size += decode_chunk_list(value).value_bytes if operation.is_chunked else len(value)
+    is_listed = operation.is_chunked or operation.is_object  # the list begins with the size
+    size += int.from_bytes(value[:8], "big") if is_listed else len(value)
     return size + len(operation.metadata or b"")
 
 

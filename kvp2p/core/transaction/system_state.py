@@ -12,6 +12,7 @@ from itertools import islice
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, AUTHORITY_KEY, admitted_node, has_no_vote
+from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketRow, decode_bucket_row
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, signing_occasion
 from kvp2p.core.data.entry import is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
@@ -61,6 +62,11 @@ def settings_of(txn: ReadTransaction) -> system_rows.ClusterSettings:
     if row is None or not is_value(row):
         return system_rows.ClusterSettings()
     return system_rows.decode_settings(row[row_value_at(row) :])
+
+
+def bucket_of(txn: ReadTransaction) -> BucketRow | None:
+    """Return the bucket of the cluster, or None if it has none."""
+    return decode_bucket_row(txn.row(SYSTEM_NAMESPACE, BUCKET_KEY))
 
 
 def removed_members_of(txn: ReadTransaction) -> frozenset[NodeId]:

@@ -5,6 +5,8 @@ kind. A number behind the name of a field is the length of the field in bytes.
 
     Put              [0, namespace 16, key, value, metadata | null, expiry, condition]
     chunked Put      [4, …]  the same fields; the value is a list of chunks
+    Put to a bucket  [11, …], or [12, …] if it is chunked
+    Put of an object [13, …]  the value names the object
     Delete           [1, namespace 16, key, condition]
     atomic Put       [8, …]  the fields of a Put
     atomic Delete    [9, …]  the fields of a Delete
@@ -31,7 +33,7 @@ from __future__ import annotations
 from itertools import groupby
 from typing import assert_never
 
-from kvp2p.core.data.entry import decode_chunk_list
+from kvp2p.core.data.entry import decode_chunk_list, decode_object
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
     MODES,
@@ -77,9 +79,17 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.garbage_collection import is_purge_key
 from kvp2p.core.wire.cbor import CborValue, blob, fixed, flag, items, number, record, text
 
-_CHUNKED_PUT = 4
+# The flags of each kind of Put: is_chunked, is_atomic, to_bucket, is_object.
+_PUT_FLAGS = {
+    0: (False, False, False, False),
+    4: (True, False, False, False),
+    8: (False, True, False, False),
+    11: (False, False, True, False),
+    12: (True, False, True, False),
+    13: (False, False, False, True),
+}
+_PUT_KINDS: dict[tuple[object, ...], int] = {flags: kind for kind, flags in _PUT_FLAGS.items()}
 _PLAIN_PUTS = 7
-_ATOMIC_PUT = 8
 _ATOMIC_DELETE = 9
 _UNDELETE = 10
 _PUT = ("kind", "namespace", "key", "value", "metadata", "expiry", "condition")
@@ -182,7 +192,7 @@ def _put_with_options(value: CborValue) -> Put | None:
     ):
         expires_at, expires_in = _decode_expiry(expiry)
         fields = (namespace, key, body, metadata, expires_at, _ALWAYS, None, expires_in)
-        return tuple.__new__(Put, (*fields, False, False))
+        return tuple.__new__(Put, (*fields, False, False, False, False))
     return None
 
 
@@ -211,9 +221,9 @@ def _encode_operation(operation: Operation) -> list[CborValue]:
     match operation:
         case Put():
             namespace, key, value, metadata, expires_at = operation[:5]
-            condition, if_version, expires_in, is_chunked, is_atomic = operation[5:]
+            condition, if_version, expires_in = operation[5:8]
             expiry: CborValue = [expires_in] if expires_in else expires_at or None
-            kind = _CHUNKED_PUT if is_chunked else _ATOMIC_PUT if is_atomic else 0
+            kind = _PUT_KINDS[operation[8:]]
             encoded_condition = _encode_condition(condition, if_version)
             return [kind, namespace, key, value, metadata, expiry, encoded_condition]
         case Delete(namespace, key, condition, if_version, is_atomic):
@@ -235,12 +245,14 @@ def _encode_operation(operation: Operation) -> list[CborValue]:
 
 def _decode_operation(value: CborValue) -> Operation:
     kind = number(items(value, "an operation", 7, 2)[0], "the kind of an operation")
-    if kind in (0, _CHUNKED_PUT, _ATOMIC_PUT):
+    if kind in _PUT_FLAGS:
         _, namespace, key, body, metadata, expiry, condition = record(value, "a Put", _PUT)
         held, if_version = _decode_condition(condition)
         expires_at, expires_in = _decode_expiry(expiry)
-        if kind == _CHUNKED_PUT:
-            decode_chunk_list(blob(body, "value", ROW_VALUE_BYTES_MAX))
+        is_chunked, is_atomic, to_bucket, is_object = _PUT_FLAGS[kind]
+        if is_chunked or is_object:
+            decode = decode_chunk_list if is_chunked else decode_object
+            decode(blob(body, "value", ROW_VALUE_BYTES_MAX))
         return Put(
             *_row_key(namespace, key),
             value=blob(body, "value", ROW_VALUE_BYTES_MAX),
@@ -249,8 +261,10 @@ def _decode_operation(value: CborValue) -> Operation:
             condition=held,
             if_version=if_version,
             expires_in=expires_in,
-            is_chunked=kind == _CHUNKED_PUT,
-            is_atomic=kind == _ATOMIC_PUT,
+            is_chunked=is_chunked,
+            is_atomic=is_atomic,
+            to_bucket=to_bucket,
+            is_object=is_object,
         )
     if kind in (1, _ATOMIC_DELETE):
         _, namespace, key, condition = record(value, "a Delete", _DELETE)

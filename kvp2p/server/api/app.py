@@ -62,6 +62,7 @@ from kvp2p.server.api import console_files
 from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
 from kvp2p.server.api.admin.archive import AdminArchive, archive_samples, archive_status
 from kvp2p.server.api.admin.authority import AdminAuthority
+from kvp2p.server.api.admin.bucket import AdminBucket
 from kvp2p.server.api.admin.cluster import AdminCluster
 from kvp2p.server.api.admin.edges import AdminEdges, EdgeSurvey
 from kvp2p.server.api.admin.join_tokens import AdminJoinTokens
@@ -81,6 +82,7 @@ from kvp2p.server.api.metrics import CERTIFICATE_EXPIRY, TrafficHistory, exposit
 from kvp2p.server.api.request_arrival import ArrivalMiddleware, IdleClock
 from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import SHOW_CLUSTER, AuditLog
+from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.config import CA_FILE, NodeConfig
 from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.http.port_certificate import PortCertificate
@@ -110,6 +112,7 @@ class Api:
         self._permissions = ClusterPermissions(replica, node)
         guard = ApiGuard(replica, node, audit, rates, config.http.admin_addresses)
         self.endpoints = Endpoints(guard, node)
+        self.cache = CacheReads(replica.data_directory)
         self.pauses = PauseDetector(IdleClock())
         self.traffic = TrafficHistory(
             self._permissions, lambda: self._query_node("metrics", dict[str, Any])
@@ -124,7 +127,7 @@ class Api:
         accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
         authority, archive = AdminAuthority(permissions, node), AdminArchive(permissions, node)
-        namespaces = AdminNamespaces(permissions, node)
+        namespaces, bucket = AdminNamespaces(permissions, node), AdminBucket(permissions, node)
         join_tokens = AdminJoinTokens(permissions, node)
         nodes = AdminNodes(
             permissions,
@@ -198,6 +201,11 @@ class Api:
                 POST=(namespaces.undelete, audit_log.UNDELETE_NAMESPACE),
             ),
             route(
+                "/admin/v1/namespaces/{namespace_id}/storage",
+                PUT=(bucket.change_storage, audit_log.CHANGE_STORAGE),
+            ),
+            route("/admin/v1/bucket", PUT=(bucket.change, audit_log.CHANGE_BUCKET)),
+            route(
                 "/admin/v1/tokens",
                 GET=(tokens.list, audit_log.LIST_TOKENS),
                 POST=(tokens.create, audit_log.CREATE_TOKEN),
@@ -221,7 +229,7 @@ class Api:
                 PUT=(archive.start, audit_log.START_ARCHIVE),
                 DELETE=(archive.stop, audit_log.STOP_ARCHIVE),
             ),
-            cloudflare_routes(self._replica, node, self.endpoints),
+            cloudflare_routes(self._replica, node, self.endpoints, self.cache),
         ]
         handlers: dict[Any, Any] = {
             HTTPException: self.endpoints.handle_exception,

@@ -36,6 +36,7 @@ from kvp2p.server.http.expiry_clock import ExpiryClock
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.log_output import problem_samples
 from kvp2p.server.tokens.token_limits import SharedRates
+from kvp2p.server.unix_socket.member_client import client_for_writes
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
@@ -61,7 +62,7 @@ async def serve(
     the same `rates`.
     """
     with closing(AuditLog(config.audit, config.directory, replica.node_name)) as audit:
-        node = NodeClient(socket_path, "api")
+        node = client_for_writes(socket_path, "api", is_edge=replica.is_edge)
         replica.use_clock(ExpiryClock(node, replica.leader_time_from_file).now)
         certificate = PortCertificate(client_port_context(), config.http, replica)
         certificate.refresh()
@@ -131,7 +132,7 @@ async def _report(
     """
     while True:
         api.pauses.check()
-        node.report(api.endpoints.samples() | problem_samples())
+        node.report(api.endpoints.samples() | api.cache.samples() | problem_samples())
         replica.check()
         certificate.refresh()
         await trio.sleep(REPORT_INTERVAL_S)

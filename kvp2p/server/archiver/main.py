@@ -38,7 +38,7 @@ from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.server import log_output
-from kvp2p.server.archiver.bucket import (
+from kvp2p.server.bucket.object_store import (
     Bucket,
     ObjectStoreBucket,
     archive_key_of,

@@ -38,7 +38,7 @@ from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePl
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import LAST_POSITION, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
-from kvp2p.server.archiver.bucket import Bucket, has_other_key, key_fingerprint, unseal
+from kvp2p.server.bucket.object_store import Bucket, has_other_key, key_fingerprint, unseal
 from kvp2p.store.tables.layout import META
 from kvp2p.store.write_transaction import StoreWriteTransaction
 

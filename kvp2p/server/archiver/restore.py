@@ -31,8 +31,8 @@ from kvp2p.core.ids import ID_BYTES, LAST_POSITION, SYSTEM_NAMESPACE, NodeId, Ve
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_DEFAULT
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.store_port import Identity
-from kvp2p.server.archiver.bucket import sealed_archive_key
 from kvp2p.server.archiver.reader import ArchiveReader, RestoredState
+from kvp2p.server.bucket.object_store import sealed_archive_key
 from kvp2p.server.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
 from kvp2p.server.supervisor import data_directory
 from kvp2p.server.supervisor.restored_cluster import found_restored_cluster

@@ -29,7 +29,7 @@ from kvp2p.server.gateway.server import Gateway
 from kvp2p.server.http.port_certificate import PortCertificate
 from kvp2p.server.listeners import data_hosts, open_listener, open_unix_listener
 from kvp2p.server.tokens.token_limits import SharedRates
-from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.server.unix_socket.member_client import client_for_writes
 from kvp2p.store.reads.replica import Replica
 
 _LOG = structlog.get_logger("kvp2p.gateway")
@@ -60,7 +60,7 @@ async def _serve(
     audit: AuditLog,
     rates: SharedRates,
 ) -> None:
-    node = NodeClient(SOCKET_FILE, "gateway")
+    node = client_for_writes(SOCKET_FILE, "gateway", is_edge=replica.is_edge)
     assume_stored_lag(node, replica)
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         listeners = [
@@ -114,7 +114,8 @@ def _log_namespace_ports(config: NodeConfig, replica: Replica) -> None:
 
 def _raise_descriptor_limit(wanted: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    most = 3 * wanted  # a read that misses the cache takes two more
+    limit = most if hard == resource.RLIM_INFINITY else min(most, hard)
     if soft != resource.RLIM_INFINITY and soft < limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
     if limit < wanted:

@@ -61,7 +61,7 @@ class RestHandler:
             checker.remember(access, namespace)
         return namespace
 
-    def get(self, exchange: Exchange) -> Response:
+    def get(self, exchange: Exchange) -> Response | None:
         """Return a value, without a JSON envelope."""
         at = self._namespace(exchange, READ), decode_key(exchange.key)
         return self.values.get(exchange, at, _FORMAT)

@@ -62,7 +62,8 @@ _NO_PROXY: Final = (
 )
 _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
-    b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After\r\n"
+    b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After, "
+    b"CF-Cache-Status\r\n"
 )
 _PREFLIGHT: Final = (
     b"Access-Control-Allow-Methods: GET, HEAD, PUT, POST, DELETE\r\n"

@@ -2,7 +2,8 @@
 
 Keeps true:
 * I10. Each write is submitted once, and its outcome becomes its response.
-* The writes of a connection stay in order.
+* The writes of a connection stay in order. A value for the bucket takes another way to the leader.
+  So its write is held until the earlier ones have ended, and none starts behind it.
 * The request to put a large value is checked before its chunks are sent to the node, and again
   before the write, because the token may have been revoked meanwhile.
 In and out: a protocol passes a function that turns a request into its operation.
@@ -24,12 +25,12 @@ from kvp2p.core.data.operations import (
     Tokens,
 )
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN, VALUE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.server.gateway.merged_puts import PAUSED, RequestBatch, may_merge
 from kvp2p.server.gateway.request.exchange import REFUSALS, Exchange
 from kvp2p.server.gateway.response.errors import error_response_for, outcome_response_for
 from kvp2p.server.http.pause_detector import PauseDetector
-from kvp2p.server.http.uploads import Upload
+from kvp2p.server.http.uploads import LargeWriteQueue, Upload
 from kvp2p.server.unix_socket.node_client import NodeClient
 
 
@@ -40,21 +41,43 @@ class Submitter:
     batch: RequestBatch
     node: NodeClient
     pauses: PauseDetector
+    bucket_writes: LargeWriteQueue  # so a slow bucket delays no large value of a local namespace
 
     def handler(self, operation_of: Callable[[Exchange], Operation]) -> Callable[[Exchange], None]:
         """Return a handler for requests that have one operation."""
 
         def write(exchange: Exchange) -> None:
             operation, acknowledge = operation_of(exchange), exchange.fields.acknowledge()
-            if exchange.upload is not None:
+            upload = exchange.upload
+            if upload is not None or exchange.value_bytes > BUCKET_THRESHOLD_BYTES_MIN:
+                operation = self._placed(exchange, operation)
+            if upload is not None:
                 exchange.operation_of = operation_of
-                exchange.upload.begin()
+                if exchange.to_bucket and isinstance(upload, Upload):
+                    upload.large_writes = self.bucket_writes
+                upload.begin()
+            elif exchange.to_bucket:
+                exchange.held_write = partial(self._submit_held, exchange, operation)
             elif not acknowledge and may_merge(operation):
                 self.batch.puts.add(operation, partial(_end, exchange), self._admit(exchange))
             else:
                 self._submit(exchange, (operation,))
 
         return write
+
+    def _placed(self, exchange: Exchange, operation: Operation) -> Operation:
+        if not isinstance(operation, Put):
+            return operation
+        value_bytes = exchange.value_bytes if exchange.upload is None else VALUE_BYTES_MAX
+        put = self.batch.view.replica.placed(operation, value_bytes)
+        exchange.to_bucket = put.to_bucket
+        return put
+
+    def _submit_held(self, exchange: Exchange, operation: Operation) -> None:
+        try:
+            self._submit(exchange, (operation,))
+        except REFUSALS as error:
+            exchange.end(error_response_for(exchange, error))
 
     def atomic_handler(
         self, operations_of: Callable[[Exchange], Sequence[Put | Delete]]
@@ -93,7 +116,8 @@ class Submitter:
         elif upload.is_ready:
             assert exchange.operation_of is not None, "the upload has begun"
             try:
-                put, tokens = exchange.operation_of(exchange), self._admit(exchange)
+                put = self._placed(exchange, exchange.operation_of(exchange))
+                tokens = self._admit(exchange)
             except REFUSALS as error:
                 upload.close()
                 exchange.end(error_response_for(exchange, error))

@@ -7,6 +7,8 @@ Keeps true:
 * All values of a response come from one transaction.
 * I9. Responses with more than AT_ONCE_BYTES_MAX of values are streamed. Values are checked before
   the head is sent. Both happen in pieces of _PIECE_BYTES, and other tasks run in between.
+* Values that need the cache are read before the head is sent, so one that is missing gives 503.
+  They are held in memory, of which each token has a share.
 In and out: the body of the request in, bytes or a stream out. RequestError has Cloudflare's texts.
 
 A key without a value is null. Values are decoded like in JavaScript's `TextDecoder`: one byte order
@@ -17,17 +19,30 @@ from __future__ import annotations
 
 import codecs
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from kvp2p.core.data.entry import is_chunked, row_expires_at, row_value_at
-from kvp2p.core.errors import RequestError
+import trio
+
+from kvp2p.core.data.entry import is_value, row_expires_at, row_value_at, row_value_bytes
+from kvp2p.core.errors import KvError, RequestError, StoreError, ValueUnavailable
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import BULK_GET_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from kvp2p.core.limits import (
+    BULK_GET_KEYS_MAX,
+    CACHE_WAIT_SECONDS,
+    HTTP_BULK_CACHED_BYTES_MAX,
+    KEY_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
+from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.http.cloudflare_bulk_items import flag_of
 from kvp2p.server.http.cloudflare_rules import cache_ttl_of
 from kvp2p.server.http.json_text import JsonCheck, strict_json
+from kvp2p.server.http.value_stream import ValueStream
+from kvp2p.server.tokens.shares import Holder
+from kvp2p.store.reads.cached_values import needs_cache
 from kvp2p.store.reads.large_values import chunk_list_of, read_chunk
 from kvp2p.store.reads.listing import metadata_of
 from kvp2p.store.reads.replica import View
@@ -42,6 +57,8 @@ _PIECE_BYTES: Final = 32 * 1024
 # The JSON of a request may have this many strings, members and items in total. A request for a
 # hundred keys has about 210 of them.
 _JSON_PARTS_MAX: Final = 1_000
+_FETCHES_MAX: Final = 16  # values of one request that are read from the cache at a time; guess
+_TOO_MANY_BYTES: Final = "too many bulk gets of cached values are under way; retry later"
 _NOT_JSON: Final = "At least one of the requested keys corresponds to a non-json value"
 _NOT_TEXT: Final = "At least one of the requested keys corresponds to a non-text value"
 
@@ -132,7 +149,16 @@ class BulkValues:
         self._request = request
         self._namespace = namespace
         self._small_rows: list[tuple[str, bytes | None]] | None = None
-        total = sum(_value_bytes(row) for _, row in self._rows() if row is not None)
+        # By their rows, the keys whose values need the cache, and then these values.
+        self._cached_keys: dict[bytes, bytes] = {}
+        self._fetched: dict[bytes, bytes] = {}
+        self._release: Callable[[], None] = lambda: None
+        total = 0
+        for key, (_, row) in zip(request.raw_keys, self._rows(), strict=True):
+            if row is not None:
+                total += row_value_bytes(row)
+                if not is_value(row) and needs_cache(view.transaction, row):
+                    self._cached_keys[row] = key
         if total > VALUE_BYTES_MAX:
             raise RequestError(
                 "value_too_large",
@@ -140,7 +166,7 @@ class BulkValues:
                 VALUE_BYTES_MAX,
             )
         self.value_bytes = total
-        self.is_small = total <= AT_ONCE_BYTES_MAX
+        self.is_small = total <= AT_ONCE_BYTES_MAX and not self._cached_keys
         if self.is_small:
             self._small_rows = list(self._rows())
         self._parts = self._framed()
@@ -154,6 +180,40 @@ class BulkValues:
             return
         for key, raw_key in zip(self._request.keys, self._request.raw_keys, strict=True):
             yield key, self._view.visible_row(self._namespace, raw_key)
+
+    async def fetch(self, stream: ValueStream, cache: CacheReads, holder: Holder) -> None:
+        """Read the values that need the cache. If that fails, close the stream of this response.
+
+        Raises RequestError and StoreError.
+        """
+        waiting, failures = iter(self._cached_keys.items()), list[KvError]()
+
+        async def fetch_next() -> None:
+            for row, key in waiting:
+                try:
+                    self._fetched[row] = await cache.whole((self._namespace, key), row)
+                except (ValueUnavailable, StoreError) as error:
+                    failures.append(error)
+                    nursery.cancel_scope.cancel()
+                    return
+
+        size = sum(map(row_value_bytes, self._cached_keys))
+        if not size:
+            return
+        try:
+            if not cache.held_bytes.allows(holder, HTTP_BULK_CACHED_BYTES_MAX, size):
+                raise RequestError("overloaded", _TOO_MANY_BYTES)
+            cache.held_bytes.add(holder, size)
+            self._release = partial(cache.held_bytes.release, holder, size)
+            with trio.move_on_after(2 * CACHE_WAIT_SECONDS):
+                async with trio.open_nursery() as nursery:
+                    for _ in range(_FETCHES_MAX):
+                        nursery.start_soon(fetch_next)
+            if len(self._fetched) < len(self._cached_keys):
+                raise failures[0] if failures else ValueUnavailable("its source is too slow")
+        except BaseException:
+            stream.close()
+            raise
 
     def require_json(self) -> Iterator[None]:
         """If the request is for JSON, check that each value is JSON. Raises RequestError.
@@ -197,6 +257,8 @@ class BulkValues:
 
     def close(self) -> None:
         """End the view."""
+        self._fetched.clear()
+        self._release()
         self._view.__exit__(None, None, None)
 
     def _framed(self) -> Iterator[bytes]:
@@ -241,7 +303,7 @@ class BulkValues:
         yield b'"'
 
     def _decoded(self, row: bytes) -> Iterator[str]:
-        if not is_chunked(row):
+        if is_value(row):
             yield row[row_value_at(row) :].removeprefix(codecs.BOM_UTF8).decode("utf-8", "replace")
             return
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
@@ -256,18 +318,12 @@ class BulkValues:
                 yield content[at : at + _PIECE_BYTES]
 
     def _contents(self, row: bytes) -> Iterator[bytes]:
-        if not is_chunked(row):
-            yield row[row_value_at(row) :]
+        if is_value(row) or row in self._fetched:
+            yield self._fetched.get(row) or row[row_value_at(row) :]
             return
         chunks = chunk_list_of(row)
         for index in range(len(chunks.ids)):
             yield read_chunk(self._view.transaction, chunks, index)
-
-
-def _value_bytes(row: bytes) -> int:
-    if is_chunked(row):
-        return chunk_list_of(row).value_bytes
-    return len(row) - row_value_at(row)
 
 
 def _json_string(text: str) -> bytes:

@@ -91,6 +91,10 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "deadline_passed": ErrorStatus(503, "the write waited for too long", retryable=True),
     "too_many_connections": ErrorStatus(503, "the gateway is at its limit", retryable=True),
     "unavailable": ErrorStatus(503, "the store or a peer has failed", retryable=True),
+    "value_unavailable": ErrorStatus(
+        503, "the key exists, but its value is not cached and cannot be fetched", retryable=True
+    ),
+    "bucket_unavailable": ErrorStatus(503, "the bucket did not store the value", retryable=True),
     "audit_log_unavailable": ErrorStatus(503, "the audit log is full", retryable=True),
     "version_not_supported": ErrorStatus(505, "the HTTP version is not supported"),
     "disk_full": ErrorStatus(507, "the leader or a majority has no room", retryable=True),

@@ -79,15 +79,15 @@ class Upload:
         self._holder = holder
         self._node = node
         self._memory = memory
-        self._large_writes = large_writes
+        self.large_writes = large_writes  # the owner may choose another queue before `begin`
         self._on_change = on_change
         self._on_start = on_start
         self._buffer = bytearray()  # received bytes that are not in a chunk yet
         self._early_bytes = 0  # bytes of `_buffer` that arrived before there was a chunk buffer
         self._has_buffer = False  # whether a chunk buffer is reserved for `_buffer`
         self._is_waiting_for_buffer = False
-        self._is_queued = False  # whether it waits in `_large_writes`
-        self._has_started = False  # whether its write is active in `_large_writes`
+        self._is_queued = False  # whether it waits in `large_writes`
+        self._has_started = False  # whether its write is active in `large_writes`
         self._has_waited = False  # whether it ever waited for a buffer or for other writes
         # The error with which the upload fails instead of waiting for others. None: it may wait.
         self._wait_refusal: Outcome | None = None
@@ -190,12 +190,12 @@ class Upload:
         """Send chunks. After the last one, start the write or wait for other writes."""
         self._send_chunks()
         if self._is_stored and not (self._has_started or self._is_queued):
-            if self._large_writes.start(self.value_bytes):
+            if self.large_writes.start(self.value_bytes):
                 self._has_started = True
             elif self._may_wait():
                 self._is_queued = True
                 self.wait_deadline = monotonic() + HTTP_LARGE_WRITE_WAIT_SECONDS
-                self._large_writes.wait(self.value_bytes, self._start_write, self._holder)
+                self.large_writes.wait(self.value_bytes, self._start_write, self._holder)
 
     def _start_write(self) -> None:
         self._is_queued = False
@@ -320,10 +320,10 @@ class Upload:
             self._memory.return_buffer(self._holder)
         if self._is_queued:
             self._is_queued = False
-            self._large_writes.stop_waiting(self._start_write)
+            self.large_writes.stop_waiting(self._start_write)
         if self._has_started:
             self._has_started = False
-            self._large_writes.finish(self.value_bytes)
+            self.large_writes.finish(self.value_bytes)
 
 
 _MIB: Final = 1024 * 1024

@@ -14,7 +14,7 @@ wait that long.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from time import monotonic
 from typing import Protocol
 
@@ -75,7 +75,8 @@ class ValueStream:
 
     `head` is the head of the response, `at` the namespace and key of the value. `body_bytes` is the
     size of the value. If the body turns out longer, `on_more_bytes` gets the number of further
-    bytes. `deadline` is in monotonic seconds.
+    bytes. `deadline` is in monotonic seconds. If there is a `wait`, the sender calls it before each
+    `next_chunk`. It raises ValueUnavailable.
     """
 
     def __init__(self, streams: ValueStreams, holder: Holder, at: RowKey, source: Source) -> None:
@@ -87,6 +88,7 @@ class ValueStream:
         self.head = b""
         self.body_bytes = 0
         self.on_more_bytes: Callable[[int], None] = lambda _: None
+        self.wait: Callable[[], Awaitable[None]] | None = None
         self._read_bytes = 0
         self._first_chunk = b""
 

@@ -21,6 +21,7 @@ from msgspec import structs
 from kvp2p.client.admin_documents import NodeStatus
 from kvp2p.core.data.messages import Member
 from kvp2p.core.transaction.backlog import archive_of
+from kvp2p.core.transaction.system_state import bucket_of
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.mesh import Mesh
 from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
@@ -39,10 +40,12 @@ from kvp2p.store.lmdb_store import LmdbStore
 log = structlog.get_logger("kvp2p.node")
 
 
-def run(config: NodeConfig, process: ChildProcess, edges: EdgeHandover, archive: int) -> None:
+def run(
+    config: NodeConfig, process: ChildProcess, edges: EdgeHandover, archive: int, bucket: int
+) -> None:
     """Run the node until SIGTERM. The working directory must be the node's data directory.
 
-    `archive` is the eventfd that starts the archiver.
+    The eventfd `archive` starts the archiver, and `bucket` the bucket process.
     """
     with node_process(config, process) as facts:
         if damage := drop_damaged_tail(facts.store):
@@ -52,11 +55,11 @@ def run(config: NodeConfig, process: ChildProcess, edges: EdgeHandover, archive:
                 advice="this node has dropped the rest of its tail, and does not count as a voter "
                 "until it has caught up; run `kvp2p scrub`, and check the disk",
             )
-        trio.run(_serve, process, facts, edges, archive)
+        trio.run(_serve, process, facts, edges, archive, bucket)
 
 
 async def _serve(
-    process: ChildProcess, facts: ProcessFacts, edges: EdgeHandover, archive: int
+    process: ChildProcess, facts: ProcessFacts, edges: EdgeHandover, archive: int, bucket: int
 ) -> None:
     config, store, clock, audit = facts.config, facts.store, facts.clock, facts.audit
     with store.read() as txn:
@@ -125,7 +128,7 @@ async def _serve(
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(certificates.run, mesh)
         nursery.start_soon(facts.run)
-        nursery.start_soon(_start_archiver_when_needed, store, archive)
+        nursery.start_soon(_start_processes_when_needed, store, archive, bucket)
         log.info("node_serving", node_id=identity.node.hex(), mesh_url=config.mesh_url)
         process.announce_ready()
         await drain.requested.wait()
@@ -134,11 +137,13 @@ async def _serve(
         nursery.cancel_scope.cancel()
 
 
-async def _start_archiver_when_needed(store: LmdbStore, archive: int) -> None:
+async def _start_processes_when_needed(store: LmdbStore, archive: int, bucket: int) -> None:
     while True:
         with store.read() as txn:
             if archive_of(txn) is not None:
                 os.eventfd_write(archive, 1)
+            if bucket_of(txn) is not None:
+                os.eventfd_write(bucket, 1)
         await trio.sleep(status.CHECK_SECONDS)
 
 

@@ -47,6 +47,7 @@ from kvp2p.server.node.status import PublisherSamples
 from kvp2p.server.publisher.writes import PassedWrites
 from kvp2p.server.tokens.request_policy import RequestPolicy
 from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
+from kvp2p.server.unix_socket.member_client import MemberClient
 from kvp2p.server.unix_socket.messages import Query
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
@@ -81,7 +82,7 @@ def run(
 async def _serve(
     process: ChildProcess, replica: Replica, policy: RequestPolicy, handover: EdgeHandover
 ) -> None:
-    node = NodeClient(SOCKET_FILE, "publisher")
+    node = MemberClient(SOCKET_FILE, "publisher")
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         host = PublisherHost(nursery, replica, node, policy)
         await nursery.start(node.run)

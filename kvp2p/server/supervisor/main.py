@@ -25,12 +25,13 @@ from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import (
     API_SOCKET_FILE,
     AUTO,
+    BUCKET_SOCKET_FILE,
     LOCK_FILE,
     PIDS_FILE,
     STORE_DIRECTORY,
     NodeConfig,
 )
-from kvp2p.server.listeners import open_unix_listener, with_address
+from kvp2p.server.listeners import open_cache_listener, open_unix_listener, with_address
 from kvp2p.server.supervisor import startup_checks
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
 from kvp2p.server.tokens.token_limits import SharedRates
@@ -40,8 +41,8 @@ from kvp2p.store.encryption.master_key import read_master_key
 # because writes need it. The supervisor imports each module before it forks. So the children share
 # the memory of the imported code, and a restarted child is ready in milliseconds. Only the api
 # process imports large libraries after its fork, while the other children already work. The
-# publisher starts only when an edge connects, and the archiver only if there is an archive. They
-# import their modules themselves.
+# publisher starts only when an edge connects, the archiver only if there is an archive, and the
+# bucket process only if there is a bucket. They import their modules themselves.
 CHILD_MODULES = {
     "node": "kvp2p.server.node.main",
     "edge": "kvp2p.server.node.edge_main",
@@ -49,6 +50,7 @@ CHILD_MODULES = {
     "api": "kvp2p.server.api.main",
     "publisher": "kvp2p.server.publisher.main",
     "archiver": "kvp2p.server.archiver.main",
+    "bucket": "kvp2p.server.bucket.main",
 }
 
 
@@ -108,29 +110,39 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
             api = open_unix_listener(API_SOCKET_FILE, backlog=API_BACKLOG_MAX, mode=0o600)
             specs = edge_specs(config, stack.enter_context(api), follows_address=follows_address)
         else:
-            edges = stack.enter_context(closing(EdgeHandover()))
-            archive = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-            stack.callback(os.close, archive)
-            specs = child_specs(config, edges, archive, follows_address=follows_address)
+            specs = child_specs(config, stack, follows_address=follows_address)
         supervisor = Supervisor(specs, Path(PIDS_FILE))
         status = supervisor.run()
     return None if supervisor.must_start_again else status
 
 
 def child_specs(
-    config: NodeConfig, edges: EdgeHandover, archive: int, *, follows_address: bool = False
+    config: NodeConfig, stack: ExitStack, *, follows_address: bool = False
 ) -> list[ChildSpec]:
-    """Return the child processes of a member. The node process starts the publisher through
-    `edges`, and the archiver through the eventfd `archive`.
+    """Return the child processes of a member. `stack` closes the descriptors that they share.
+
+    The node process starts the publisher through a socket, and the last two through an eventfd.
     """
     rates = SharedRates()  # a limit of a token holds for all processes together
-    api = _spec(config, "api", "api", rates, follows_address)
-    publisher = _spec(config, "publisher", "publisher", rates, edges)
-    publisher = replace(publisher, prepare=lambda: None, starts_on=edges.fileno())
-    archiver = _spec(config, "archiver", "archiver", archive)
-    archiver = replace(archiver, prepare=lambda: None, starts_on=archive)
-    node = _spec(config, "node", "node", edges, archive)
-    return [node, *_gateways(config, rates), api, publisher, archiver]
+    edges = stack.enter_context(closing(EdgeHandover()))
+    archive, bucket = (os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC) for _ in range(2))
+    stack.callback(os.close, archive)
+    stack.callback(os.close, bucket)
+    writes = open_unix_listener(BUCKET_SOCKET_FILE, backlog=API_BACKLOG_MAX, mode=0o600)
+    listeners = (stack.enter_context(writes), stack.enter_context(open_cache_listener()))
+
+    def when_needed(role: str, descriptor: int, *arguments: object) -> ChildSpec:
+        spec = _spec(config, role, role, *arguments)
+        return replace(spec, prepare=lambda: None, starts_on=descriptor)
+
+    return [
+        _spec(config, "node", "node", edges, archive, bucket),
+        *_gateways(config, rates),
+        _spec(config, "api", "api", rates, follows_address),
+        when_needed("publisher", edges.fileno(), rates, edges),
+        when_needed("archiver", archive, archive),
+        when_needed("bucket", bucket, *listeners),
+    ]
 
 
 def edge_specs(

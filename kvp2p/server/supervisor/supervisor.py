@@ -347,7 +347,7 @@ class Supervisor:
         def of(role: str) -> list[int | None]:
             return [one.process_id for one in self._children if one.spec.role == role]
 
-        roles = ("node", "api", "publisher", "archiver")
+        roles = ("node", "api", "publisher", "archiver", "bucket")
         single = {role: (of(role) or [None])[0] for role in roles}
         document = {"supervisor": os.getpid(), **single, "gateways": of("gateway")}
         new = self._pids_file.with_suffix(".new")
@@ -398,7 +398,7 @@ def _signal_name(number: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """A child process to keep running. `role` is node, api, publisher, archiver or gateway.
+    """A child process to keep running. `role` is `gateway`, or the name of the child.
 
     `run` is the child's whole work, and returns after a drain. The supervisor calls `prepare`
     before each fork, to import modules whose memory the children then share. With `starts_on`, the

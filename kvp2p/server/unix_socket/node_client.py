@@ -181,17 +181,24 @@ class NodeClient:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run_timeouts)
                 task_status.started()
+                await self._wait_to_connect(0)
                 while True:
-                    if stream := self._connect():
+                    if stream := self._stream:
                         await self._serve(stream)
-                    with trio.move_on_after(RECONNECT_INTERVAL_S):
-                        await self.wait_connected()
+                    await self._wait_to_connect()
         finally:
             self._is_running = False
             if self._stream is not None:  # a request has connected, but `_serve` has not begun
                 self._stream.close()
                 self._set_stream(None)
             self._end_all("this process is stopping", holds_writes=False)
+
+    async def _wait_to_connect(self, seconds: float = RECONNECT_INTERVAL_S) -> None:
+        """Try to connect after a time, unless a request has connected before."""
+        if seconds:
+            with trio.move_on_after(seconds):
+                await self.wait_connected()
+        self._connect()
 
     async def wait_connected(self) -> None:
         while not self.connected:

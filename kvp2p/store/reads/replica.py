@@ -5,7 +5,7 @@ Keeps true
 * I7: tombstones, expired rows and rows of deleted or hidden namespaces are never visible.
 * I3: while chunks of a new row are missing, readers see the previous row of the key, with the
   previous version and metadata.
-* A read never waits for the node, for other nodes or for a writer.
+* A read waits for the node only if its value is in a bucket, or an edge has chosen to cache it.
 In and out: namespaces and keys in, copies of the stored values out.
 
 Rows expire by the leader's clock. A gateway gets the time of this clock from its node. Other
@@ -37,19 +37,30 @@ from kvp2p.core.data.entry import (
     ChunkList,
     Kind,
     is_chunked,
+    is_object,
     row_checksum_holds,
     row_expires_at,
+    row_value_at,
+    row_value_bytes,
     row_version,
 )
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     StoredNamespace,
     decode_namespace,
     shows_namespace,
 )
-from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
+from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
-from kvp2p.core.limits import KEY_BYTES_MAX, LIST_KEYS_MAX, WATCH_POLL_SECONDS
+from kvp2p.core.limits import (
+    BUCKET_THRESHOLD_BYTES_MIN,
+    CACHE_READ_ATTEMPTS_MAX,
+    KEY_BYTES_MAX,
+    LIST_KEYS_MAX,
+    WATCH_POLL_SECONDS,
+)
 from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.transaction.chunk_rows import shown_of, shown_row
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
@@ -57,7 +68,8 @@ from kvp2p.store.encryption.data_keys import ENCRYPTED_START
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.reads.large_values import OpenValue, chunk_list_of, read_whole_value
+from kvp2p.store.reads.cached_values import needs_cache, read_cached_value
+from kvp2p.store.reads.large_values import OpenValue, read_whole_value
 from kvp2p.store.reads.listing import (
     Page,
     is_hidden,
@@ -249,6 +261,7 @@ class Replica:
         self._wall_s = wall_s
         self._account = account
         self._directory = directory.absolute()
+        self.data_directory = str(self._directory.parent)
         self._open(directory)
         _replicas.add(self)
 
@@ -262,7 +275,7 @@ class Replica:
         self.plain_rows_end = ENCRYPTED_START
         self._plain_head_end = _PLAIN_HEAD_END
         self.checked_transaction = -1  # the last one that `update_plain_rows_end` has read
-        self._known = _Known(-1, 0, b"", KnownNamespaces((), {}))
+        self._known = _Known(-1, 0, b"", KnownNamespaces((), {}, {}))
         self._hot = (self._known.transaction, self._known.names.ids)
         self._edge_generation = (-1, b"")  # with the number of its transaction
         try:
@@ -353,7 +366,8 @@ class Replica:
         """Return the value of a key, or None.
 
         `namespace` is an id (32 hex digits or 16 bytes) or a title. Raises RequestError
-        `namespace_not_found` or `bad_key`.
+        `namespace_not_found` or `bad_key`. If the node caches the value, a miss waits until the
+        node has fetched it, or raises ValueUnavailable.
         """
         # This is a fast version of `find` for the usual case. The goal is half the speed of a plain
         # LMDB read. `find` handles all other cases: the first read after a commit, an unknown name,
@@ -404,19 +418,39 @@ class Replica:
         if not 1 <= len(raw_key) <= KEY_BYTES_MAX:
             message = f"the key has {len(raw_key)} bytes; it must have 1 to {KEY_BYTES_MAX}"
             raise RequestError("bad_key", message, KEY_BYTES_MAX)
+        failure: tuple[bytes, ValueUnavailable] | None = None
+        for _ in range(CACHE_READ_ATTEMPTS_MAX):
+            at, row, value = self._read(namespace, raw_key, verify=verify)
+            if row is None:
+                return None
+            if failure is not None and failure[0] == row:
+                break
+            try:
+                value = read_cached_value(self.data_directory, at, row) if value is None else value
+            except ValueUnavailable as error:
+                failure = row, error  # the key may have a newer value by now
+            else:
+                return StoredValue(value, metadata_of(row), row_expires_at(row), row_version(row))
+        assert failure is not None, "each attempt has failed"
+        raise failure[1]
+
+    def _read(
+        self, namespace: str | bytes, key: bytes, *, verify: bool
+    ) -> tuple[RowKey, bytes | None, bytes | None]:
+        """Return a key, the row that readers see, and its value unless that needs the cache."""
         try:
             transaction = self.begin(self._rows)
             try:
-                namespace_id = self._refresh(transaction).names.find(namespace)
-                row = self.stored_row(transaction, namespace_id + raw_key)
+                at = self._refresh(transaction).names.find(namespace), key
+                row = self.stored_row(transaction, at[0] + key)
                 if row is not None and is_chunked(row):
-                    return self._shown_in(transaction, row, verify=verify)
+                    return at, *self._shown_in(transaction, row, verify=verify)
             finally:
                 transaction.abort()
                 del transaction
         except lmdb.Error as error:
             raise self.store.translated(error) from error
-        return None if row is None else self._shown(row, verify=verify)
+        return at, *self._shown(row, verify=verify)
 
     def stored_row(self, transaction: lmdb.Transaction[bytes], full_key: bytes) -> bytes | None:
         """Return the stored row of a key, or None. `full_key` is the namespace id and the key."""
@@ -429,27 +463,24 @@ class Replica:
 
     def _shown_in(
         self, transaction: lmdb.Transaction[bytes], row: bytes, *, verify: bool
-    ) -> StoredValue | None:
+    ) -> tuple[bytes | None, bytes | None]:
         """Return what readers see at the key of a chunked row, which `transaction` has read."""
         reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
-        seen = shown_of(reader, row)
-        return None if seen is None else self._shown(seen, reader, verify=verify)
+        return self._shown(shown_of(reader, row), reader, verify=verify)
 
     def _shown(
-        self, row: bytes, reader: ReadTransaction | None = None, *, verify: bool
-    ) -> StoredValue | None:
-        if verify and not row_checksum_holds(row):
+        self, row: bytes | None, reader: ReadTransaction | None = None, *, verify: bool
+    ) -> tuple[bytes | None, bytes | None]:
+        if row is not None and verify and not row_checksum_holds(row):
             raise StoreCorrupt(
                 f"the row of version {row_version(row).hex()} does not match its checksum"
             )
-        if is_hidden(row, self.now):
-            return None
+        if row is None or is_hidden(row, self.now):
+            return None, None
         if is_chunked(row):
             assert reader is not None, "chunks need the transaction of their row"
-            value = read_whole_value(reader, row)
-        else:
-            value = row[ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big") :]
-        return StoredValue(value, metadata_of(row), row_expires_at(row), row_version(row))
+            return row, None if needs_cache(reader, row) else read_whole_value(reader, row)
+        return row, None if is_object(row) else row[row_value_at(row) :]
 
     # --- lists
 
@@ -492,7 +523,7 @@ class Replica:
 
         The iteration blocks until the next change, and has no end. `after` continues from the
         position of an earlier change, also one of another node. Raises RequestError `bad_position`,
-        and `namespace_not_found`, also when the namespace is deleted later.
+        `namespace_not_found`, also when the namespace is deleted later, and ValueUnavailable.
         """
         namespace_id = self.resolve(namespace)
         watch = Watch(
@@ -513,6 +544,13 @@ class Replica:
     def resolve(self, namespace: str | bytes) -> NamespaceId:
         """Return the id of a namespace. Raises RequestError `namespace_not_found`."""
         return self._current().names.find(namespace)
+
+    def placed(self, put: Put, value_bytes: int) -> Put:
+        """Return a put with `to_bucket`, if its namespace stores a value of this size there."""
+        if value_bytes <= BUCKET_THRESHOLD_BYTES_MIN:
+            return put
+        threshold = self._current().names.thresholds.get(put.namespace, value_bytes)
+        return put._replace(to_bucket=True) if value_bytes > threshold else put
 
     def _current(self) -> _Known:
         try:
@@ -582,6 +620,7 @@ class KnownNamespaces:
 
     namespaces: tuple[StoredNamespace, ...]
     ids: dict[str | bytes, NamespaceId]  # by 16 bytes, by 32 hex digits, by title
+    thresholds: dict[NamespaceId, int]  # of the namespaces that store values in the bucket
     is_edge: bool = False
     # The names of the namespaces that an edge is still receiving, or None if it has no data yet.
     loading: frozenset[str | bytes] | None = frozenset()
@@ -599,13 +638,16 @@ class KnownNamespaces:
         }
         for one in namespaces:  # after the titles, so that an id wins over a title
             ids[one.namespace.hex()] = ids[bytes(one.namespace)] = one.namespace
+        thresholds = {
+            one.namespace: one.bucket_threshold for one in namespaces if one.bucket_threshold
+        }
         if transaction.enrolment is None:
-            return cls(namespaces, ids)
+            return cls(namespaces, ids, thresholds)
         if not transaction.bootstrapped:
-            return cls(namespaces, {}, True, None)
+            return cls(namespaces, {}, {}, True, None)
         loading = transaction.edge_progress.loading
         whole = {name: one for name, one in ids.items() if one not in loading}
-        return cls(namespaces, whole, True, frozenset(ids.keys() - whole.keys()))
+        return cls(namespaces, whole, thresholds, True, frozenset(ids.keys() - whole.keys()))
 
     def find(self, namespace: str | bytes) -> NamespaceId:
         """Return the id of a namespace. Raises RequestError `namespace_not_found`."""
@@ -657,7 +699,7 @@ def follow(
         now = now_s()
         with store().read() as txn:
             require_namespace(txn, watch.namespace)
-            changes: list[ReplicaChange] = []
+            changes: list[ReplicaChange | tuple[Event, str | None]] = []
             for (*first, last), position in watch.read(txn, now):
                 text = encode_position(position, watch.namespace, watch.prefix)
                 changes += [
@@ -665,26 +707,49 @@ def follow(
                     _change(txn, last, text),
                 ]
         del txn
-        yield from changes
+        for one in changes:  # no transaction is open while a value is fetched
+            yield one if isinstance(one, ReplicaChange) else _fetched(store(), *one)
         if watch.progress not in {StopReason.MORE, StopReason.LOST}:
             time.sleep(WATCH_POLL_SECONDS)
 
 
 def _whole_bytes(row: bytes) -> int:
     """Return the size of a row with its chunks. So a step ends after a large value [I9]."""
-    return chunk_list_of(row).value_bytes if row and is_chunked(row) else len(row)
+    return row_value_bytes(row) if row and is_chunked(row) else len(row)
 
 
-def _change(txn: ReadTransaction, event: Event, position: str | None) -> ReplicaChange:
+def _change(
+    txn: ReadTransaction, event: Event, position: str | None
+) -> ReplicaChange | tuple[Event, str | None]:
+    """Return the change of an event, or the arguments of `_fetched` if it needs the cache."""
+    value = event.small_value
+    if value is None and event.row and shown_row(txn, event.namespace, event.key) == event.row:
+        if needs_cache(txn, event.row):
+            return event, position
+        value = read_whole_value(txn, event.row)
+    return _change_with(event, value, position)
+
+
+def _fetched(store: LmdbStore, event: Event, position: str | None) -> ReplicaChange:
+    at, value = (event.namespace, event.key), None
+    try:
+        value = read_cached_value(str(store.directory.parent), at, event.row)
+    except ValueUnavailable:
+        with store.read() as txn:
+            is_replaced = shown_row(txn, *at) != event.row
+        del txn
+        if not is_replaced:
+            raise
+    return _change_with(event, value, position)
+
+
+def _change_with(event: Event, value: bytes | None, position: str | None) -> ReplicaChange:
+    """A put without its value was replaced, so another event follows."""
     key, row = event.key.decode("utf-8", "surrogateescape"), event.row
     version = None if event.version == VERSION_ZERO else event.version
-    if not row:
-        return ReplicaChange(event.kind, key, version, None, None, 0, position)
-    value = event.small_value
     if value is None:
-        if shown_row(txn, event.namespace, event.key) != row:  # replaced, so its chunks are gone
-            return ReplicaChange(EventKind.SKIPPED, key, version, None, None, 0, position)
-        value = read_whole_value(txn, row)
+        kind = EventKind.SKIPPED if row else event.kind
+        return ReplicaChange(kind, key, version, None, None, 0, position)
     return ReplicaChange(
         event.kind, key, version, value, metadata_of(row), row_expires_at(row), position
     )

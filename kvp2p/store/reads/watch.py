@@ -257,7 +257,7 @@ class Event(NamedTuple):
 
     @property
     def small_value(self) -> bytes | None:
-        """The value of a `put`, unless it is in chunks. The values of an atomic write never are."""
+        """The value of a `put`, if its row has it. The rows of an atomic write always do."""
         return self.row[row_value_at(self.row) :] if self.row and is_value(self.row) else None
 
 

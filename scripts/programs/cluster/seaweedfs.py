@@ -29,7 +29,7 @@ _SERVERS: Final = ("s3", "master", "filer", "volume")
 def seaweedfs() -> Iterator[subprocess.Popen[bytes]]:
     """Run a server with the bucket BUCKET. Meanwhile, the environment has its credentials."""
     from kvp2p.core.errors import BucketError
-    from kvp2p.server.archiver.bucket import ObjectStoreBucket
+    from kvp2p.server.bucket.object_store import ObjectStoreBucket
 
     program = installed(SEAWEEDFS) / "environment/bin/weed"
     ports = choose_ports(2 * len(_SERVERS))

@@ -17,7 +17,7 @@ from kvp2p.server import log_output
 from kvp2p.server.supervisor import main
 
 config = load_config(Path(sys.argv[1]) / "kvp2p.toml")
-for spec in main.child_specs(config, main.EdgeHandover(), 0):
+for spec in main.child_specs(config, main.ExitStack()):
     spec.prepare()
 for form in ("console", "json"):
     log_output.configure("info", form, "supervisor")

@@ -41,6 +41,7 @@ from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import json_response, read_object, require_acked
 from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica
 
 _PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s
 _ATTEMPTS_MAX: Final = 4  # the uploader changes the row once a second
@@ -65,7 +66,7 @@ class AdminArchive:
 
     async def start(self, request: Request) -> Response:
         """Start the archive, or change its retention. Return its status."""
-        from kvp2p.server.archiver.bucket import archive_key_of, checked_url, sealed_archive_key
+        from kvp2p.server.bucket.object_store import archive_key_of, checked_url, sealed_archive_key
 
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             cluster, credentials = view.transaction.identity.cluster, view.transaction.credentials
@@ -96,7 +97,7 @@ class AdminArchive:
             with trio.fail_after(_PROBE_SECONDS_MAX):
                 probe = partial(_probe, url, key, cluster, must_be_new=takes_default)
                 await trio.to_thread.run_sync(probe, abandon_on_cancel=True)
-            await self._write(request, changed)
+            await write_row(request, self._permissions.replica, self._node, changed)
         except msgspec.ValidationError as error:
             message = f"invalid settings of an archive: {error}; see docs/http-api.md"
             raise RequestError("bad_request", message) from error
@@ -111,26 +112,36 @@ class AdminArchive:
     async def stop(self, request: Request) -> Response:
         """Stop the archive. Its objects stay in the bucket."""
         self._permissions.require(request, Permission.ADMIN)
-        await self._write(request, lambda _: Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY))
+        await write_row(
+            request,
+            self._permissions.replica,
+            self._node,
+            lambda _: Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY),
+        )
         return Response(status_code=204)
 
-    async def _write(self, request: Request, make: Callable[[ReadTransaction], Operation]) -> None:
-        for attempts_left in reversed(range(_ATTEMPTS_MAX)):
-            with self._permissions.replica.view() as view:
-                operation = make(view.transaction)
-            outcome = await submit_write(
-                request, self._node, [operation], acknowledge=Acknowledge.MAJORITY
-            )
-            if outcome.code != "precondition_failed" or not attempts_left:
-                require_acked(outcome)
-                return
-            await self._node.read_index()
+
+async def write_row(
+    request: Request,
+    replica: Replica,
+    node: NodeClient,
+    make: Callable[[ReadTransaction], Operation],
+) -> None:
+    """Send the conditional write that `make` returns. Repeat it if the row has changed."""
+    for attempts_left in reversed(range(_ATTEMPTS_MAX)):
+        with replica.view() as view:
+            operation = make(view.transaction)
+        outcome = await submit_write(request, node, [operation], acknowledge=Acknowledge.MAJORITY)
+        if outcome.code != "precondition_failed" or not attempts_left:
+            require_acked(outcome)
+            return
+        await node.read_index()
 
 
 def _probe(url: str, key: bytes, cluster: ClusterId, *, must_be_new: bool) -> None:
     """Raise ArchiveError unless this cluster can keep its archive in a bucket."""
-    from kvp2p.server.archiver.bucket import ObjectStoreBucket, directory_of
     from kvp2p.server.archiver.reader import ArchiveReader
+    from kvp2p.server.bucket.object_store import ObjectStoreBucket, directory_of
 
     if (directory := directory_of(url)) is not None:
         try:

@@ -50,6 +50,7 @@ from kvp2p.server.api.cloudflare.streamed_response import STREAMS_MAX, StreamedR
 from kvp2p.server.api.cloudflare.value_writer import RequestClient, ValueWriter
 from kvp2p.server.api.guard import ApiGuard, guarded
 from kvp2p.server.api.json_responses import begin_write
+from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.http.cloudflare_bulk import BulkValues, parse_bulk_get
 from kvp2p.server.http.cloudflare_bulk_items import value_of
 from kvp2p.server.http.cloudflare_errors import (
@@ -84,7 +85,10 @@ ParseItem = Callable[[object], Put | Delete]
 class Bulk:
     """The handlers for bulk requests."""
 
-    def __init__(self, credentials: Authorizer, writer: ValueWriter, guard: ApiGuard) -> None:
+    def __init__(
+        self, credentials: Authorizer, writer: ValueWriter, guard: ApiGuard, cache: CacheReads
+    ) -> None:
+        self._cache = cache
         self._credentials = credentials
         self._guard = guard
         self._writer = writer
@@ -115,7 +119,7 @@ class Bulk:
             client = RequestClient(call.request)
             client.on_outcome = partial(self._guard.log_keys, call.request)
             async with call.body.watching_client(client.notice_disconnect):
-                stored = await self._writer.store_all(operations, client)
+                stored = await self._writer.store_all(map(self._placed, operations), client)
         result = {
             "successful_key_count": stored.acked_count,
             "unsuccessful_keys": [key.decode("utf-8") for key in stored.failed_keys],
@@ -130,6 +134,11 @@ class Bulk:
             f"Only {stored.acked_count} keys are known to be written. The others: {failure.message}"
         )
         return failure_response(CloudflareError(504, GENERIC, text), result=result)
+
+    def _placed(self, operation: Put | Delete) -> Put | Delete:
+        if isinstance(operation, Delete):
+            return operation
+        return self._credentials.replica.placed(operation, len(operation.value))
 
     async def get(self, call: Call) -> Response:
         """Return the values of up to a hundred keys."""
@@ -165,6 +174,7 @@ class Bulk:
         stream.body_bytes = values.value_bytes
         stream.on_more_bytes = partial(self._guard.count, call.request)
         stream.on_more_bytes(values.value_bytes)
+        await values.fetch(stream, self._cache, entry.holder)
         await stream.check(steps)
         stream.read_ahead()
         return StreamedResponse(stream, {"Content-Type": "application/json"}, before, after)

@@ -15,15 +15,18 @@ from kvp2p.server.api.cloudflare.tokens import token_routes
 from kvp2p.server.api.cloudflare.value_writer import ValueWriter
 from kvp2p.server.api.endpoints import Endpoints
 from kvp2p.server.audit import audit_log
+from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 
-def cloudflare_routes(replica: Replica, node: NodeClient, endpoints: Endpoints) -> CloudflareRoutes:
+def cloudflare_routes(
+    replica: Replica, node: NodeClient, endpoints: Endpoints, cache: CacheReads
+) -> CloudflareRoutes:
     """Return all routes under /client/v4."""
     credentials, writer = Authorizer(replica, node), ValueWriter(node)
     namespaces = Namespaces(credentials, node)
-    bulk = Bulk(credentials, writer, endpoints.guard)
+    bulk = Bulk(credentials, writer, endpoints.guard, cache)
     one = "/{namespace}"
     storage = [
         ("GET", "", namespaces.list, "list namespaces", audit_log.LIST_NAMESPACES),

@@ -95,6 +95,7 @@ class ValueWriter:
         # Together, the large values that this process writes at the same time may have
         # VALUE_BYTES_MAX bytes. Each gateway process has a limit of its own.
         self._large_writes = LargeWriteQueue(VALUE_BYTES_MAX)
+        self._bucket_writes = LargeWriteQueue(VALUE_BYTES_MAX)
 
     async def store_all(
         self, operations: Iterable[Put | Delete], client: RequestClient
@@ -149,7 +150,8 @@ class ValueWriter:
         first = group[0]
         if not _is_large(first):
             return await self.node.submit(group, WRITE_DEADLINE_MS, tokens=client.tokens)
-        value = _LargeValue(self.node, self._body_memory, self._large_writes)
+        queue = self._bucket_writes if first.to_bucket else self._large_writes
+        value = _LargeValue(self.node, self._body_memory, queue)
         client.on_disconnect = value.notice_disconnect
         with closing(value.upload):
             return await value.store(first, client)

@@ -5,8 +5,8 @@ Keeps true:
 * Responses leave in the order of the requests.
 * A read starts when all earlier writes on its connection have ended, so a client reads its own
   writes. Consecutive writes of keys do not wait for each other: the leader applies them in order.
-  But all requests that follow a large value wait until it is written. Otherwise the leader could
-  apply a later small write first.
+  But all requests that follow a large value, or a value for the bucket, wait until it is written.
+  Otherwise the leader could apply a later small write first.
 * I9. The requests without a response and the unsent responses are limited.
 * I10. If the client leaves, a submitted write continues, and its outcome is dropped. A large value
   that is not submitted yet is written only if it never has to wait for large values of other
@@ -308,6 +308,9 @@ class Pipeline:
             head = pending[0]
             if head.response is None and not self._started:
                 self._start(head)
+            if head.held_write is not None:
+                submit, head.held_write = head.held_write, None
+                submit()
             if self._owes_continue and not head.is_received:
                 self._continue_or_end(head)
             if head.response is None or not head.is_received:
@@ -359,6 +362,7 @@ class Pipeline:
                 not following.is_key_write
                 or following.response is not None
                 or pending[self._started - 1].upload is not None
+                or pending[self._started - 1].to_bucket
                 or pending[self._started - 1].closes  # its response would never be sent
             ):
                 return

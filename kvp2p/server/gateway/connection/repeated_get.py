@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvp2p.core.data.entry import is_chunked
+from kvp2p.core.data.entry import is_value
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.request.client_address import is_from_proxy
@@ -88,7 +88,7 @@ class RepeatedGet:
             return None
         if row is None:
             return value_format.missing(self._exchange)
-        return None if is_chunked(row) else value_format.response(row)
+        return value_format.response(row) if is_value(row) else None
 
     def _has_same_known_headers(self, data: bytes, headers: bytes) -> bool:
         """Return whether `data` is one valid head, with these `headers`. Raises RequestError."""

@@ -21,7 +21,7 @@ from typing import Final
 import structlog
 import trio
 
-from kvp2p.core.errors import StoreError
+from kvp2p.core.errors import StoreError, ValueUnavailable
 from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX, HTTP_STREAM_NOT_SENT_BYTES
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.gateway.counters import Counters
@@ -147,6 +147,9 @@ class ResponseSender:
         try:
             while not self.is_closed:
                 if not rest:
+                    if not self.parts and self._stream is not None and self._stream.wait:
+                        self._send_deadline = math.inf  # the client is not the slow one
+                        await self._stream.wait()
                     rest = memoryview(self._next())
                     if not rest:
                         break
@@ -155,6 +158,8 @@ class ResponseSender:
                 rest = rest[self._send(rest) :]
         except trio.ClosedResourceError:
             return
+        except ValueUnavailable:  # the cache has logged why
+            self._abort()
         self._send_deadline = math.inf
         self.is_sending = False
         self._on_sent()

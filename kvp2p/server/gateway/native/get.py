@@ -64,7 +64,7 @@ class GetHandler:
     view: CurrentView
     values: ValueResponses
 
-    def value(self, exchange: Exchange) -> Response:
+    def value(self, exchange: Exchange) -> Response | None:
         """Answer GET of a key."""
         return self.values.get(exchange, row_key(self.view, exchange, READ), NATIVE_FORMAT)
 

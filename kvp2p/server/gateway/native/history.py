@@ -129,7 +129,7 @@ class HistoryHandler:
         following = next(found, None)
         return _Page(members, None if following is None else row_version(following.row), may_write)
 
-    def value(self, exchange: Exchange) -> Response:
+    def value(self, exchange: Exchange) -> Response | None:
         """Answer `?version=`: the value that a key had with this version."""
         row_key, _ = self.check(exchange)
         version = parse_version(parse_query(exchange.query, frozenset({b"version"}))[b"version"])

@@ -54,14 +54,16 @@ class ReadRouter:
     delayed: DelayedResponses
     min_version_wait_ms: int
 
-    def read(self, answer: Callable[[Exchange], Response], exchange: Exchange) -> Response | None:
+    def read(
+        self, answer: Callable[[Exchange], Response | None], exchange: Exchange
+    ) -> Response | None:
         """Return what `answer` returns, or None if the read must wait first."""
         fields = exchange.fields
         if fields.has_options and (
             fields.wait() or fields.is_linearizable() or not self._has_version(fields.min_version())
         ):
 
-            async def answer_later() -> Response:  # async is required by `_wait`
+            async def answer_later() -> Response | None:  # async is required by `_wait`
                 return answer(exchange)
 
             # A HEAD finds the errors of the request, and opens no stream.
@@ -101,7 +103,7 @@ class ReadRouter:
         self,
         exchange: Exchange,
         check: Callable[[], object],
-        answer: Callable[[], Awaitable[Response]],
+        answer: Callable[[], Awaitable[Response | None]],
     ) -> None:
         """Answer when the headers allow it. `check` raises if the request is invalid."""
         fields = exchange.fields
@@ -124,7 +126,7 @@ class ReadRouter:
         done = trio.Event()
         exchange.stop_waiting = done.set
 
-        async def read_later() -> Response:
+        async def read_later() -> Response | None:
             if version is not None and not has_version:
                 await self._wait_for_version(version)
             if wait is not None:

@@ -146,6 +146,8 @@ class Exchange:
     holder: Holder | None = None  # whose share of the memory the body uses
     upload: BodySink | None = None
     operation_of: Callable[[Exchange], Operation] | None = None  # of a value that is uploaded
+    to_bucket = False  # whether its value is stored in the bucket
+    held_write: Callable[[], None] | None = None  # submits it, when all earlier writes have ended
     error: RequestError | CloudflareError | None = None  # found while the body arrived
     keys: Sequence[bytes] = ()  # of a bulk get, or those that an atomic write puts
     deleted_keys: Sequence[bytes] = ()
@@ -215,7 +217,7 @@ class Exchange:
 
     def abandon(self) -> None:
         """Drop the exchange: the response will not be sent."""
-        self.is_abandoned = True
+        self.is_abandoned, self.held_write = True, None
         count_body, self.count_body = self.count_body, None  # it refers to this exchange
         if count_body is not None:
             count_body()

@@ -16,7 +16,7 @@ from email.utils import formatdate
 from http import HTTPStatus
 from typing import Final
 
-from kvp2p.core.data.entry import is_chunked, row_expires_at, row_value_at
+from kvp2p.core.data.entry import row_expires_at, row_value_bytes
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import EXPLANATION_CHARS_MAX
 from kvp2p.server.http.error_statuses import (
@@ -24,7 +24,6 @@ from kvp2p.server.http.error_statuses import (
     RETRY_AFTER_SECONDS,
 )
 from kvp2p.server.http.json_text import ascii_json, ascii_metadata
-from kvp2p.store.reads.large_values import chunk_list_of
 from kvp2p.store.reads.listing import Page, metadata_of
 
 _STATUS_LINES: Final = {
@@ -185,8 +184,7 @@ def row_members(row: bytes) -> bytes:
 
     These are `size`, `metadata` and `expiration`, as members of a JSON object, each after a comma.
     """
-    size = chunk_list_of(row).value_bytes if is_chunked(row) else len(row) - row_value_at(row)
-    members = b',"size":%d' % size
+    members = b',"size":%d' % row_value_bytes(row)
     if (metadata := metadata_of(row)) is not None:
         members += b',"metadata":' + ascii_metadata(metadata)
     if expires_at := row_expires_at(row):

@@ -2,12 +2,13 @@
 
 Decides: which values are streamed: those of more than one chunk. Very long lists are, too.
 Keeps true: [I9] a response that is not streamed holds one chunk at most. A damaged value is not
-sent, and its key is logged.
+sent, and its key is logged. [B7] A value that cannot be fetched is 503, unless its key has changed.
 """
 
 from __future__ import annotations
 
 from binascii import hexlify
+from contextlib import closing
 from dataclasses import dataclass
 from io import BytesIO
 from typing import Final
@@ -15,15 +16,18 @@ from typing import Final
 import structlog
 
 from kvp2p.core.data.entry import (
-    is_chunked,
+    is_value,
+    row_value_bytes,
     row_version,
 )
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.errors import RequestError, StoreCorrupt
+from kvp2p.core.errors import RequestError, StoreCorrupt, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.limits import CHUNK_BYTES, HTTP_RESPONSE_BUFFER_BYTES_MAX
+from kvp2p.core.limits import CACHE_READ_ATTEMPTS_MAX, CHUNK_BYTES, HTTP_RESPONSE_BUFFER_BYTES_MAX
+from kvp2p.server.cache.reads import CacheRead, CacheReads
 from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.request.exchange import Exchange, Response, ValueFormat
+from kvp2p.server.gateway.request.exchange import REFUSALS, Exchange, Response, ValueFormat
+from kvp2p.server.gateway.response.delayed import DelayedResponses
 from kvp2p.server.gateway.response.errors import error_response_for
 from kvp2p.server.gateway.response.responses import (
     HEADS,
@@ -31,9 +35,13 @@ from kvp2p.server.gateway.response.responses import (
     with_lines,
 )
 from kvp2p.server.http.value_stream import ValueStreams
+from kvp2p.store.reads.cached_values import needs_cache
 from kvp2p.store.reads.large_values import chunk_list_of, read_chunk
 
 _LOG = structlog.get_logger("kvp2p.gateway")
+_CACHE_STATUS: Final = b"CF-Cache-Status"
+CACHE_HIT: Final = b"CF-Cache-Status: HIT\r\n"
+CACHE_MISS: Final = b"CF-Cache-Status: MISS\r\n"
 _DAMAGED: Final = "run `kvp2p scrub` to find all damaged rows, and to repair them from other nodes"
 
 
@@ -43,25 +51,39 @@ class ValueResponses:
 
     view: CurrentView
     streams: ValueStreams
+    cache: CacheReads
+    delayed: DelayedResponses
 
-    def get(self, exchange: Exchange, at: RowKey, value_format: ValueFormat) -> Response:
-        """Answer GET or HEAD of a key. `at` is the namespace and the key."""
+    def get(
+        self, exchange: Exchange, at: RowKey, value_format: ValueFormat, attempt: int = 1
+    ) -> Response | None:
+        """Answer GET or HEAD of a key. `at` is the namespace and the key. None: it waits."""
         row = (self.view.view or self.view.open()).visible_row(at[0], at[1])
         if exchange.fields.has_conditions and (response := _unmet_condition(exchange, row)):
             return response
         exchange.read = (at[0], value_format, self.view.token_checker.generation)
         if row is None:
             return value_format.missing(exchange)
-        return self.respond(exchange, at, row, value_format)
+        return self.respond(exchange, at, row, value_format, attempt)
 
     def respond(
-        self, exchange: Exchange, at: RowKey, row: bytes, value_format: ValueFormat
-    ) -> Response:
-        """Return a 200 with the value of a row."""
-        if not is_chunked(row):
+        self,
+        exchange: Exchange,
+        at: RowKey,
+        row: bytes,
+        value_format: ValueFormat,
+        attempt: int = CACHE_READ_ATTEMPTS_MAX,
+    ) -> Response | None:
+        """Return a 200 with the value of a row, or None if it must be fetched first.
+
+        If the fetch fails, an `attempt` before the last one tries the newer row of the key.
+        """
+        if is_value(row):
             return value_format.response(row)
         view = self.view.open()
         try:
+            if needs_cache(view.transaction, row):
+                return self._from_cache(exchange, at, row, value_format, attempt)
             chunks = chunk_list_of(row)
             head = value_format.response(row, chunks.value_bytes)
             if exchange.method == b"HEAD":
@@ -83,6 +105,52 @@ class ValueResponses:
         stream.head, stream.body_bytes = head, chunks.value_bytes
         return stream
 
+    def _from_cache(
+        self, exchange: Exchange, at: RowKey, row: bytes, value_format: ValueFormat, attempt: int
+    ) -> Response | None:
+        if exchange.method == b"HEAD":
+            return value_format.response(row, row_value_bytes(row))
+        read = self.cache.open(at, row)
+        if read.try_hit():
+            return self._cached_response(exchange, at, row, value_format, read)
+        read.close()
+
+        async def fetch() -> Response | None:
+            read = self.cache.open(at, row)
+            self.view.close()
+            try:
+                await read.wait()
+            except BaseException as error:
+                read.close()
+                may_retry = (
+                    isinstance(error, ValueUnavailable) and attempt < CACHE_READ_ATTEMPTS_MAX
+                )
+                if may_retry and self.view.open().visible_row(*at) != row:
+                    return self.get(exchange, at, value_format, attempt + 1)
+                raise
+            return self._cached_response(exchange, at, row, value_format, read)
+
+        self.delayed.wait_for(exchange, fetch)
+        return None
+
+    def _cached_response(
+        self, exchange: Exchange, at: RowKey, row: bytes, value_format: ValueFormat, read: CacheRead
+    ) -> Response:
+        """Return the response for a read that has its first chunk. This closes the read."""
+        head = cached_head(value_format, row, is_hit=read.is_hit)
+        try:
+            if read.chunks > 1:
+                stream = self.streams.open(
+                    self.view.holder(exchange.authorization), at, lambda: read
+                )
+                stream.head, stream.body_bytes, stream.wait = head, row_value_bytes(row), read.wait
+                return stream
+        except REFUSALS:
+            read.close()
+            raise
+        with closing(read):
+            return head + read.next_chunk()
+
     def document(self, exchange: Exchange, response: bytes) -> Response:
         """Return a JSON response, as a stream if it is more than a connection may hold.
 
@@ -95,6 +163,14 @@ class ValueResponses:
         stream = self.streams.open(holder, (SYSTEM_NAMESPACE, b"a list"), lambda: _Document(body))
         stream.head, stream.body_bytes = head + empty_line, len(body)
         return stream
+
+
+def cached_head(value_format: ValueFormat, row: bytes, *, is_hit: bool) -> bytes:
+    """Return the head for a value from the cache. A binding's STALE counts more than its status."""
+    head = value_format.response(row, row_value_bytes(row))
+    if _CACHE_STATUS not in value_format.lines:
+        return head[:-2] + (CACHE_HIT if is_hit else CACHE_MISS) + b"\r\n"
+    return head if is_hit else head.replace(CACHE_HIT, CACHE_MISS, 1)
 
 
 class _Document(BytesIO):

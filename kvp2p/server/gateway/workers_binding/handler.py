@@ -40,7 +40,7 @@ from kvp2p.server.gateway.response.responses import (
     page_json,
     text_response,
 )
-from kvp2p.server.gateway.response.values import ValueResponses
+from kvp2p.server.gateway.response.values import CACHE_HIT, CACHE_MISS, ValueResponses
 from kvp2p.server.gateway.workers_binding.freshness import Freshness
 from kvp2p.server.http.cloudflare_bulk import BulkGet, BulkValues, parse_bulk_get
 from kvp2p.server.http.cloudflare_rules import (
@@ -55,8 +55,6 @@ from kvp2p.server.http.path_decoding import decode_key, require_key
 from kvp2p.server.unix_socket.node_client import NodeClient
 
 _DEFAULT_CACHE_TTL_S: Final = 60  # the default of Cloudflare
-CACHE_HIT: Final = b"CF-Cache-Status: HIT\r\n"
-CACHE_MISS: Final = b"CF-Cache-Status: MISS\r\n"
 CACHE_STALE: Final = b"CF-Cache-Status: STALE\r\n"
 _METADATA, _EXPIRY = b"CF-KV-Metadata: %b\r\n", b"CF-Expiration: %d\r\n"
 
@@ -96,7 +94,7 @@ class BindingHandler:
         self.delayed.wait_for(exchange, partial(self._get_from_leader, exchange, at))
         return None
 
-    async def _get_from_leader(self, exchange: Exchange, at: RowKey) -> Response:
+    async def _get_from_leader(self, exchange: Exchange, at: RowKey) -> Response | None:
         target = b"/%b?urlencoded=true" % quote(at[1], safe="").encode("ascii")
         answer = await self._ask_leader(exchange, at[0], target, b"")
         if answer is None or answer.status not in {200, 404}:
@@ -150,6 +148,7 @@ class BindingHandler:
         holder = self.view.holder(exchange.authorization)
         stream = self.values.streams.open(holder, (namespace, b"many keys"), lambda: values)
         self.view.hand_over()
+        await values.fetch(stream, self.values.cache, holder)
         await stream.check(values.require_json())
         stream.head = json_stream_head(is_framed=is_framed)
         stream.body_bytes = values.value_bytes

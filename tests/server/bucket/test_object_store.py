@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
-from kvp2p.server.archiver import bucket as bucket_module
-from kvp2p.server.archiver.bucket import ObjectStoreBucket, checked_url, seal, unseal
+from kvp2p.server.bucket import object_store as bucket_module
+from kvp2p.server.bucket.object_store import ObjectStoreBucket, checked_url, seal, unseal
 from scripts.programs.cluster.ports import choose_ports
 
 KEY = bytes(32)

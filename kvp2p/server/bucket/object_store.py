@@ -1,4 +1,4 @@
-"""A bucket in an object store, and the encryption of its objects.
+"""A bucket in an object store, and the encryption of objects that have no key of their own.
 
 Decides: which URLs name a bucket, how long a request may take, and the next step after each error.
 Keeps true
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from hashlib import blake2b
@@ -33,12 +33,13 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
-from kvp2p.core.limits import URL_CHARS_MAX
+from kvp2p.core.limits import CHUNK_BYTES, URL_CHARS_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.store.atomic_file import sync_directory
 
 # A request may take this long, and a second more for each _SLOWEST_BYTES_PER_SECOND. Guesses.
 REQUEST_SECONDS: Final = 10
 _SLOWEST_BYTES_PER_SECOND: Final = 50_000
+_AWAITED_SECONDS: Final = WRITE_TIMEOUT_MS_MAX // 2_000  # a write of 25 MiB has as long
 _FORMAT: Final = b"\x01"
 _HEAD_BYTES: Final = 33
 _NONCE: Final = bytes(12)
@@ -116,21 +117,35 @@ class ObjectStoreBucket:
     def __init__(self, url: str) -> None:
         self.url = checked_url(url)
         self._directory = directory_of(self.url)
-        self._stores: dict[int, Any] = {}  # by timeout
+        self._stores: dict[int | None, Any] = {}  # by timeout
 
-    def put(self, name: str, content: bytes) -> None:
-        with self._store("write to", len(content)) as store:
-            store.put(name, content, use_multipart=False)
-            if self._directory is not None:  # obstore does not sync files
-                with (self._directory / name).open("rb") as file:
-                    os.fsync(file.fileno())
-                for folder in Path(name).parents:
-                    sync_directory(self._directory / folder)
+    def put(self, name: str, content: bytes | bytearray, *, is_awaited: bool = False) -> None:
+        """If the put `is_awaited` by a client, it takes no longer than that client waits."""
+        seconds = request_seconds(len(content))
+        seconds = min(seconds, _AWAITED_SECONDS) if is_awaited else seconds
+        with self._store("write to", seconds) as store:
+            store.put(name, memoryview(content), use_multipart=False)
+            self._sync(name)
+
+    def _sync(self, name: str) -> None:
+        if self._directory is not None:  # obstore does not sync files
+            with (self._directory / name).open("rb") as file:
+                os.fsync(file.fileno())
+            for folder in Path(name).parents:
+                sync_directory(self._directory / folder)
 
     def get(self, name: str, size: int) -> bytes | None:
-        with self._store("read from", size) as store, suppress(FileNotFoundError):
+        with self._store("read from", request_seconds(size)) as store, suppress(FileNotFoundError):
             return bytes(store.get(name).bytes())
         return None
+
+    def stream(self, name: str, offset: int) -> Generator[bytes]:
+        """Yield the parts of an object from an offset on. Raises FileNotFoundError, too."""
+        options: Any = {"range": {"offset": offset}} if offset else None
+        with self._store("read from", None) as store, suppress(FileNotFoundError):
+            yield from store.get(name, options=options).stream(CHUNK_BYTES)
+            return
+        raise FileNotFoundError(name)
 
     def list(self, folder: str) -> FolderListing:
         with self._store("list") as store:
@@ -152,8 +167,11 @@ class ObjectStoreBucket:
                     (self._directory / folder).rmdir()
 
     @contextmanager
-    def _store(self, verb: str, size: int = 0) -> Iterator[Any]:
-        """Yield obstore's client. Turn the errors of the block into BucketError."""
+    def _store(self, verb: str, seconds: int | None = REQUEST_SECONDS) -> Iterator[Any]:
+        """Yield obstore's client. Turn the errors of the block into BucketError.
+
+        A request may take `seconds`. With None, only the time between its bytes is limited.
+        """
         from obstore.exceptions import BaseError
 
         # obstore would create the directory again, for example below an empty mount point.
@@ -162,7 +180,6 @@ class ObjectStoreBucket:
                 f"the directory {self._directory} is missing or cannot be reached. All members "
                 "need the same one: mount it, or correct the URL"
             )
-        seconds = request_seconds(size)
         try:
             if seconds not in self._stores:
                 self._stores[seconds] = self._open(seconds)
@@ -174,13 +191,15 @@ class ObjectStoreBucket:
                 raise
             raise _explained(f"cannot {verb} {self.url}", str(error)) from error
 
-    def _open(self, seconds: int) -> Any:
+    def _open(self, seconds: int | None) -> Any:
         from obstore.store import LocalStore, from_url
 
         if self._directory is not None:
             return LocalStore(self._directory)
         # Objects are encrypted and requests are signed, so an endpoint may use plain HTTP.
-        options: Any = {"allow_http": True, "timeout": timedelta(seconds=seconds)}
+        options: Any = {"allow_http": True, "timeout": timedelta(seconds=seconds or 3_600)}
+        if seconds is None:
+            options["read_timeout"] = timedelta(seconds=REQUEST_SECONDS)
         return from_url(self.url, client_options=options, retry_config={"max_retries": 0})
 
 

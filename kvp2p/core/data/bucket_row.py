@@ -1,0 +1,102 @@
+"""The system row `bucket`: where values are stored as objects, and the names of these objects.
+
+Decides: the value of this row, and in which folders an object may be.
+Keeps true: B4. Each epoch of each cluster has its own folder. `core/bucket/DESIGN.md` has the
+rules B1 to B7.
+In and out: a `BucketRow` in, compact JSON out, and back. An invalid row counts as missing.
+
+    {cluster}-{epoch}/objects/{first 7 digits of the id}/{id}      all in hex
+
+An id begins with the time of its upload. So a folder has the uploads of 17 minutes.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from msgspec import Struct
+
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, ValueObject, is_value
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.system_rows import decode_value, encode_value
+from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, Version, version_epoch
+from kvp2p.core.limits import BUCKET_KEEP_SECONDS_DEFAULT
+
+BUCKET_KEY: Final = b"bucket"
+
+
+class BucketProgress(Struct, frozen=True, omit_defaults=True):
+    """What the leader has done in the folder of one epoch. Times are those of `BucketRow`.
+
+    epoch           its id in hex. Progress of another epoch than the store's counts as none
+    is_copied       the folder has all objects that the epoch has inherited
+    copied_objects  how many of them were copied so far
+    moved_values    how many values the present move has moved so far, and `moved_bytes` their size
+    swept_ms        when the last sweep ended, or 0
+    objects         how many objects it has found, and `stored_bytes` their size
+    unused_objects  how many of them no row names, and `unused_bytes` their size
+    problem         why the sweep, the copy or the move does not go on, or ""
+    """
+
+    epoch: str = ""
+    is_copied: bool = False
+    copied_objects: int = 0
+    moved_values: int = 0
+    moved_bytes: int = 0
+    swept_ms: int = 0
+    objects: int = 0
+    stored_bytes: int = 0
+    unused_objects: int = 0
+    unused_bytes: int = 0
+    problem: str = ""
+
+
+class BucketRow(Struct, frozen=True, omit_defaults=True):
+    """The bucket of a cluster. Times are unix milliseconds of the leader's clock.
+
+    keep_s     how long an object stays after the last row has named it
+    cutoff_ms  the leader refuses rows whose objects were uploaded earlier [B2]. It never falls
+    """
+
+    url: str
+    keep_s: int = BUCKET_KEEP_SECONDS_DEFAULT
+    cutoff_ms: int = 0
+    progress: BucketProgress = BucketProgress()
+
+
+@lru_cache(maxsize=8)  # each write and each fetch of an object reads the row
+def decode_bucket_row(row: bytes | None) -> BucketRow | None:
+    """Decode the stored row. Return None if it is missing, a tombstone or invalid."""
+    if row is None or not is_value(row):
+        return None
+    return decode_value(row[ROW_HEAD_BYTES:], BucketRow)
+
+
+def bucket_put(bucket: BucketRow, replaced: Version | None) -> Put:
+    """Return the write that stores the row if it still has the version `replaced`, or is absent."""
+    condition = Condition.ABSENT if replaced is None else Condition.VERSION_IS
+    return Put(SYSTEM_NAMESPACE, BUCKET_KEY, encode_value(bucket), None, 0, condition, replaced)
+
+
+def epoch_folder(cluster: ClusterId, epoch: EpochId) -> str:
+    """Return the only folder in which an epoch writes and deletes. It ends with a slash."""
+    return f"{cluster.hex()}-{epoch.hex()}/"
+
+
+def object_name(cluster: ClusterId, epoch: EpochId, object_id: bytes) -> str:
+    """Return the name of an object in the folder of an epoch."""
+    digits = object_id.hex()
+    return f"{epoch_folder(cluster, epoch)}objects/{digits[:7]}/{digits}"
+
+
+def object_names(cluster: ClusterId, epoch: Epoch, stored: ValueObject) -> list[str]:
+    """Return the names under which a reader looks for an object, in this order.
+
+    An inherited object may not be copied yet. Then an earlier epoch has it.
+    """
+    epochs = [epoch.id]
+    if stored.epoch != epoch.id:
+        epochs += [*map(version_epoch, reversed(epoch.forks)), stored.epoch]
+    return [object_name(cluster, one, stored.id) for one in dict.fromkeys(epochs)]

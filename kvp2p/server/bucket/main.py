@@ -1,0 +1,105 @@
+"""The bucket process of a member: it uploads values, and fills the cache.
+
+Decides: what a reader learns about a failed download, and when this process ends.
+Keeps true: only this process waits for the bucket. So local namespaces and hits do not notice a
+slow one. It only reads the store, and sends its writes to the node process.
+In and out: the supervisor starts this process when the node process has found a bucket. It keeps
+both listeners open, so requests wait there during a start. `run` returns after SIGTERM.
+"""
+
+from __future__ import annotations
+
+import gc
+import socket
+from contextlib import closing
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.entry import is_object
+from kvp2p.core.errors import BucketError, ObjectDamaged, ValueUnavailable
+from kvp2p.core.limits import CACHE_FETCHES_MAX
+from kvp2p.net.rate_limited_log import RateLimitedLog
+from kvp2p.server import log_output
+from kvp2p.server.bucket.objects import BucketObjects
+from kvp2p.server.bucket.writes import BucketWrites
+from kvp2p.server.cache.value_cache import Fetch, ValueCache
+from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS, ChildProcess
+from kvp2p.server.config import SOCKET_FILE, NodeConfig
+from kvp2p.server.http.expiry_clock import ExpiryClock
+from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import Replica
+
+REPORT_SECONDS: Final = 1.0
+# After SIGTERM, the gateways may still begin writes and reads for a moment. Guesses.
+_STOP_SECONDS_MIN: Final = 0.2
+_STOP_SECONDS_MAX: Final = REQUESTS_DRAIN_SECONDS - 0.3
+
+
+def run(
+    config: NodeConfig, process: ChildProcess, writes: socket.socket, reads: socket.socket
+) -> None:
+    """Serve both listeners. The working directory must be the node's data directory."""
+    with Replica(config.directory) as replica:
+        process.show_in_ps(replica.node_name)
+        gc.freeze()
+        trio.run(_serve, config, process, replica, writes, reads)
+
+
+async def _serve(
+    config: NodeConfig,
+    process: ChildProcess,
+    replica: Replica,
+    write_listener: socket.socket,
+    read_listener: socket.socket,
+) -> None:
+    node, objects = NodeClient(SOCKET_FILE, "bucket"), BucketObjects(replica.store)
+    clock_s = ExpiryClock(node, replica.leader_time_from_file).now
+    source, bytes_max = BucketSource(objects).fetch, config.store.cache_bytes_max
+    cache = ValueCache(config.directory, bytes_max, replica.store, source, "the bucket")
+    async with process.supervised() as drain, trio.open_nursery() as nursery:
+        await nursery.start(node.run)
+        writes = BucketWrites(nursery, node, objects, clock_s)
+        nursery.start_soon(writes.serve, write_listener)
+        nursery.start_soon(cache.run, read_listener)
+        process.announce_ready()
+        while not drain.requested.is_set():
+            node.report(cache.samples().named() | writes.samples() | log_output.problem_samples())
+            replica.check()
+            with trio.move_on_after(REPORT_SECONDS):
+                await drain.requested.wait()
+        with trio.move_on_after(_STOP_SECONDS_MAX):
+            await trio.sleep(_STOP_SECONDS_MIN)
+            while writes.open_writes or cache.is_fetching:  # noqa: ASYNC110  it runs once
+                await trio.sleep(_STOP_SECONDS_MIN / 4)
+        nursery.cancel_scope.cancel()
+
+
+class BucketSource:
+    """Brings values from the bucket into the cache."""
+
+    def __init__(self, objects: BucketObjects) -> None:
+        self._objects = objects
+        self._threads = trio.CapacityLimiter(CACHE_FETCHES_MAX)
+        self._warnings = RateLimitedLog()
+
+    async def fetch(self, fetch: Fetch) -> None:
+        """This is a `ValueSource`."""
+        assert is_object(fetch.row), "a member has the chunks of all other rows"
+        try:
+            await trio.to_thread.run_sync(
+                self._download, fetch, abandon_on_cancel=True, limiter=self._threads
+            )
+        except ObjectDamaged as error:
+            advice = "`kvp2p scrub --bucket` lists all such keys"
+            raise ValueUnavailable(f"its object in the bucket {error}; {advice}") from error
+        except BucketError as error:
+            # The text of the error names the bucket. So only the log has it.
+            self._warnings.warn("bucket_not_read", "request_failed", detail=str(error))
+            reason = "the bucket cannot be read; the log of the node says why"
+            raise ValueUnavailable(reason) from error
+
+    def _download(self, fetch: Fetch) -> None:
+        with closing(self._objects.download(fetch.row)) as chunks:
+            for content in chunks:
+                fetch.add(content)

@@ -1,0 +1,239 @@
+"""Writes whose values go to the bucket: it uploads each value, and then passes the write on.
+
+Decides: when a value is uploaded, and when an upload is removed again.
+Keeps true
+* B1: a write is sent to the node process only after the bucket has confirmed all its objects.
+* I10: the write keeps its deadline. It is sent again only after the leader has refused it.
+* An object is removed here only if its write was refused. All others are left to the sweep.
+* I9: the waiting writes, the requests and their bytes are limited.
+In and out: `SubmitWrite` in and `LocalOutcome` out, as on the socket of the node process. The
+sender keeps the chunks of a large value staged until it has the outcome.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.entry import decode_chunk_list, encode_object
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    Tokens,
+    not_applied,
+    write_bytes,
+)
+from kvp2p.core.errors import BucketError, RemoteProtocolError, StoreCorrupt
+from kvp2p.core.limits import (
+    BUCKET_UPLOAD_BYTES_MAX,
+    BUCKET_UPLOADS_MAX,
+    BUCKET_WRITE_BYTES_MAX,
+    BUCKET_WRITES_MAX,
+)
+from kvp2p.core.transaction.judge import NOT_IN_BUCKET
+from kvp2p.net.rate_limited_log import RateLimitedLog
+from kvp2p.server.bucket.objects import BucketObjects, UploadedObject
+from kvp2p.server.cache.value_cache import ByteBudget
+from kvp2p.server.unix_socket.messages import LocalDecoder, SubmitWrite
+from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
+from kvp2p.server.unix_socket.node_server import LocalConnection
+
+_COMMIT_SECONDS: Final = 1.0  # the end of a write's time is for its commit; guess
+_UPLOADS_PER_WRITE_MAX: Final = BUCKET_UPLOADS_MAX // 2
+_TOO_MANY: Final = not_applied("overloaded", "too many writes wait for the bucket")
+_TOO_SLOW: Final = not_applied("bucket_unavailable", "the bucket has not stored the value in time")
+# The text of the error names the bucket. So only the log has it.
+_FAILED: Final = not_applied(
+    "bucket_unavailable", "the bucket has not stored the value; the log of the node says why"
+)
+_CHUNKS_LOST: Final = not_applied("unavailable", "this node has lost the chunks of the value")
+
+
+class BucketWrites:
+    """The writes of one member. Its tasks run in `nursery`. `clock_s` is the leader's clock."""
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        node: NodeClient,
+        objects: BucketObjects,
+        clock_s: Callable[[], float],
+    ) -> None:
+        self.open_writes = self.uploads = self.failed_uploads = self.uploaded_bytes = 0
+        self._nursery, self._node, self._objects, self._clock_s = nursery, node, objects, clock_s
+        self._open_bytes = 0
+        self._threads = trio.CapacityLimiter(BUCKET_UPLOADS_MAX)
+        self._removals = trio.CapacityLimiter(BUCKET_UPLOADS_MAX)
+        self._memory = ByteBudget(BUCKET_UPLOAD_BYTES_MAX)
+        self._warnings = RateLimitedLog()
+
+    async def serve(self, listener: socket.socket) -> None:
+        """Accept the writes of local processes until cancelled."""
+        with trio.socket.from_stdlib_socket(listener.dup()) as accepting:
+            await trio.serve_listeners(self._serve, [trio.SocketListener(accepting)])
+
+    async def _serve(self, accepted: trio.SocketStream) -> None:
+        connection = LocalConnection(0, socket.socket(fileno=accepted.socket.detach()))
+        decoder = LocalDecoder()
+        with closing(connection.stream) as stream, connection.cancel_scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_push, connection)
+                with suppress(OSError, RemoteProtocolError):
+                    while data := await stream.receive():
+                        for message in decoder.feed(data):
+                            if isinstance(message, SubmitWrite):
+                                self._nursery.start_soon(self._answer, connection, message)
+                nursery.cancel_scope.cancel()
+
+    async def _answer(self, connection: LocalConnection, write: SubmitWrite) -> None:
+        options = (write.deadline_ns, write.acknowledge, write.tokens)
+        connection.answer(write.request)(await self.write(write.operations, *options))
+        connection.send_answers()
+
+    async def write(
+        self,
+        operations: tuple[Operation, ...],
+        deadline_ns: int,
+        acknowledge: Acknowledge = Acknowledge.DEFAULT,
+        tokens: Tokens = (),
+    ) -> Outcome:
+        """Upload the values with `to_bucket`, send the write, and return its outcome."""
+        size = write_bytes(operations)
+        if (
+            self.open_writes >= BUCKET_WRITES_MAX
+            or self._open_bytes + size > BUCKET_WRITE_BYTES_MAX
+        ):
+            return _TOO_MANY
+
+        async def submit(placed: tuple[Operation, ...]) -> Outcome:
+            ended = OutcomeWaiter()
+            self._node.submit_nowait(
+                placed, 0, ended, acknowledge=acknowledge, tokens=tokens, deadline_ns=deadline_ns
+            )
+            return await ended.wait()
+
+        uploaded: dict[int, UploadedObject] = {}
+        self.open_writes += 1
+        self._open_bytes += size
+        try:
+            outcome = await self._upload_all(operations, uploaded, deadline_ns / 1e9)
+            if outcome is None:
+                named = (_naming(one, uploaded.get(at)) for at, one in enumerate(operations))
+                outcome = await submit(tuple(named))
+            if outcome.ending is Ending.REFUSED and uploaded:
+                self._nursery.start_soon(self._remove, list(uploaded.values()))
+            if outcome.code == NOT_IN_BUCKET.code:
+                outcome = await submit(tuple(_naming(one, None) for one in operations))
+        finally:
+            self.open_writes -= 1
+            self._open_bytes -= size
+        return outcome
+
+    async def _upload_all(
+        self,
+        operations: tuple[Operation, ...],
+        uploaded: dict[int, UploadedObject],
+        deadline: float,
+    ) -> Outcome | None:
+        """Fill `uploaded` by the index of the operation. Return a refusal if an upload fails."""
+        puts = [
+            (at, one) for at, one in enumerate(operations) if isinstance(one, Put) and one.to_bucket
+        ]
+        waiting, failures, deadline = iter(puts), [], deadline - _COMMIT_SECONDS
+
+        async def upload_next() -> None:
+            for at, put in waiting:
+                result = await self._upload(put, deadline)
+                if isinstance(result, Outcome):
+                    failures.append(result)
+                    nursery.cancel_scope.cancel()
+                    return
+                uploaded[at] = result
+
+        with trio.move_on_after(max(0.0, deadline - time.monotonic())):
+            async with trio.open_nursery() as nursery:
+                for _ in puts[:_UPLOADS_PER_WRITE_MAX]:
+                    nursery.start_soon(upload_next)
+        if len(uploaded) == len(puts):
+            return None
+        self.failed_uploads += 1
+        if not failures:
+            self._warnings.warn("value_not_uploaded", "the bucket is slow, or does not answer")
+        return failures[0] if failures else _TOO_SLOW
+
+    async def _upload(self, put: Put, deadline: float) -> UploadedObject | Outcome:
+        """If this is cancelled, its thread goes on, and keeps its place and its bytes."""
+        size = decode_chunk_list(put.value).value_bytes if put.is_chunked else len(put.value)
+        results: list[UploadedObject | Outcome] = []
+        ended = trio.Event()
+
+        async def run() -> None:
+            arguments = (put, int(self._clock_s() * 1_000), deadline)
+            try:
+                upload = self._objects.upload
+                results.append(
+                    await trio.to_thread.run_sync(upload, *arguments, abandon_on_cancel=True)
+                )
+                self.uploads += 1
+                self.uploaded_bytes += size
+            except BucketError as error:
+                self._warnings.warn("value_not_uploaded", "request_failed", detail=str(error))
+                results.append(_FAILED)
+            except StoreCorrupt:
+                results.append(_CHUNKS_LOST)
+            finally:
+                self._memory.release(size)
+                self._threads.release_on_behalf_of(ended)
+                ended.set()
+
+        await self._threads.acquire_on_behalf_of(ended)
+        try:
+            await self._memory.take(size)
+        except trio.Cancelled:
+            self._threads.release_on_behalf_of(ended)
+            raise
+        self._nursery.start_soon(run)
+        await ended.wait()
+        return results[0]
+
+    async def _remove(self, uploaded: list[UploadedObject]) -> None:
+        """Remove the objects of a refused write. If that is not possible now, a sweep does it."""
+        if self._removals.available_tokens:
+            with suppress(BucketError):
+                await trio.to_thread.run_sync(
+                    uploaded[0].bucket.delete,
+                    [one.name for one in uploaded],
+                    abandon_on_cancel=True,
+                    limiter=self._removals,
+                )
+
+    def samples(self) -> dict[str, int]:
+        return {
+            "kvp2p_bucket_uploads_total": self.uploads,
+            "kvp2p_bucket_failed_uploads_total": self.failed_uploads,
+            "kvp2p_bucket_uploaded_bytes_total": self.uploaded_bytes,
+        }
+
+
+async def _push(connection: LocalConnection) -> None:
+    with suppress(OSError):
+        await connection.stream.push()
+    connection.cancel_scope.cancel()
+
+
+def _naming(operation: Operation, uploaded: UploadedObject | None) -> Operation:
+    """Return a put that names its object. Without an object, its value stays local."""
+    if not isinstance(operation, Put):
+        return operation
+    if uploaded is None:
+        return operation._replace(to_bucket=False)
+    value = encode_object(uploaded.stored)
+    return operation._replace(value=value, is_chunked=False, to_bucket=False, is_object=True)
