@@ -539,6 +539,9 @@ CACHE_FETCHES_MAX: Final = 32  # at a time, each in a thread of a member; guess
 CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a node; guess
 CACHE_READ_ATTEMPTS_MAX: Final = 3  # rows that one read tries, if each is replaced meanwhile
 CACHE_WAIT_SECONDS: Final = 10.0  # a reader waits this long for each chunk; guess
+# Values of more than one chunk that a gateway sends while they are fetched. Each holds a chunk in
+# memory, and no transaction. Guess.
+HTTP_MISS_STREAMS_MAX: Final = 512
 # Values that the bulk gets of one process have read from the cache. A token may have one half.
 HTTP_BULK_CACHED_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
 

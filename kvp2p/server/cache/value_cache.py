@@ -179,6 +179,11 @@ class ValueCache:
         self._fetch_count = self._failure_count = self._fetched_bytes = 0
 
     @property
+    def is_scanned(self) -> bool:
+        """Whether the files of the last run are counted. Until then, no file is added."""
+        return self._is_scanned.is_set()
+
+    @property
     def is_fetching(self) -> bool:
         return any(one.readers and not one.is_whole for one in self._fetches.values())
 
@@ -298,11 +303,11 @@ class ValueCache:
                 os.close(fetch.file)
 
     async def _create_file(self, name: str, fetch: Fetch) -> int | None:
-        if not self._is_scanned.is_set():
+        if not self.is_scanned:
             with trio.move_on_after(_SCAN_WAIT_SECONDS):
                 await self._is_scanned.wait()
         # A value of the history must not replace the file of the present one.
-        if not self._is_scanned.is_set() or self._cacheable_row(fetch.at) != fetch.row:
+        if not self.is_scanned or self._cacheable_row(fetch.at) != fetch.row:
             return None
         return self.files.create(name, fetch.at, fetch.cipher.object_bytes)
 

@@ -16,6 +16,7 @@ from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.core.transaction.apply import current_ms_of
+from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.token_check import TokenChecker
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -34,6 +35,7 @@ class CurrentView:
     def __init__(self, replica: Replica, token_checker: TokenChecker) -> None:
         self.replica = replica
         self.token_checker = token_checker
+        self.cache = CacheReads(replica.data_directory)  # for the values that the store lacks
         self.view: View | None = None
 
     def open(self) -> View:

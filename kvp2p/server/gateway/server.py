@@ -32,7 +32,6 @@ from kvp2p.core.limits import HTTP_ACCEPTS_MAX, UPLOADS_MAX
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.audit.audit_log import AuditLog
-from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.server.config import API_SOCKET_FILE, NodeConfig
 from kvp2p.server.gateway.connection.connection import Connection
@@ -120,8 +119,7 @@ class Gateway:
             nursery, view, resume_queue.resume_all, self._rules, places, self.streams.steps
         )
         counters = Counters()
-        self.cache = CacheReads(replica.data_directory)
-        values = ValueResponses(view, self.streams, self.cache, delayed)
+        values = ValueResponses(view, self.streams, delayed)
         memory = BodyMemory(uploads_max=UPLOADS_MAX // config.gateways)
         self._watchers = Watchers(view, self._rules, lambda: node_lag_s(node), places)
         self._key_waits = KeyWaits(view)
@@ -342,5 +340,5 @@ class Gateway:
 
     def _report(self) -> None:
         counters = self.context.counters.samples() | self._watchers.samples() | problem_samples()
-        counters |= self.cache.samples()
+        counters |= self.context.batch.view.cache.samples()
         self.context.node.report({**counters, **self._rules.samples(), **self._audit.samples()})

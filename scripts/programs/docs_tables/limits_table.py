@@ -57,6 +57,7 @@ SECTIONS: Final = {
     "At the same time, in one gateway": {
         "HTTP_CONNECTIONS_MAX": "connections (a setting)",
         "HTTP_STREAMS_MAX": "downloads of large values",
+        "HTTP_MISS_STREAMS_MAX": "more such downloads, of values that were not cached",
         "HTTP_BODY_BYTES_HELD_MAX": "bodies of requests in memory",
         "HTTP_BULK_CACHED_BYTES_MAX": "cached values that bulk gets hold in memory",
         "HTTP_FORWARDED_MAX": "requests for administration and for bulk routes",

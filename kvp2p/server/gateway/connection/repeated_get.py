@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvp2p.core.data.entry import is_value
+from kvp2p.core.data.entry import is_object, is_value
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.request.client_address import is_from_proxy
 from kvp2p.server.gateway.request.exchange import BINDING, REFUSALS, Exchange
 from kvp2p.server.gateway.request.parser import check_head, known_lines_of
+from kvp2p.server.gateway.response.values import cached_head
 from kvp2p.server.http.path_decoding import decode_key
 
 # The characters of a path segment (RFC 3986, section 3.3).
@@ -83,12 +84,22 @@ class RepeatedGet:
                 value_format.is_outdated is not None and value_format.is_outdated()
             ):
                 return None
-            row = view.visible_row(self._namespace, decode_key(key))
+            key = decode_key(key)
+            row = view.visible_row(self._namespace, key)
+            if row is not None and not is_value(row):
+                return self._hit(key, row) if is_object(row) else None
         except REFUSALS:
             return None
         if row is None:
             return value_format.missing(self._exchange)
-        return value_format.response(row) if is_value(row) else None
+        return value_format.response(row)
+
+    def _hit(self, key: bytes, row: bytes) -> bytes | None:
+        """Return the response if the cache has the value, and it needs no stream."""
+        read = self._view.cache.open((self._namespace, key), row)
+        content = read.next_chunk() if read.chunks == 1 and read.try_hit() else None
+        read.close()
+        return content and cached_head(self._format, row, is_hit=True) + content
 
     def _has_same_known_headers(self, data: bytes, headers: bytes) -> bool:
         """Return whether `data` is one valid head, with these `headers`. Raises RequestError."""

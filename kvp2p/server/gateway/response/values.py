@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from binascii import hexlify
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from io import BytesIO
 from typing import Final
 
@@ -23,8 +23,13 @@ from kvp2p.core.data.entry import (
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RequestError, StoreCorrupt, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.limits import CACHE_READ_ATTEMPTS_MAX, CHUNK_BYTES, HTTP_RESPONSE_BUFFER_BYTES_MAX
-from kvp2p.server.cache.reads import CacheRead, CacheReads
+from kvp2p.core.limits import (
+    CACHE_READ_ATTEMPTS_MAX,
+    CHUNK_BYTES,
+    HTTP_MISS_STREAMS_MAX,
+    HTTP_RESPONSE_BUFFER_BYTES_MAX,
+)
+from kvp2p.server.cache.reads import CacheRead
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.request.exchange import REFUSALS, Exchange, Response, ValueFormat
 from kvp2p.server.gateway.response.delayed import DelayedResponses
@@ -51,8 +56,9 @@ class ValueResponses:
 
     view: CurrentView
     streams: ValueStreams
-    cache: CacheReads
     delayed: DelayedResponses
+    # A slow source must not use up the streams that hits need.
+    miss_streams: ValueStreams = field(default_factory=lambda: ValueStreams(HTTP_MISS_STREAMS_MAX))
 
     def get(
         self, exchange: Exchange, at: RowKey, value_format: ValueFormat, attempt: int = 1
@@ -110,13 +116,13 @@ class ValueResponses:
     ) -> Response | None:
         if exchange.method == b"HEAD":
             return value_format.response(row, row_value_bytes(row))
-        read = self.cache.open(at, row)
+        read = self.view.cache.open(at, row)
         if read.try_hit():
             return self._cached_response(exchange, at, row, value_format, read)
         read.close()
 
         async def fetch() -> Response | None:
-            read = self.cache.open(at, row)
+            read = self.view.cache.open(at, row)
             self.view.close()
             try:
                 await read.wait()
@@ -140,9 +146,8 @@ class ValueResponses:
         head = cached_head(value_format, row, is_hit=read.is_hit)
         try:
             if read.chunks > 1:
-                stream = self.streams.open(
-                    self.view.holder(exchange.authorization), at, lambda: read
-                )
+                streams = self.streams if read.is_hit else self.miss_streams
+                stream = streams.open(self.view.holder(exchange.authorization), at, lambda: read)
                 stream.head, stream.body_bytes, stream.wait = head, row_value_bytes(row), read.wait
                 return stream
         except REFUSALS:

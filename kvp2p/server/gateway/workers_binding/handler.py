@@ -148,7 +148,7 @@ class BindingHandler:
         holder = self.view.holder(exchange.authorization)
         stream = self.values.streams.open(holder, (namespace, b"many keys"), lambda: values)
         self.view.hand_over()
-        await values.fetch(stream, self.values.cache, holder)
+        await values.fetch(stream, self.view.cache, holder)
         await stream.check(values.require_json())
         stream.head = json_stream_head(is_framed=is_framed)
         stream.body_bytes = values.value_bytes
