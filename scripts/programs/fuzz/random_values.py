@@ -166,6 +166,8 @@ class ValueGenerator:
     def _body(self) -> tuple[Kind, bytes]:
         if self.chance(0.7):
             return Kind.VALUE, self.one_of(b"", b"value", b"x" * 1_000)
+        if self.chance(0.2):
+            return Kind.OBJECT, self.chunk_list() + self.one_of(bytes(52), b"\xff" * 52)
         return Kind.CHUNKED, self.chunk_list()
 
     def chunk_list(self) -> bytes:
@@ -281,4 +283,5 @@ class ValueGenerator:
             if_version,
             expires_in,
             is_chunked=kind is Kind.CHUNKED,
+            is_object=kind is Kind.OBJECT,
         )

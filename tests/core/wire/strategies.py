@@ -123,6 +123,11 @@ chunk_lists = st.lists(chunk_ids, min_size=1, max_size=5).map(
 
 
 @st.composite
+def object_bodies(draw: st.DrawFn) -> bytes:
+    return encode_chunk_list(draw(chunk_lists)) + draw(st.binary(min_size=52, max_size=52))
+
+
+@st.composite
 def rows(draw: st.DrawFn) -> bytes:
     expires_at, version = draw(u64), draw(positions.filter(version_stamp))
     if draw(st.booleans()):
@@ -131,6 +136,8 @@ def rows(draw: st.DrawFn) -> bytes:
         return encode_row(
             Kind.CHUNKED, encode_chunk_list(draw(chunk_lists)), draw(metadata), expires_at, version
         )
+    if draw(st.booleans()):
+        return encode_row(Kind.OBJECT, draw(object_bodies()), draw(metadata), expires_at, version)
     return encode_row(
         Kind.VALUE, draw(st.binary(max_size=300)), draw(metadata), expires_at, version
     )
@@ -193,7 +200,7 @@ def puts(draw: st.DrawFn) -> Put:
     )
     is_chunked = draw(st.booleans())
     namespace, key = draw(places)
-    return Put(
+    put = Put(
         namespace=namespace,
         key=key,
         value=encode_chunk_list(draw(chunk_lists)) if is_chunked else draw(st.binary(max_size=300)),
@@ -205,6 +212,11 @@ def puts(draw: st.DrawFn) -> Put:
         is_chunked=is_chunked,
         is_atomic=not is_chunked and draw(st.booleans()),  # large values cannot be atomic
     )
+    if put.is_atomic or draw(st.booleans()):
+        return put
+    if draw(st.booleans()):
+        return put._replace(to_bucket=True)
+    return put._replace(value=draw(object_bodies()), is_chunked=False, is_object=True)
 
 
 conditions: st.SearchStrategy[tuple[Condition, Version | None]] = st.one_of(

@@ -1,0 +1,257 @@
+"""Clients of a real node, whose namespace `menu` stores its values in a directory."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+
+from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_DEFAULT as THRESHOLD
+from kvp2p.core.limits import CHUNK_BYTES, HTTP_STREAMS_MAX, INLINE_VALUE_BYTES_MAX
+from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.waiting import WAIT_S, wait_until
+
+pytestmark = pytest.mark.slow
+STATUS = "CF-Cache-Status"
+
+
+class Node:
+    def __init__(self, cluster: EdgeCluster, bucket: Path, http: httpx.Client) -> None:
+        self.cluster, self.bucket, self.http = cluster, bucket, http
+        self.rest = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{cluster.menu}"
+        cluster.admin.admin("PUT", "/bucket", {"url": bucket.as_uri()})
+        self.set_storage(cluster.menu, "bucket")
+
+    def set_storage(self, namespace: str, storage: str) -> None:
+        self.cluster.admin.admin("PUT", f"/namespaces/{namespace}/storage", {"storage": storage})
+
+    def objects(self) -> set[Path]:
+        return {one for one in self.bucket.glob("*/objects/*/*") if "#" not in one.name}
+
+    def put(self, key: str, value: bytes, namespace: str = "menu") -> set[Path]:
+        """Write a value, and return the new objects."""
+        before = self.objects()
+        self.http.put(f"/v1/{namespace}/{key}", content=value).raise_for_status()
+        return self.objects() - before
+
+    @contextmanager
+    def without_bucket(self) -> Iterator[None]:
+        away = self.bucket.rename(self.bucket.with_name("away"))
+        try:
+            yield
+        finally:
+            away.rename(self.bucket)
+
+    @contextmanager
+    def paused_bucket_process(self) -> Iterator[None]:
+        process = wait_until(lambda: self.cluster.member.pids()["bucket"])
+        os.kill(process, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(process, signal.SIGCONT)
+
+    def metric(self, name: str) -> float:
+        found = re.search(rf"^{name} (.*)$", self.http.get("/metrics").text, re.MULTILINE)
+        return float(found[1]) if found else 0
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    directory = tmp_path_factory.mktemp("bucket")
+    (directory / "bucket").mkdir()
+    with edge_cluster(directory) as cluster:
+        headers = {"Authorization": f"Bearer {cluster.member.token}"}
+        with httpx.Client(base_url=cluster.member.url, headers=headers, timeout=WAIT_S) as http:
+            yield Node(cluster, directory / "bucket", http)
+
+
+@pytest.mark.parametrize(
+    "size", [THRESHOLD + 1, INLINE_VALUE_BYTES_MAX + 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 1]
+)
+def test_value_above_the_threshold_is_one_encrypted_object_in_every_protocol(
+    node: Node, size: int
+) -> None:
+    value = os.urandom(size)
+    binding = {"X-KV-Namespace": node.cluster.menu}
+    for number, (path, headers) in enumerate(
+        [("/v1/menu/{}", {}), ("/{}?urlencoded=true", binding), (node.rest + "/values/{}", {})]
+    ):
+        before, target = node.objects(), path.format(f"{size}-{number}")
+        node.http.put(target, content=value, headers=headers).raise_for_status()
+        (stored,) = node.objects() - before
+        assert value[:16] not in stored.read_bytes()
+        reads = [node.http.get(target, headers=headers) for _ in range(3)]
+        assert [one.headers[STATUS] for one in reads] == ["MISS", "HIT", "HIT"]
+        assert all(one.content == value for one in reads)
+        assert {*reads[0].headers} == {*reads[2].headers}
+
+
+def test_small_values_and_those_of_local_namespaces_stay_in_the_store(node: Node) -> None:
+    assert not node.put("small", bytes(THRESHOLD))
+    assert not node.put("large", bytes(CHUNK_BYTES + 1), "secrets")
+
+
+def test_only_a_miss_and_a_write_of_an_object_need_the_bucket(node: Node) -> None:
+    http, value = node.http, os.urandom(100_000)
+    for key in ("down/hit", "down/miss"):
+        node.put(key, value)
+    http.get("/v1/menu/down/hit")
+    with node.without_bucket():
+        head = http.head("/v1/menu/down/miss")
+        assert (head.status_code, head.headers["Content-Length"]) == (200, "100000")
+        same = {"If-None-Match": head.headers["ETag"]}
+        assert http.get("/v1/menu/down/miss", headers=same).status_code == 304
+        assert http.get("/v1/menu/down/absent").status_code == 404
+        assert len(http.get("/v1/menu?prefix=down/").json()["keys"]) == 2
+        assert http.get("/v1/menu/down/hit").content == value
+        with http.stream("GET", "/v1/menu?watch&prefix=down/miss&values") as events:
+            assert '"size":100000' in next(one for one in events.iter_lines() if "key" in one)
+        assert http.put("/v1/secrets/local", content=value).status_code == 200
+        binding = {"X-KV-Namespace": node.cluster.menu}
+        for failed in (
+            http.get("/v1/menu/down/miss"),
+            http.get("/down%2Fmiss?urlencoded=true", headers=binding),
+            http.get(node.rest + "/values/down%2Fmiss"),
+            http.post("/bulk/get", json={"keys": ["down/miss"]}, headers=binding),
+            http.post(node.rest + "/bulk/get", json={"keys": ["down/miss"]}),
+            http.put("/v1/menu/down/hit", content=b"x" * 20_000),
+        ):
+            assert failed.status_code == 503, failed.request
+            assert "Retry-After" in failed.headers, failed.request
+            assert str(node.bucket) not in failed.text
+    assert http.get("/v1/menu/down/miss").content == http.get("/v1/menu/down/hit").content == value
+
+
+def test_object_that_is_missing_short_or_changed_is_never_served(node: Node) -> None:
+    value = os.urandom(2 * CHUNK_BYTES)
+    (stored,) = node.put("damaged", value)
+    content = stored.read_bytes()
+    for damaged, why in (
+        (None, "is missing"),
+        (content[:99], "too short"),
+        (content[::-1], "changed"),
+    ):
+        stored.unlink() if damaged is None else stored.write_bytes(damaged)
+        failed = node.http.get("/v1/menu/damaged")
+        assert (failed.status_code, failed.json()["error"]["code"]) == (503, "value_unavailable")
+        assert why in failed.text
+    stored.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+    with pytest.raises(httpx.TransportError):  # the head has left before the damage is found
+        node.http.get("/v1/menu/damaged")
+    stored.write_bytes(content)
+    assert node.http.get("/v1/menu/damaged").content == value
+
+
+def test_hits_and_local_writes_pass_misses_that_wait(node: Node) -> None:
+    value = os.urandom(2 * CHUNK_BYTES)
+    for key in ("waits/hit", "waits/miss"):
+        node.put(key, value)
+    node.http.get("/v1/menu/waits/hit")
+    path = "/v1/menu/waits/miss"
+    with ThreadPoolExecutor(20) as pool:
+        with node.paused_bucket_process():
+            misses = [pool.submit(node.http.get, path) for _ in range(20)]
+            assert node.http.get("/v1/menu/waits/hit").content == value
+            assert not node.put("waits", value, "secrets")
+            assert not any(one.done() for one in misses)
+        assert all(one.result().content == value for one in misses)
+
+
+def test_misses_that_are_under_way_leave_the_streams_to_hits(node: Node) -> None:
+    value, member = os.urandom(20 * CHUNK_BYTES), node.cluster.member
+    node.put("streams/hit", value)
+    node.put("streams/miss", value)
+    node.http.get("/v1/menu/streams/hit")
+    request = b"GET /v1/menu/streams/miss HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer %b\r\n\r\n"
+    address, count = ("127.0.0.1", member.config.data_port), HTTP_STREAMS_MAX // 2 + 1
+    with ExitStack() as stack:
+        readers = [
+            stack.enter_context(socket.create_connection(address, WAIT_S)) for _ in range(count)
+        ]
+        with node.paused_bucket_process():
+            for one in readers:
+                one.sendall(request % member.token.encode())
+            node.http.get("/healthz")  # so the gateway has seen the misses
+        assert {one.recv(12) for one in readers} == {b"HTTP/1.1 200"}
+        assert node.http.get("/v1/menu/streams/hit").content == value
+
+
+def test_reader_gets_the_newer_value_if_the_one_that_it_waits_for_is_lost(node: Node) -> None:
+    (stored,) = node.put("replaced", bytes(77_777))
+    stored.unlink()
+    with ThreadPoolExecutor(1) as pool:
+        before = node.metric("kvp2p_cache_miss_bytes_total")
+        with node.paused_bucket_process():
+            read = pool.submit(node.http.get, "/v1/menu/replaced")
+            wait_until(lambda: node.metric("kvp2p_cache_miss_bytes_total") >= before + 77_777)
+            node.put("replaced", b"newer")
+        assert read.result().content == b"newer"
+
+
+def test_refused_write_leaves_no_object(node: Node) -> None:
+    node.put("taken", b"small")
+    before, condition = node.objects(), {"If-None-Match": "*"}
+    assert (
+        node.http.put("/v1/menu/taken", content=bytes(50_000), headers=condition).status_code == 412
+    )
+    wait_until(lambda: node.objects() == before)
+
+
+@pytest.mark.parametrize("size", [20_000, 100_000])
+def test_write_that_meets_a_change_to_local_storage_is_stored_locally(
+    node: Node, size: int
+) -> None:
+    title, value = f"changes-{size}", os.urandom(size)
+    namespace = node.cluster.admin.create_namespace(title).id
+    node.set_storage(namespace, "bucket")
+    with ThreadPoolExecutor(1) as pool:
+        with node.paused_bucket_process():
+            write = pool.submit(node.http.put, f"/v1/{title}/key", content=value)
+            node.put("other", b"small", title)
+            node.set_storage(namespace, "local")
+        assert write.result().status_code == 200
+    with node.without_bucket():
+        read = node.http.get(f"/v1/{title}/key")
+    assert (read.content, read.headers.get(STATUS)) == (value, None)
+
+
+def test_pipelined_writes_keep_their_order_on_both_ways_to_the_leader(node: Node) -> None:
+    member, sizes = node.cluster.member, [5, 20_000, 5, 5, 20_000, 20_000, 50_000, 5]
+    head = b"PUT /v1/menu/ordered HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer %b\r\n"
+    head = head % member.token.encode() + b"Content-Length: %d\r\n\r\n"
+    received = b""
+    with socket.create_connection(("127.0.0.1", member.config.data_port), WAIT_S) as connection:
+        connection.sendall(b"".join(head % size + bytes(size) for size in sizes))
+        while len(versions := re.findall(rb'{"version":"(\w+)"}', received)) < len(sizes):
+            received += connection.recv(65_536)
+            assert b"error" not in received
+    assert versions == sorted(set(versions))
+
+
+def test_bulk_write_uploads_its_values_and_bulk_gets_return_them(node: Node) -> None:
+    values = {f"bulk/{size}": os.urandom(size // 2).hex() for size in (10, 17_000, 18_000, 600_000)}
+    before, items = node.objects(), [{"key": key, "value": one} for key, one in values.items()]
+    node.http.put(node.rest + "/bulk", json=items).raise_for_status()
+    assert len(node.objects() - before) == 3
+    asked, binding = {"keys": [*values, "absent"]}, {"X-KV-Namespace": node.cluster.menu}
+    expected = values | {"absent": None}
+    assert node.http.post("/bulk/get", json=asked, headers=binding).json() == expected
+    assert (
+        node.http.post(node.rest + "/bulk/get", json=asked).json()["result"]["values"] == expected
+    )
+
+
+def test_watch_with_values_and_the_history_return_the_values_of_objects(node: Node) -> None:
+    admin, values = node.cluster.admin, [os.urandom(20_000), os.urandom(20_000)]
+    versions = [admin.put("menu", "watched", value) for value in values]
+    assert next(iter(admin.watch("menu", "watched", values=True))).value == values[1]
+    assert node.http.get(f"/v1/menu/watched?version={versions[0]}").content == values[0]
