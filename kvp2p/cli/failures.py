@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 
 NOT_FOUND: Final = 1
 DAMAGED: Final = 1  # only for `scrub`, `encrypt` and `archive verify`
-NOT_WELL: Final = 1  # only for `status`: writes are possible, but there is a problem
+NOT_WELL: Final = 1  # for the commands that show or await a state: there is a problem
 USAGE: Final = 2
 REFUSED: Final = 3
 UNKNOWN: Final = 4

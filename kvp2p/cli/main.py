@@ -24,6 +24,7 @@ from typer.core import TyperCommand
 from kvp2p.cli.commands import (
     archive,
     backups,
+    bucket,
     cluster,
     dev,
     edges,
@@ -115,9 +116,14 @@ _add_command(group, "status", archive.status, only_reads=True)
 _add_command(group, "verify", archive.verify, only_reads=True)
 _add_command(group, "stop", archive.stop)
 
-group = _add_group("namespace", "Create, list, delete and undelete namespaces.")
+group = _add_group("bucket", "Keep large values in an object store, and only cache them on nodes.")
+_add_command(group, "set", bucket.change)
+_add_command(group, "status", bucket.status, only_reads=True)
+
+group = _add_group("namespace", "Create, list, delete and undelete namespaces; move their values.")
 _add_command(group, "create", namespaces.create)
 _add_command(group, "list", namespaces.list_namespaces, only_reads=True)
+_add_command(group, "set-storage", namespaces.set_storage)
 _add_command(group, "delete", namespaces.delete)
 _add_command(group, "undelete", namespaces.undelete)
 _add_command(group, "keep-deleted", namespaces.keep_deleted)

@@ -134,6 +134,20 @@ def count_progress(
 
 
 @contextmanager
+def text_progress() -> Iterator[Callable[[str], None]]:
+    """Show a line about work of unknown length if stderr is a terminal. Yields the function that
+    replaces the line.
+    """
+    if not sys.stderr.isatty():
+        yield lambda _text: None
+        return
+    from rich import console, text
+
+    with console.Console(stderr=True).status("") as line:
+        yield lambda new: line.update(text.Text(shown(new)))
+
+
+@contextmanager
 def exit_code_kept(code: int, message: str) -> Iterator[None]:
     """If the body of the `with` cannot print, raise Failure with the exit code `code`. If `code` is
     0, raise NotPrinted instead. The error text begins with `message`.

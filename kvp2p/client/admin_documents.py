@@ -133,6 +133,39 @@ class ArchiveStatus(Struct, kw_only=True):
     problem: str = ""
 
 
+class NamespaceStorage(Struct, kw_only=True):
+    """Where a namespace stores its values: `local`, or above `threshold_bytes` in the `bucket`."""
+
+    id: str
+    title: str
+    storage: str
+    threshold_bytes: int = 0
+    is_moving: bool = False
+
+
+class BucketStatus(Struct, kw_only=True):
+    """The bucket of a cluster, and the namespaces that use it or still move values out of it.
+
+    The numbers of objects are those of the last sweep. It has ended at the unix time `swept_ms`.
+    """
+
+    url: str = ""
+    folder: str = ""  # of the present epoch
+    keep_s: int = 0
+    effective_keep_s: int = 0  # at least the retention of the archive
+    is_copying: bool = False  # the folder may lack objects that the epoch has inherited
+    copied_objects: int = 0
+    moved_values: int = 0  # by the present move
+    moved_bytes: int = 0
+    swept_ms: int = 0
+    objects: int = 0
+    stored_bytes: int = 0
+    unused_objects: int = 0
+    unused_bytes: int = 0
+    problem: str = ""
+    namespaces: list[NamespaceStorage] = []
+
+
 class NodeStatus(Struct, kw_only=True):
     """The state of one node: `/admin/v1/status`. A text that names a problem is "" without one."""
 
@@ -190,6 +223,7 @@ class NodeStatus(Struct, kw_only=True):
     disk_free_bytes: int = 0
     encryption: EncryptionStatus = field(default_factory=EncryptionStatus)
     archive: ArchiveStatus | None = None
+    bucket: BucketStatus | None = None
     # Other nodes
     peers: list[PeerStatus] = []
     members: list[LinkedMember] = []

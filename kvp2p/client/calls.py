@@ -286,7 +286,10 @@ class Calls:
     def namespaces(self, *, linearizable: bool = False) -> Plan[tuple[Namespace, ...]]:
         """Return the namespaces that the token may see. `linearizable` works as in `get`."""
         document = _document((yield from self._nodes.read("/v1", linearizable=linearizable)))
-        return tuple(Namespace(one["id"], one["title"]) for one in document["namespaces"])
+        return tuple(
+            Namespace(one["id"], one["title"], bucket_threshold=one.get("bucket_threshold", 0))
+            for one in document["namespaces"]
+        )
 
     def create_namespace(self, title: str) -> Plan[Namespace]:
         """Create a namespace, or return the one that has this title."""

@@ -28,13 +28,15 @@ class WrittenVersion(str):  # noqa: SLOT000  a subclass of str can have no slot
 class Namespace:
     """A namespace. `created` is true only if this request created it.
 
-    Only the result of `create_namespace` has a `version`.
+    Only the result of `create_namespace` has a `version`. Only those of `namespaces` have a
+    `bucket_threshold`: values of more bytes are stored in the bucket. 0 means that all are local.
     """
 
     id: str
     title: str
     created: bool = False
     version: str = field(default="", compare=False)
+    bucket_threshold: int = 0
 
 
 class Found:

@@ -10,11 +10,13 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final, Literal, TypeVar
 
 import typer
+from msgspec import structs
 
-from kvp2p.cli.failures import REFUSED, Failure, refused, usage
+from kvp2p.cli.commands.bucket import require_bucket, wait_for_move
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.times import parse_duration_s
@@ -23,36 +25,155 @@ from kvp2p.client.admin_documents import (
     AccountList,
     DeletedNamespace,
     DeletedNamespaceList,
+    NamespaceStorage,
     SettingsInfo,
 )
 from kvp2p.client.documents import Namespace
+from kvp2p.client.status.bucket import shown_storage
 from kvp2p.client.status.quotas import used_of_quota
 from kvp2p.client.status.wording import counted, shown_duration, shown_size
-from kvp2p.core.limits import KEEP_DELETED_S_MAX
+from kvp2p.core.limits import (
+    BUCKET_THRESHOLD_BYTES_MAX,
+    BUCKET_THRESHOLD_BYTES_MIN,
+    KEEP_DELETED_S_MAX,
+)
 
 _Named = TypeVar("_Named", bound=Namespace | DeletedNamespace)
 _QUOTAS: Final = ("bytes", "keys", "tokens", "namespaces")
 _AMOUNT: Final = re.compile(r"([0-9]{1,16}) ?(?:([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)
+_ID: Final = re.compile(r"[0-9a-fA-F]{32}")
+
+_Storage = Literal["local", "bucket"]
+_Threshold = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE",
+        help="Longer values go to the bucket: 1KiB to 32KiB. [default: 16KiB, or unchanged]",
+    ),
+]
 
 
 @with_session
 def create(
     session: Session,
     title: Annotated[str, typer.Argument(help="Title; unique in the account.")],
+    storage: Annotated[
+        _Storage | None, typer.Option(help="Where its large values are. [default: local]")
+    ] = None,
+    threshold: _Threshold = None,
 ) -> None:
     """Create a namespace and print its id. If the title exists, print the id of that namespace.
 
-    Example:
+    With --storage bucket, large values go to the object store of `kvp2p bucket set`, and nodes
+    only cache them. This needs an admin of the cluster. If the namespace exists with another
+    storage, the command fails.
+
+    Examples:
       kvp2p namespace create settings
+      kvp2p namespace create assets --storage bucket
     """
+    threshold_bytes = _parse_threshold(storage, threshold)
+    if storage == "bucket":
+        require_bucket(session)  # it also checks the token
     with session.client() as client:
         outcome = client.create_namespace(title)
+    if storage is not None and not outcome.created:
+        _require_storage(session, outcome, storage, threshold_bytes)
+    elif storage == "bucket":
+        _put_in_bucket(session, outcome, threshold_bytes)
     if session.as_json:
         print_json({"id": outcome.id, "title": outcome.title, "created": outcome.created})
         return
     sys.stdout.write(outcome.id + "\n")
     if not outcome.created:
         say("The namespace existed already.")
+
+
+def _require_storage(
+    session: Session, namespace: Namespace, storage: _Storage, threshold_bytes: int | None
+) -> None:
+    with session.client() as client:
+        known = client.namespaces(linearizable=True)
+    present = _choose(namespace.id, known, "namespace").bucket_threshold
+    if bool(present) != (storage == "bucket") or threshold_bytes not in (None, present):
+        message = f"{namespace.title!r} exists, and its storage is {shown_storage(present)}"
+        advice = "Nothing was changed. To move its values: kvp2p namespace set-storage --help"
+        raise Failure(REFUSED, "title_taken", message, advice)
+
+
+def _put_in_bucket(session: Session, new: Namespace, threshold_bytes: int | None) -> None:
+    """Set the storage of a new namespace. Delete the namespace if that is refused."""
+    try:
+        _change_storage(session, new.id, "bucket", threshold_bytes)
+    except Failure as failure:
+        advice, failure.advice = (
+            failure.advice,
+            f"The namespace was created. Run: kvp2p namespace set-storage {new.id} bucket",
+        )
+        if failure.status != UNKNOWN:
+            with suppress(Failure), session.client() as client:
+                client.delete_namespace(new.id)
+                failure.advice = advice
+        raise
+
+
+@with_session
+def set_storage(
+    session: Session,
+    namespace: Annotated[str, typer.Argument(help="Title, or the id in any account.")],
+    storage: Annotated[_Storage, typer.Argument(help="Where its large values will be.")],
+    threshold: _Threshold = None,
+    no_wait: Annotated[
+        bool, typer.Option("--no-wait", help="Do not wait for the end of the move.")
+    ] = False,
+) -> None:
+    """Move the large values of a namespace to the bucket, or back to the disks of all members.
+
+    Only an admin of the cluster can do this. Reads and writes go on, and new values go to the new
+    place at once. Each moved key gets a new version, so watchers see it, and a write with the
+    condition of its old version fails. For `local`, each member needs room for all values.
+
+    The cluster does the move. It continues after Ctrl-C, and `kvp2p bucket status` shows it. The
+    exit code is 1 if the storage is set, but the move is stuck or the wait was interrupted.
+
+    Examples:
+      kvp2p namespace set-storage media bucket
+      kvp2p namespace set-storage media bucket --threshold 4KiB --no-wait
+      kvp2p namespace set-storage media local
+    """
+    threshold_bytes = _parse_threshold(storage, threshold)
+    if not _ID.fullmatch(namespace):
+        with session.client() as client:
+            namespace = _choose(namespace, client.namespaces(linearizable=True), "namespace").id
+    found = _change_storage(session, namespace, storage, threshold_bytes)
+    text = f"The storage of {found.title!r} is {shown_storage(found.threshold_bytes)}."
+    if found.is_moving:
+        if not session.as_json:
+            say(f"{text} Each key whose value moves gets a new version.")
+        text = "The values are moving. `kvp2p bucket status` shows the progress."
+        if not no_wait:
+            wait_for_move(session, found.id)
+            found, text = structs.replace(found, is_moving=False), "All values have moved."
+    report(session, found, text)
+
+
+def _change_storage(
+    session: Session, namespace_id: str, storage: _Storage, threshold_bytes: int | None
+) -> NamespaceStorage:
+    asked = {"storage": storage, "threshold_bytes": threshold_bytes}
+    return session.ask(NamespaceStorage, "PUT", f"/namespaces/{namespace_id}/storage", asked)
+
+
+def _parse_threshold(storage: _Storage | None, text: str | None) -> int | None:
+    if text is None:
+        return None
+    if storage != "bucket":
+        usage("--threshold is only for the storage bucket")
+    size = _amount(match) if (match := _AMOUNT.fullmatch(text)) else 0
+    least, most = BUCKET_THRESHOLD_BYTES_MIN, BUCKET_THRESHOLD_BYTES_MAX
+    if not least <= size <= most:
+        usage(f"invalid --threshold {text!r}: it must be {shown_size(least)} to {shown_size(most)}")
+    return size
 
 
 @with_session
@@ -62,7 +183,7 @@ def list_namespaces(
         bool, typer.Option("--deleted", help="List those that can be undeleted instead.")
     ] = False,
 ) -> None:
-    """List the namespaces that the token may see.
+    """List the namespaces that the token may see, and where they store their values.
 
     Examples:
       kvp2p namespace list
@@ -74,9 +195,11 @@ def list_namespaces(
     with session.client() as client:
         found = client.namespaces()
     if session.as_json:
-        print_json({"namespaces": [{"id": one.id, "title": one.title} for one in found]})
+        fields = ("id", "title", "bucket_threshold")
+        print_json({"namespaces": [{name: getattr(one, name) for name in fields} for one in found]})
     else:
-        print_table(("ID", "TITLE"), [(one.id, one.title) for one in found], folds="TITLE")
+        rows = [(one.id, one.title, shown_storage(one.bucket_threshold)) for one in found]
+        print_table(("ID", "TITLE", "STORAGE"), rows, folds="TITLE")
 
 
 def _list_deleted(session: Session) -> None:
@@ -307,6 +430,10 @@ def _parse_amount(name: str, text: str) -> int | None:
     if match is None or (match[2] and name != "bytes"):
         expected = "a size such as 10GiB" if name == "bytes" else "a whole number"
         usage(f"invalid --{name} {text!r}: it must be {expected}, or the word default")
+    return _amount(match)
+
+
+def _amount(match: re.Match[str]) -> int:
     power = "KMGT".index(match[2].upper()) + 1 if match[2] else 0
     factor: int = (1024 if match[3] else 1000) ** power
     return int(match[1]) * factor

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from kvp2p.client.admin_documents import EdgeTotals, MemberReport, NodeStatus
 from kvp2p.client.status import leadership
 from kvp2p.client.status.archive import archive_problem
+from kvp2p.client.status.bucket import bucket_remarks
 from kvp2p.client.status.edges import describe_edges
 from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
 from kvp2p.client.status.members import (
@@ -117,6 +118,8 @@ def remarks_about(
             problem = archive_problem(archive)
             age = f"is {shown_duration(archive.age_ms)} behind" if archive.age_ms else "is current"
             yield Remark(problem or f"The archive in {archive.url} {age}.", bool(problem))
+        if (bucket := one.status.bucket) is not None:
+            yield from (Remark(*line) for line in bucket_remarks(bucket))
     yield from _disk_encryption(answered)
     yield from map(_fact, _next_expiry(answered))
     if answered and not are_writes_possible(answered):

@@ -25,6 +25,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, Version, versio
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_DEFAULT
 
 BUCKET_KEY: Final = b"bucket"
+MARKER_PREFIX: Final = "kvp2p-values-"
 
 
 class BucketProgress(Struct, frozen=True, omit_defaults=True):
@@ -58,12 +59,16 @@ class BucketRow(Struct, frozen=True, omit_defaults=True):
 
     keep_s     how long an object stays after the last row has named it
     cutoff_ms  the leader refuses rows whose objects were uploaded earlier [B2]. It never falls
+    marker     the name of an empty object. If the bucket is used, a new URL must have it too
+    is_used    a namespace has chosen the bucket at some time
     """
 
     url: str
     keep_s: int = BUCKET_KEEP_SECONDS_DEFAULT
     cutoff_ms: int = 0
     progress: BucketProgress = BucketProgress()
+    marker: str = ""
+    is_used: bool = False
 
 
 @lru_cache(maxsize=8)  # each write and each fetch of an object reads the row

@@ -40,6 +40,8 @@ reads the store.
     GET    /admin/v1/authority                admin       the certificates that clients must trust
     POST   /admin/v1/authority/rotate         admin       replaces the certificate authority
     PUT    /admin/v1/archive                  admin       starts the archive; DELETE stops it
+    GET    /admin/v1/bucket                   admin       the state of the bucket; PUT sets it
+    PUT    /admin/v1/namespaces/{id}/storage  admin       moves values to the bucket, or back
     any    /client/v4/...                     varies      see `cloudflare/route_table.py`
 """
 
@@ -62,7 +64,7 @@ from kvp2p.server.api import console_files
 from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
 from kvp2p.server.api.admin.archive import AdminArchive, archive_samples, archive_status
 from kvp2p.server.api.admin.authority import AdminAuthority
-from kvp2p.server.api.admin.bucket import AdminBucket
+from kvp2p.server.api.admin.bucket import AdminBucket, bucket_status
 from kvp2p.server.api.admin.cluster import AdminCluster
 from kvp2p.server.api.admin.edges import AdminEdges, EdgeSurvey
 from kvp2p.server.api.admin.join_tokens import AdminJoinTokens
@@ -204,7 +206,11 @@ class Api:
                 "/admin/v1/namespaces/{namespace_id}/storage",
                 PUT=(bucket.change_storage, audit_log.CHANGE_STORAGE),
             ),
-            route("/admin/v1/bucket", PUT=(bucket.change, audit_log.CHANGE_BUCKET)),
+            route(
+                "/admin/v1/bucket",
+                GET=(bucket.show, SHOW_CLUSTER),
+                PUT=(bucket.change, audit_log.CHANGE_BUCKET),
+            ),
             route(
                 "/admin/v1/tokens",
                 GET=(tokens.list, audit_log.LIST_TOKENS),
@@ -282,7 +288,7 @@ class Api:
 
     async def _status(self) -> NodeStatus:
         status = await self._query_node("status", NodeStatus)
-        known = self._replica.namespaces()
+        known, status.bucket = self._replica.namespaces(), bucket_status(self._replica)
         with self._replica.view() as view:
             status.archive = archive_status(view.transaction)
             status.accounts = [account_info(view, one) for one in all_accounts(view)]

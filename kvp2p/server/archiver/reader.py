@@ -10,13 +10,12 @@ In and out: a `Bucket` and its key in. The caller provides the store. All calls 
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from kvp2p.client.status.wording import shown_time
 from kvp2p.client.steps import OnProgress
@@ -35,10 +34,16 @@ from kvp2p.core.archive.objects import (
     objects_in,
 )
 from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePlan, plan_restore
-from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged, StoreCorrupt
+from kvp2p.core.errors import ArchiveError, ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import LAST_POSITION, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
-from kvp2p.server.bucket.object_store import Bucket, has_other_key, key_fingerprint, unseal
+from kvp2p.server.bucket.object_store import (
+    Bucket,
+    has_other_key,
+    key_fingerprint,
+    repeated,
+    unseal,
+)
 from kvp2p.store.tables.layout import META
 from kvp2p.store.write_transaction import StoreWriteTransaction
 
@@ -46,7 +51,6 @@ _PARTS_DONE: Final = b"restored_parts"  # in the table `meta`, until the snapsho
 _DOWNLOADS_MAX: Final = 16
 _DOWNLOAD_BYTES_MAX: Final = 4 * ARCHIVE_OBJECT_BYTES
 _DAMAGED_OBJECTS_MAX: Final = 8  # that a restore tries to do without; guess
-_T = TypeVar("_T")
 
 
 class WritableStore(Protocol):
@@ -348,21 +352,10 @@ class ArchiveReader:
             pool.shutdown(wait=False, cancel_futures=True)
 
     def _list(self, folder: str) -> FolderListing:
-        return self.repeated(lambda: self.bucket.list(folder))
+        return repeated(lambda: self.bucket.list(folder), self._pauses_s)
 
     def _get(self, name: str, size: int) -> bytes | None:
-        return self.repeated(lambda: self.bucket.get(name, size))
-
-    def repeated(self, request: Callable[[], _T]) -> _T:
-        """Return the result of a request. Repeat it after errors that may pass."""
-        for pause_s in self._pauses_s:
-            try:
-                return request()
-            except BucketError as error:
-                if not error.retryable:
-                    raise
-                time.sleep(pause_s)
-        return request()
+        return repeated(lambda: self.bucket.get(name, size), self._pauses_s)
 
 
 def _parts_done(txn: StoreWriteTransaction) -> int:

@@ -4,7 +4,7 @@ Decides: which URLs name a bucket, how long a request may take, and the next ste
 Keeps true
 * Nothing leaves unencrypted. An object can be read only under its own name, so swapped objects are
   noticed like changed ones.
-* No request is repeated here, and none is conditional.
+* No request is conditional. Only `repeated` and `probe` send one again.
 In and out: all calls block, so an event loop makes them from threads. Errors are BucketError and
 ObjectDamaged. obstore is imported only when a bucket is opened.
 
@@ -17,7 +17,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Generator, Iterator, Sequence
+import secrets
+import time
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from hashlib import blake2b
@@ -40,6 +42,7 @@ from kvp2p.store.atomic_file import sync_directory
 REQUEST_SECONDS: Final = 10
 _SLOWEST_BYTES_PER_SECOND: Final = 50_000
 _AWAITED_SECONDS: Final = WRITE_TIMEOUT_MS_MAX // 2_000  # a write of 25 MiB has as long
+PROBE_PAUSES_SECONDS: Final = (0.2, 0.5)
 _FORMAT: Final = b"\x01"
 _HEAD_BYTES: Final = 33
 _NONCE: Final = bytes(12)
@@ -94,7 +97,7 @@ def checked_url(url: str) -> str:
     if not _URL.fullmatch(url) or has_dots or not url.isprintable() or len(url) > URL_CHARS_MAX:
         # Do not show the URL: it could have a password.
         raise ArchiveError(
-            "invalid URL of an archive; use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, "
+            "invalid URL of a bucket; use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, "
             f"az://CONTAINER/PREFIX or file:///ABSOLUTE/PATH, with at most {URL_CHARS_MAX} "
             "characters. Credentials and the address of the server belong in the environment"
         )
@@ -104,6 +107,28 @@ def checked_url(url: str) -> str:
 def directory_of(url: str) -> Path | None:
     """Return the directory that a `file://` URL names, or None for any other URL."""
     return Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
+
+
+def create_directory(url: str) -> None:
+    """Create the directory of a `file://` URL, if it is missing. Raises ArchiveError."""
+    if (directory := directory_of(url)) is not None:
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except OSError as error:
+            message = f"{directory} cannot be created: {error.strerror}. Choose another directory"
+            raise ArchiveError(message) from error
+
+
+def repeated(request: Callable[[], _T], pauses_s: Sequence[float] = PROBE_PAUSES_SECONDS) -> _T:
+    """Return the result of a request. Repeat it after errors that may pass."""
+    for pause_s in pauses_s:
+        try:
+            return request()
+        except BucketError as error:
+            if not error.retryable:
+                raise
+            time.sleep(pause_s)
+    return request()
 
 
 def request_seconds(size: int) -> int:
@@ -165,6 +190,20 @@ class ObjectStoreBucket:
             for folder in {Path(name).parent for name in names} - {Path()}:
                 with suppress(OSError):  # it is not empty
                     (self._directory / folder).rmdir()
+
+    def probe(self) -> None:
+        """Write, read and delete an object. Raises ArchiveError."""
+
+        def put() -> str:
+            self.put(name := f"probe-{secrets.token_hex(8)}", name.encode())
+            return name
+
+        name = repeated(put)
+        is_stored = self.get(name, 0) == name.encode()
+        self.delete([name])
+        if not is_stored:
+            message = f"{self.url} does not return what was stored. Use another object store"
+            raise ArchiveError(message)
 
     @contextmanager
     def _store(self, verb: str, seconds: int | None = REQUEST_SECONDS) -> Iterator[Any]:

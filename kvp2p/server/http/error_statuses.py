@@ -43,6 +43,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "bad_namespace": ErrorStatus(400, "the title or id of a namespace is invalid"),
     "bad_request": ErrorStatus(400, "a header or the body is invalid"),
     "bad_archive": ErrorStatus(400, "the member cannot use this bucket or key for the archive"),
+    "bad_bucket": ErrorStatus(400, "the cluster has no bucket for values, or cannot use this one"),
     "malformed_request": ErrorStatus(400, "the request is not valid HTTP"),
     "bad_expiry": ErrorStatus(400, "the expiry is invalid, or less than 60 s away"),
     "namespace_limit": ErrorStatus(400, "no more namespaces can be created"),

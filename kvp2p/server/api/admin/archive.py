@@ -9,7 +9,6 @@ Keeps true
 
 from __future__ import annotations
 
-import secrets
 import time
 from collections.abc import Callable
 from functools import lru_cache, partial
@@ -24,6 +23,7 @@ from starlette.responses import Response
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.core.archive.uploader import progress_of, waiting_since_ms
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow, archive_put
+from kvp2p.core.data.bucket_row import MARKER_PREFIX
 from kvp2p.core.data.entry import is_value, row_version
 from kvp2p.core.data.operations import Acknowledge, Delete, Operation, Put
 from kvp2p.core.data.system_rows import Permission
@@ -37,6 +37,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.transaction.system_state import bucket_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import json_response, read_object, require_acked
@@ -74,6 +75,7 @@ class AdminArchive:
 
         def changed(txn: ReadTransaction) -> Put:
             row, archive = txn.row(SYSTEM_NAMESPACE, ARCHIVE_KEY), archive_of(txn)
+            require_apart(url, bucket.url if (bucket := bucket_of(txn)) else None)
             if archive is None:
                 sealed = sealed_archive_key(credentials.cluster_key, key)
                 archive = ArchiveRow(url, sealed, ARCHIVE_RETENTION_SECONDS_DEFAULT)
@@ -94,16 +96,11 @@ class AdminArchive:
             with self._permissions.replica.view() as view:
                 changed(view.transaction)  # refuse before a request reaches the bucket
                 takes_default = asked.retention_s is None and not archive_of(view.transaction)
-            with trio.fail_after(_PROBE_SECONDS_MAX):
-                probe = partial(_probe, url, key, cluster, must_be_new=takes_default)
-                await trio.to_thread.run_sync(probe, abandon_on_cancel=True)
+            await run_probe(partial(_probe, url, key, cluster, must_be_new=takes_default))
             await write_row(request, self._permissions.replica, self._node, changed)
         except msgspec.ValidationError as error:
             message = f"invalid settings of an archive: {error}; see docs/http-api.md"
             raise RequestError("bad_request", message) from error
-        except trio.TooSlowError as error:
-            message = "the bucket answers too slowly. Check the object store, and try again"
-            raise RequestError("bad_archive", message) from error
         except ArchiveError as error:
             raise RequestError("bad_archive", str(error)) from error
         with self._permissions.replica.view() as view:
@@ -138,19 +135,33 @@ async def write_row(
         await node.read_index()
 
 
+def require_apart(url: str, other: str | None) -> None:
+    """Raise ArchiveError if the URLs of the archive and the bucket overlap. Either may be `url`."""
+    if other and (f"{url}/".startswith(f"{other}/") or other.startswith(f"{url}/")):
+        raise ArchiveError(
+            f"{url} overlaps with {other}. The archive and the values need separate prefixes, such "
+            "as s3://bucket/archive and s3://bucket/values"
+        )
+
+
+async def run_probe(probe: Callable[[], None]) -> None:
+    """Run the check of a bucket in a thread. Raises ArchiveError, also if it takes too long."""
+    with trio.move_on_after(_PROBE_SECONDS_MAX):
+        return await trio.to_thread.run_sync(probe, abandon_on_cancel=True)
+    raise ArchiveError("the bucket answers too slowly. Check the object store, and try again")
+
+
 def _probe(url: str, key: bytes, cluster: ClusterId, *, must_be_new: bool) -> None:
     """Raise ArchiveError unless this cluster can keep its archive in a bucket."""
     from kvp2p.server.archiver.reader import ArchiveReader
-    from kvp2p.server.bucket.object_store import ObjectStoreBucket, directory_of
+    from kvp2p.server.bucket import object_store
 
-    if (directory := directory_of(url)) is not None:
-        try:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except OSError as error:
-            message = f"{directory} cannot be created: {error.strerror}. Choose another directory"
-            raise ArchiveError(message) from error
-    bucket = ObjectStoreBucket(url)
-    reader = ArchiveReader(bucket, key, pauses_s=(0.2, 0.5))
+    object_store.create_directory(url)
+    bucket = object_store.ObjectStoreBucket(url)
+    reader = ArchiveReader(bucket, key, pauses_s=object_store.PROBE_PAUSES_SECONDS)
+    names = object_store.repeated(partial(bucket.list, "")).sizes
+    if any(name.startswith(MARKER_PREFIX) for name in names):
+        raise ArchiveError(f"{url} has the values of a cluster. Choose another prefix")
     for folder, (owner, _) in reader.epochs().items():
         if owner != cluster.hex():
             raise ArchiveError(
@@ -163,16 +174,7 @@ def _probe(url: str, key: bytes, cluster: ClusterId, *, must_be_new: bool) -> No
                 f"{url} has an earlier archive of this cluster, and the default retention might "
                 "remove objects that you need. Say with --retention-days how long they are kept"
             )
-
-    def put() -> str:
-        bucket.put(name := f"probe-{secrets.token_hex(8)}", name.encode())
-        return name
-
-    name = reader.repeated(put)
-    is_stored = bucket.get(name, 0) == name.encode()
-    bucket.delete([name])
-    if not is_stored:
-        raise ArchiveError(f"{url} does not return what was stored. Use another object store")
+    bucket.probe()
 
 
 def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:

@@ -97,7 +97,11 @@ class GetHandler:
                 "forbidden", f"the token {token.name!r} does not have the permission read"
             )
         seen = self.view.token_checker.namespaces(self.view.open(), token)
-        listed = [{"id": one.namespace.hex(), "title": one.title} for one in seen]
+        listed = [
+            {"id": one.namespace.hex(), "title": one.title}
+            | ({"bucket_threshold": one.bucket_threshold} if one.bucket_threshold else {})
+            for one in seen
+        ]
         return self.values.document(exchange, json_response(ascii_json({"namespaces": listed})))
 
     def why_incomplete(self, exchange: Exchange) -> str:

@@ -1,0 +1,144 @@
+"""`kvp2p bucket`: set and show the object store that has the large values of chosen namespaces.
+
+`namespaces.py` has the commands that choose these namespaces.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from dataclasses import replace
+from typing import Annotated, Final
+
+import typer
+
+from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.cli.output import say, text_progress
+from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.cli.times import parse_duration_s
+from kvp2p.client.admin_documents import BucketStatus
+from kvp2p.client.status.bucket import bucket_remarks, describe_bucket, shown_move
+from kvp2p.client.status.wording import shown_duration
+from kvp2p.core.errors import ArchiveError
+from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX, BUCKET_KEEP_SECONDS_MIN
+
+_SET_SECONDS_MAX: Final = 60.0  # the member checks the bucket
+_STUCK_SECONDS: Final = 15.0  # a move may fail this long before the wait ends; guess
+_POLL_SECONDS: Final = 0.2
+_MOVE_GOES_ON: Final = "The cluster continues the move. `kvp2p bucket status` shows it."
+
+
+@with_session
+def change(
+    session: Session,
+    bucket: Annotated[
+        str,
+        typer.Argument(metavar="URL", help="s3://, gs:// or az://BUCKET/PREFIX, or file:///PATH."),
+    ],
+    keep: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION",
+            help="How long an object stays after its last use. [default: 30 days, or unchanged]",
+        ),
+    ] = None,
+) -> None:
+    """Choose the object store in which namespaces can keep their large values.
+
+    No value goes there until you run `kvp2p namespace set-storage NAME bucket`, or create a
+    namespace with --storage bucket. Each value is encrypted. Use another prefix than the archive.
+
+    Each member takes the credentials from its own environment: for S3, AWS_ACCESS_KEY_ID,
+    AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. A directory must be the same one at
+    all members, for example on a network disk.
+
+    A backup has only the keys of these values. So it can be restored only within --keep. The
+    retention of the archive counts instead, if it is longer.
+
+    To change the URL of a bucket in use, copy all objects to the new URL, and run this command.
+    Then copy the objects that were written meanwhile, and run `kvp2p scrub --bucket`.
+
+    Examples:
+      kvp2p bucket set s3://bucket/values
+      kvp2p bucket set file:///mnt/nas/values --keep '7 days'
+    """
+    from kvp2p.server.bucket.object_store import checked_url
+
+    try:
+        url = checked_url(bucket)
+    except ArchiveError as error:
+        usage(str(error))
+    keep_s = None if keep is None else parse_duration_s(keep)
+    if keep_s is not None and not BUCKET_KEEP_SECONDS_MIN <= keep_s <= BUCKET_KEEP_SECONDS_MAX:
+        longest = shown_duration(1_000 * BUCKET_KEEP_SECONDS_MAX)
+        usage(f"invalid --keep {keep!r}: it must be {BUCKET_KEEP_SECONDS_MIN} s to {longest}")
+    before, patient = _status(session), replace(session, timeout_s=_SET_SECONDS_MAX)
+    found = patient.ask(dict[str, BucketStatus], "PUT", "/bucket", {"url": url, "keep_s": keep_s})
+    _show(session, found["bucket"])
+    if before is not None and before.url != url:
+        say(
+            f"Values that were written since your copy are still in {before.url}. Copy them too, "
+            "without deleting any object. Then run `kvp2p scrub --bucket`."
+        )
+
+
+@with_session
+def status(session: Session) -> None:
+    """Show the bucket, what the last sweep has found in it, and the namespaces that use it.
+
+    Exit codes: 0 it works; 1 there is none, or a sweep, a copy or a move is stuck.
+
+    Example:
+      kvp2p bucket status
+    """
+    found = require_bucket(session, NOT_FOUND)
+    _show(session, found)
+    if found.problem:
+        raise typer.Exit(NOT_WELL)
+
+
+def _status(session: Session) -> BucketStatus | None:
+    return session.ask(dict[str, BucketStatus | None], "GET", "/bucket")["bucket"]
+
+
+def require_bucket(session: Session, exit_code: int = REFUSED) -> BucketStatus:
+    """Return the status of the bucket. Raises Failure if the cluster has none."""
+    found = _status(session)
+    if found is None:
+        advice = "To set one: kvp2p bucket set --help"
+        raise Failure(exit_code, "no_bucket", "the cluster has no bucket", advice)
+    return found
+
+
+def _show(session: Session, found: BucketStatus) -> None:
+    if session.as_json:
+        print_json(found)
+        return
+    sys.stdout.writelines(f"{name:<10} {text}\n" for name, text in describe_bucket(found))
+    for text, _ in bucket_remarks(found):
+        say(text)
+
+
+def wait_for_move(session: Session, namespace_id: str) -> None:
+    """Show the progress of a namespace's move until it ends. Raises Failure if it is stuck."""
+    moved, stuck_at = -1, 0.0
+    try:
+        with text_progress() as show:
+            while True:
+                found = require_bucket(session)
+                if not any(one.is_moving and one.id == namespace_id for one in found.namespaces):
+                    return
+                if found.moved_values != moved or not found.problem:
+                    moved, stuck_at = found.moved_values, time.monotonic() + _STUCK_SECONDS
+                elif time.monotonic() > stuck_at:
+                    raise Failure(NOT_WELL, "move_stuck", found.problem)
+                show(found.problem or f"moving: {shown_move(found)}")
+                time.sleep(_POLL_SECONDS)
+    except KeyboardInterrupt as error:
+        raise Failure(NOT_WELL, "interrupted", _not_ended("interrupted"), _MOVE_GOES_ON) from error
+    except Failure as failure:
+        raise Failure(NOT_WELL, failure.code, _not_ended(failure.message), _MOVE_GOES_ON) from None
+
+
+def _not_ended(reason: str) -> str:
+    return f"the storage is set, but not all values have moved: {reason}"

@@ -1,0 +1,46 @@
+"""The texts that `status` and `bucket status` print about the bucket."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvp2p.client.admin_documents import BucketStatus
+from kvp2p.client.status.wording import counted, listed, shown_duration, shown_size, shown_time
+
+
+def shown_storage(threshold_bytes: int) -> str:
+    """Return where a namespace stores its values, such as "bucket above 16 KiB"."""
+    return f"bucket above {shown_size(threshold_bytes)}" if threshold_bytes else "local"
+
+
+def shown_move(bucket: BucketStatus) -> str:
+    """Return how far the present move is."""
+    return f"{counted(bucket.moved_values, 'value')} ({shown_size(bucket.moved_bytes)}) so far"
+
+
+def bucket_remarks(bucket: BucketStatus) -> Iterator[tuple[str, bool]]:
+    """Yield sentences about the bucket, each with whether it names a problem."""
+    if bucket.problem:
+        yield f"The work on the bucket is stuck: {bucket.problem}.", True
+    if bucket.is_copying:
+        copied = counted(bucket.copied_objects, "object")
+        text = f"This epoch still copies the objects that it has inherited: {copied} so far."
+        yield f"{text} Keep the folders of earlier epochs in {bucket.url}.", False
+    if moving := [repr(one.title) for one in bucket.namespaces if one.is_moving]:
+        yield f"The values of {listed(moving)} are moving: {shown_move(bucket)}.", False
+
+
+def describe_bucket(bucket: BucketStatus) -> Iterator[tuple[str, str]]:
+    """Yield the lines of `kvp2p bucket status`: a name and a text."""
+    yield "bucket", bucket.url
+    yield "folder", bucket.folder
+    reason = " (the retention of the archive)" if bucket.effective_keep_s > bucket.keep_s else ""
+    yield "keep", shown_duration(1_000 * bucket.effective_keep_s) + reason
+    yield "last sweep", shown_time(bucket.swept_ms) if bucket.swept_ms else "-"
+    if bucket.swept_ms:
+        yield "stored", f"{counted(bucket.objects, 'object')}, {shown_size(bucket.stored_bytes)}"
+        unused = counted(bucket.unused_objects, "object")
+        yield "unused", f"{unused}, {shown_size(bucket.unused_bytes)}"
+    for one in bucket.namespaces:
+        state = ", moving" if one.is_moving else ""
+        yield "namespace", f"{one.title!r}: {shown_storage(one.threshold_bytes)}{state}"
