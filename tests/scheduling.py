@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from xdist.scheduler import LoadScopeScheduling
 
-# All files of one of these folders use the same cluster.
+# All files of one of these folders use the same cluster, or the same S3 server.
 FOLDERS_OF_ONE_PROCESS = (
     "tests/system/bad_input",
     "tests/system/cluster",
     "tests/system/conformance",
+    "tests/system/seaweedfs",
     "tests/client",
 )
 # The tests of these folders share nothing, and some take long. So each may run in any process.

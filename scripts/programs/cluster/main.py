@@ -47,6 +47,10 @@ def start(arguments: argparse.Namespace) -> None:
         from scripts.programs.cluster.archive import start_archive
 
         start_archive(arguments.dir, arguments.archive)
+    if arguments.bucket is not None:
+        from scripts.programs.cluster.bucket import set_bucket
+
+        set_bucket(arguments.dir, arguments.bucket)
     print_document(describe_all(arguments.dir, state, fully=False), as_json=arguments.json)
 
 
@@ -250,6 +254,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         metavar="URL",
         help="keep an archive in s3://BUCKET/PREFIX or file:///PATH, with the key DIR/archive.key; "
         "the nodes take the credentials from the environment of this program",
+    )
+    starting.add_argument(
+        "--bucket",
+        metavar="URL",
+        help="let namespaces store their values in such a URL (`kvp2p namespace create NAME "
+        "--storage bucket`); --set store.cache_bytes_max=BYTES limits the cache of each node",
     )
     command(status, "show the state of each node", json_form=True)
     command(stop, "stop all nodes and keep their data")

@@ -18,7 +18,7 @@ import pytest
 from kvp2p import Client, Replica
 from kvp2p.server.bucket.object_store import ObjectStoreBucket
 from scripts.programs.cluster import archive
-from scripts.programs.cluster.seaweedfs import BUCKET, seaweedfs
+from scripts.programs.cluster.seaweedfs import BUCKET
 from scripts.programs.cluster.signals import signal_node, stop_cluster
 from scripts.programs.cluster.start_nodes import restart_node
 from scripts.programs.cluster.state_file import CannotError, read_state
@@ -71,7 +71,6 @@ class FaultyProxy(BaseHTTPRequestHandler):
 @contextmanager
 def faulty_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with (
-        seaweedfs(),
         ThreadingHTTPServer(("127.0.0.1", 0), FaultyProxy) as proxy,
         monkeypatch.context() as patch,
     ):
@@ -101,13 +100,12 @@ def test_cluster_is_restored_from_s3_after_faults_of_the_bucket_and_of_its_uploa
 
 def test_folder_with_more_objects_than_one_page_is_listed_and_deleted() -> None:
     names = [f"log/1/{number}" for number in range(1_010)]  # S3 takes 1 000 in one request
-    with seaweedfs():
-        bucket = ObjectStoreBucket(URL)
-        for name in names:
-            bucket.put(name, b"x")
-        assert bucket.list("log/1/").sizes == dict.fromkeys(names, 1)
-        bucket.delete(["log/1/missing", *names[1:]])
-        assert bucket.list("log/1/").sizes == {names[0]: 1}
+    bucket = ObjectStoreBucket(f"{BUCKET}/pages")
+    for name in names:
+        bucket.put(name, b"x")
+    assert bucket.list("log/1/").sizes == dict.fromkeys(names, 1)
+    bucket.delete(["log/1/missing", *names[1:]])
+    assert bucket.list("log/1/").sizes == {names[0]: 1}
 
 
 def lose_uploader_and_then_all(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:

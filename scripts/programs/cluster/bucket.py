@@ -1,0 +1,68 @@
+"""The bucket of a cluster: sets it, and chooses where a namespace stores its values."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from kvp2p import Client, Replica
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_object
+from kvp2p.core.errors import KvError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
+from scripts.programs.cluster.archive import run_kvp2p
+from scripts.programs.cluster.state_file import CannotError, Node, read_state
+
+
+def set_bucket(directory: Path, url: str, *options: str) -> None:
+    """Run `kvp2p bucket set`. Raises CannotError."""
+    run_kvp2p(directory, "bucket", "set", url, *options)
+
+
+def set_storage(
+    directory: Path, namespace_id: str, storage: str, threshold_bytes: int | None = None
+) -> None:
+    """Choose the storage of a namespace, and do not wait for the move. Raises CannotError."""
+    state = read_state(directory)
+    document = {"storage": storage, "threshold_bytes": threshold_bytes}
+    try:
+        with Client([node.data_url for node in state.nodes], state.admin_token) as client:
+            client.admin("PUT", f"/namespaces/{namespace_id}/storage", document)
+    except KvError as error:
+        raise CannotError(str(error)) from error
+
+
+def stored_namespace(node: Node, namespace: str) -> system_rows.StoredNamespace:
+    """Return the row of a namespace in the store of a node."""
+    with Replica(node.directory) as replica:
+        key = system_rows.namespace_key(replica.resolve(namespace))
+        with replica.store.read() as txn:
+            row = txn.row(SYSTEM_NAMESPACE, key) or b""
+    return system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+
+
+def object_rows(node: Node, namespace: str) -> dict[bytes, bytes]:
+    """Return the rows of a namespace that name objects, by their keys."""
+    with Replica(node.directory) as replica:
+        found = replica.resolve(namespace)
+        with replica.store.read() as txn:
+            return {key: row for key, row in txn.rows(found) if is_object(row)}
+
+
+def cache_files(node: Node) -> list[Path]:
+    """Return the files in the cache of a node."""
+    return sorted((node.directory / CACHE_DIRECTORY).glob("*"))
+
+
+def disk_bytes(folder: Path) -> int:
+    """Return what a folder takes on the disk.
+
+    All files are listed before the first is measured. So those that count existed at one moment.
+    """
+    total = 0
+    for path in [folder, *folder.rglob("*")]:
+        with suppress(FileNotFoundError):
+            total += 512 * os.lstat(path).st_blocks
+    return total

@@ -1,0 +1,1 @@
+"""Real nodes with a real S3 server."""

@@ -1,0 +1,179 @@
+"""A real node stores values in a real S3 server, which fails and returns damaged objects."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import httpx
+import pytest
+
+from kvp2p import Replica
+from kvp2p.core.data.bucket_row import object_names
+from kvp2p.core.data.entry import decode_object, row_value_at
+from kvp2p.core.limits import CHUNK_BYTES
+from kvp2p.server.bucket.object_store import ObjectStoreBucket
+from kvp2p.store.reads.cached_values import ValueCipher
+from scripts.programs.cluster.bucket import object_rows, set_storage
+from scripts.programs.cluster.seaweedfs import BUCKET, READER, SeaweedFs
+from scripts.programs.cluster.signals import stop_cluster
+from tests.system.cluster.rig import Cluster
+from tests.waiting import WAIT_S, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+URL = f"{BUCKET}/values"
+SMALL, LARGE = os.urandom(20_000), os.urandom(2 * CHUNK_BYTES + 5)
+_keys = (f"key-{number}" for number in count())
+
+
+class Shop:
+    """A node with the namespaces `assets`, in the bucket, and `local`."""
+
+    def __init__(self, cluster: Cluster, http: httpx.Client) -> None:
+        self.cluster, self.http = cluster, http
+
+    def store(self, value: bytes) -> str:
+        """Write a new key of `assets`, and return its path. The cache does not have it."""
+        path = f"assets/{next(_keys)}"
+        wait_until(lambda: self.http.put(path, content=value).is_success)
+        return path
+
+    def read(self, path: str) -> tuple[int, bytes]:
+        response = self.http.get(path)
+        return response.status_code, response.content
+
+    def object_of(self, path: str) -> tuple[str, ValueCipher]:
+        node = self.cluster.node("n1")
+        row = object_rows(node, "assets")[path.partition("/")[2].encode()]
+        with Replica(node.directory) as replica, replica.store.read() as txn:
+            stored = decode_object(row[row_value_at(row) :])
+            return object_names(txn.identity.cluster, txn.epoch, stored)[0], ValueCipher.of(row)
+
+    def check_what_needs_no_bucket(self, cached: str, uncached: str) -> None:
+        hit = self.http.get(cached)
+        assert (hit.headers["cf-cache-status"], hit.content) == ("HIT", LARGE)
+        assert self.http.head(uncached).headers["content-length"] == str(len(LARGE))
+        assert self.http.get("assets/absent").status_code == 404
+        for path, size in (("assets/tiny", 10), ("local/a", 20_000), ("local/b", 1_000_000)):
+            value = os.urandom(size)
+            assert self.http.put(path, content=value).is_success
+            assert self.read(path) == (200, value)
+
+
+@pytest.fixture(scope="module")
+def shop() -> Iterator[Shop]:
+    with TemporaryDirectory(prefix="kvp2p-") as folder:
+        cluster = Cluster(Path(folder).resolve() / "c")
+        try:
+            cluster.run("start", "--nodes", "1", "--gateways", "1", "--bucket", URL)
+            with httpx.Client(
+                base_url=f"{cluster.node('n1').data_url}/v1/",
+                headers={"Authorization": f"Bearer {cluster.state.admin_token}"},
+                timeout=WAIT_S,
+                trust_env=False,
+            ) as http:
+                http.put("local").raise_for_status()
+                set_storage(cluster.directory, http.put("assets").json()["id"], "bucket")
+                yield Shop(cluster, http)
+        finally:
+            stop_cluster(cluster.directory)
+
+
+def assert_unavailable(response: httpx.Response) -> None:
+    assert response.status_code == 503, response.text
+    assert int(response.headers["retry-after"]) > 0
+    assert "bucket" in response.json()["error"]["message"]
+
+
+DAMAGES: dict[str, Callable[[bytes], bytes | None]] = {
+    "is missing": lambda _: None,
+    "is empty": lambda _: b"",
+    "is short": lambda content: content[:1_000],
+    "was changed": lambda content: content[:99] + bytes([content[99] ^ 1]) + content[100:],
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damaged_object_gets_503_until_it_is_repaired(shop: Shop, damage: str) -> None:
+    path, bucket = shop.store(SMALL), ObjectStoreBucket(URL)
+    name, cipher = shop.object_of(path)
+    content = bucket.get(name, cipher.object_bytes)
+    assert content is not None
+    assert SMALL[:32] not in content
+    if (damaged := DAMAGES[damage](content)) is None:
+        bucket.delete([name])
+    else:
+        bucket.put(name, damaged)
+    assert_unavailable(shop.http.get(path))
+    bucket.put(name, content)
+    assert shop.read(path) == (200, SMALL)
+
+
+@pytest.mark.parametrize("more_bytes", [0, 1])
+def test_object_that_ends_behind_its_first_chunk_gives_no_complete_response(
+    shop: Shop, more_bytes: int
+) -> None:
+    path, bucket = shop.store(LARGE), ObjectStoreBucket(URL)
+    name, cipher = shop.object_of(path)
+    content = bucket.get(name, cipher.object_bytes)
+    assert content is not None
+    bucket.put(name, content[: cipher.span(1)[1] + more_bytes])
+    # The first chunk may leave before the node sees the end. Then it closes the connection.
+    try:
+        assert_unavailable(shop.http.get(path))
+    except httpx.TransportError as error:
+        assert not isinstance(error, httpx.TimeoutException)  # noqa: PT017  it may not be raised
+    bucket.put(name, content)
+    assert shop.read(path) == (200, LARGE)
+
+
+def test_paused_store_delays_only_misses_and_uploads(shop: Shop, s3_server: SeaweedFs) -> None:
+    cached, uncached = shop.store(LARGE), shop.store(LARGE)
+    shop.read(cached)
+    with s3_server.paused(), ThreadPoolExecutor(8) as pool:
+        miss = pool.submit(shop.http.get, uncached)
+        values = (SMALL, LARGE, LARGE * 4, LARGE * 4)
+        puts = [pool.submit(shop.http.put, uncached, content=value[1:]) for value in values]
+        shop.check_what_needs_no_bucket(cached, uncached)
+        for waiting in (miss, *puts):
+            assert_unavailable(waiting.result())
+        shop.check_what_needs_no_bucket(cached, uncached)
+    wait_until(lambda: shop.read(uncached) == (200, LARGE))
+    assert shop.read(shop.store(SMALL)) == (200, SMALL)
+
+
+def test_read_only_credentials_refuse_only_uploads(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cached, uncached = shop.store(LARGE), shop.store(LARGE)
+    shop.read(cached)
+    with monkeypatch.context() as patch:
+        patch.setenv("AWS_ACCESS_KEY_ID", READER)
+        shop.cluster.restart("n1")
+    try:
+        assert_unavailable(shop.http.put(uncached, content=SMALL))
+        shop.check_what_needs_no_bucket(cached, uncached)
+        assert shop.read(uncached) == (200, LARGE)
+        wait_until(lambda: "Check the credentials" in shop.cluster.node("n1").log.read_text())
+    finally:
+        shop.cluster.restart("n1")
+    assert shop.read(shop.store(SMALL)) == (200, SMALL)
+
+
+def test_killed_store_fails_only_misses_and_uploads(shop: Shop, s3_server: SeaweedFs) -> None:
+    cached, uncached = shop.store(LARGE), shop.store(LARGE)
+    shop.read(cached)
+    s3_server.kill()
+    try:
+        assert_unavailable(shop.http.get(uncached))
+        assert_unavailable(shop.http.put(uncached, content=SMALL))
+        shop.check_what_needs_no_bucket(cached, uncached)
+    finally:
+        s3_server.start()
+    assert shop.read(uncached) == (200, LARGE)
+    assert shop.read(shop.store(SMALL)) == (200, SMALL)
