@@ -12,6 +12,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
+from scripts.programs.chaos.bucket_clients import BUCKET_FIGURES
 from scripts.programs.chaos.fault_injection import NO_EFFECT, RECOVERED
 from scripts.programs.chaos.fault_plan import ALL_KINDS
 from scripts.programs.chaos.final_state import EDGE_ROWS, EQUAL_AFTER
@@ -78,6 +79,7 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "rows_compared": sum(len(one.rows) for one in history if isinstance(one, StoreState)),
         "edges": _describe_edges(history, measured),
         "archive": {one.what: one.value for one in measured if one.what in ARCHIVE_FIGURES},
+        "bucket": {one.what: one.value for one in measured if one.what in BUCKET_FIGURES},
         "violations": [str(violation) for violation in violations],
     }
 
@@ -160,6 +162,7 @@ def print_table(document: Mapping[str, Any]) -> None:
         *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
         *([("at edges", _show(document["edges"]))] if document["edges"] else []),
         *([("archive", _show(document["archive"]))] if document["archive"] else []),
+        *([("bucket", _show(document["bucket"]))] if document["bucket"] else []),
         *load_lines(document.get("load")),
         ("faults with an effect", _show(document["faults"])),
         ("without an effect", _show(document["without_effect"])),

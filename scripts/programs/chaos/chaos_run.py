@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import Any
 import trio
 
 from kvp2p.client import RequestFailed
+from scripts.programs.chaos.bucket_clients import CACHE_BYTES, BucketClients
 from scripts.programs.chaos.chaos_report import describe, show_counts
 from scripts.programs.chaos.client_sessions import CLIENT, Probes, Session
 from scripts.programs.chaos.contending_sessions import ContendingSession
@@ -34,6 +35,7 @@ from scripts.programs.chaos.steady_load import (
 from scripts.programs.chaos.target_cluster import NAMESPACE, TargetCluster
 from scripts.programs.chaos.watching_clients import WatchingClient
 from scripts.programs.cluster.archive import start_archive
+from scripts.programs.cluster.seaweedfs import SeaweedFs, seaweedfs
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.progress import Progress, elapsed, progress
@@ -64,14 +66,22 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
 
     The history is written to history.jsonl beside the directory.
     """
+    with seaweedfs() if preset.has_bucket else nullcontext() as store:
+        return await _run(preset, seed, directory, store)
+
+
+async def _run(
+    preset: Preset, seed: int, directory: Path, store: SeaweedFs | None
+) -> dict[str, Any]:
     impossible = find_impossible_faults()
     kinds = {name: kind for name, kind in preset.kinds.items() if name not in impossible}
-    purging = {
+    settings = {
         "replica.purge_after_ms": preset.purge_after_ms,
         "replica.purge_interval_ms": preset.purge_after_ms // 5,
+        **({"store.cache_bytes_max": CACHE_BYTES} if store else {}),
     }
     start = partial(
-        start_cluster, directory, preset.nodes, gateways=2, has_faults=True, settings=purging
+        start_cluster, directory, preset.nodes, gateways=2, has_faults=True, settings=settings
     )
     state = await trio.to_thread.run_sync(start)
     if preset.has_archive:
@@ -87,13 +97,14 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
         # A steady load has no watchers, because they would lower the rate that it measures.
         changes_min = 0 if preset.writes_per_s else CHANGES_MIN
         journal.add(Expected(tuple(kinds), fired_min, round(acked_per_s * seconds), changes_min))
-        target = TargetCluster(directory, journal)
+        target = TargetCluster(directory, journal, store)
         figures: dict[str, Any] = {"seed": seed, "obstacles": impossible}
         async with AsyncExitStack() as stack:
             config = LOAD_CLIENT if preset.writes_per_s else CLIENT
             clients = await open_clients(stack, state, state.nodes, config)
             namespace = await create_namespace(NAMESPACE, list(clients.values()))
             await target.add_edges(preset.edges)
+            objects = await BucketClients.start(target, stack, seed) if store else None
 
             async def make_session(number: int, names: Sequence[str]) -> Session:
                 nodes = [target.node(name) for name in names]
@@ -118,7 +129,8 @@ async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
                     if preset.has_archive:
                         randomness = random.Random(f"{seed}/bucket")
                         nursery.start_soon(disturb_bucket, target, seconds, randomness)
-                    await inject_faults(target, strikes, probes.write_through)
+                    async with objects.working() if objects else nullcontext():
+                        await inject_faults(target, strikes, probes.write_through)
 
             passed = elapsed(seconds)
             shown.begin(lambda: f"seed {seed}, {passed()}, {show_counts(journal)}")

@@ -14,7 +14,13 @@ from typing import Final, Protocol
 import trio
 
 from kvp2p.core.errors import KvError
-from scripts.programs.chaos import edge_faults, member_faults, network_faults, process_faults
+from scripts.programs.chaos import (
+    bucket_faults,
+    edge_faults,
+    member_faults,
+    network_faults,
+    process_faults,
+)
 from scripts.programs.chaos.fault_plan import LEADER, LIE_KINDS, Strike
 from scripts.programs.chaos.target_cluster import Effect, TargetCluster
 from scripts.programs.cluster.state_file import CannotError
@@ -58,6 +64,11 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
     "pause_edge": (edge_faults.pause_edge, "node"),
     "cut_site": (edge_faults.cut_site, "cut_site"),
     **dict.fromkeys(LIE_KINDS, (edge_faults.lie, "lie")),
+    "kill_store": (bucket_faults.kill_store, "store"),
+    "pause_store": (bucket_faults.pause_store, "store"),
+    "kill_bucket": (process_faults.kill_bucket, "node"),
+    "damage_cache": (bucket_faults.damage_cache, "node"),
+    "move_values": (bucket_faults.move_values, "move_values"),
 }
 
 

@@ -120,7 +120,15 @@ EDGE_KINDS: Final[dict[str, Kind]] = {
     "cut_site": Kind(60, (2.0, 25.0), _all_nodes),  # an edge gives up a member after 20 s
     **dict.fromkeys(LIE_KINDS, Kind(120, (3.0, 10.0), _all_nodes)),
 }
-ALL_KINDS: Final = KINDS | EDGE_KINDS
+# These kinds need a run with a bucket. A node waits 10 s for a paused object store.
+BUCKET_KINDS: Final[dict[str, Kind]] = {
+    "kill_store": Kind(75, (0.0, 5.0), no_node),
+    "pause_store": Kind(60, (2.0, 13.0), no_node),
+    "kill_bucket": Kind(20, (0.0, 0.0), leader_or_any),
+    "damage_cache": Kind(10, (0.0, 0.0), any_node),
+    "move_values": Kind(40, (0.0, 3.0), no_node),
+}
+ALL_KINDS: Final = KINDS | EDGE_KINDS | BUCKET_KINDS
 
 
 def plan(

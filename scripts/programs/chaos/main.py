@@ -10,6 +10,9 @@ kvp2p/docs/guarantees.md). DIR/history.jsonl keeps the history; --check judges i
 The preset mixed also keeps an archive in a directory, which is taken away now and then. At the end,
 all members are killed and deleted, and the cluster is restored from the archive.
 
+The preset bucket runs SeaweedFS, which micromamba installs. A second namespace has its values
+there, and the caches hold a fraction of them. Its clients check each value that they read.
+
 presets:
 {presets}
 
@@ -33,7 +36,7 @@ from pathlib import Path
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs.chaos.chaos_report import describe, print_table
 from scripts.programs.chaos.chaos_run import run
-from scripts.programs.chaos.fault_plan import ALL_KINDS, EDGE_KINDS
+from scripts.programs.chaos.fault_plan import BUCKET_KINDS, EDGE_KINDS
 from scripts.programs.chaos.journal import read_journal
 from scripts.programs.chaos.presets import PRESETS
 from scripts.programs.cluster_trial import make_parser, run_trial
@@ -57,7 +60,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--faults",
         metavar="KIND,...",
         help="make only these kinds of faults. The preset mixed can make "
-        f"{', '.join(ALL_KINDS)} (default: all of these)",
+        f"{', '.join(PRESETS['mixed'].kinds)}. The preset bucket can make some of these, and "
+        f"{', '.join(BUCKET_KINDS)} (default: all that the preset can make)",
     )
     parser.add_argument(
         "--rate", type=float, metavar="R", help="writes per second, for a preset with a steady load"
@@ -66,7 +70,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--nodes", type=int, metavar="N", help="members of the cluster, 3 or more (default: 5)"
     )
     parser.add_argument(
-        "--edges", type=int, metavar="N", help="honest edges, for the preset mixed (default: 3)"
+        "--edges", type=int, metavar="N", help="honest edges (default with mixed: 3)"
     )
     parser.add_argument(
         "--check",
@@ -78,7 +82,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     preset = PRESETS[parsed.preset]
     if parsed.edges is not None:
         if parsed.edges < 0 or (parsed.edges and preset.writes_per_s):
-            parser.error("--edges must be 0 or more, and needs the preset mixed")
+            parser.error("--edges must be 0 or more, and needs the preset mixed or bucket")
         kinds = {n: one for n, one in preset.kinds.items() if parsed.edges or n not in EDGE_KINDS}
         preset = replace(preset, edges=parsed.edges, kinds=kinds)
     if parsed.faults is not None:

@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from scripts.programs.chaos.fault_plan import (
-    ALL_KINDS,
+    BUCKET_KINDS,
+    EDGE_KINDS,
+    KINDS,
     Kind,
     leader,
     leader_or_any,
@@ -31,6 +33,7 @@ class Preset:
     nodes: int = 5
     edges: int = 0  # of one site; only sessions use them, not a steady load
     has_archive: bool = False  # then all machines are lost at the end, and restored
+    has_bucket: bool = False  # then more clients use a namespace whose values are in SeaweedFS
     # How long the nodes may take to become equal after the last fault. This is long, because a node
     # may still be copying all data then, and large values may be on their way.
     equal_seconds_max: float = 60.0
@@ -39,14 +42,22 @@ class Preset:
 
 # Nodes have 6 s to elect a leader, and the load is judged only afterwards.
 _KILL: Final = Kind(10, (2.0, 2.0), leader_or_any)
+_WITH_A_BUCKET: Final = ("kill", "kill_node", "kill_gateway", "lose", "restore", "move", "cut")
 
 PRESETS: Final[dict[str, Preset]] = {
     "mixed": Preset(
         question="does every promise hold under all kinds of faults at once?",
         minutes=10,
-        kinds=ALL_KINDS,
+        kinds=KINDS | EDGE_KINDS,
         edges=3,
         has_archive=True,
+    ),
+    "bucket": Preset(
+        question="are values in a bucket right while the object store, caches and nodes fail?",
+        minutes=5,
+        kinds=BUCKET_KINDS | {name: KINDS[name] for name in _WITH_A_BUCKET},
+        nodes=3,
+        has_bucket=True,
     ),
     "kill-leader": Preset(
         question="how many writes fail while the leader and other nodes are killed?",

@@ -159,4 +159,5 @@ async def clock(target: TargetCluster, strike: Strike) -> Effect:
 
 kill_node = partial(_kill_one, role="node")
 kill_api = partial(_kill_one, role="api")
+kill_bucket = partial(_kill_one, role="bucket")
 kill_gateway = partial(_kill_one, role="gateways")

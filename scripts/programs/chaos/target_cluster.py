@@ -23,12 +23,14 @@ import trio
 from scripts.programs.chaos.fault_plan import Strike
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.cluster.node_status import ask_status, find_leader, read_pids
+from scripts.programs.cluster.seaweedfs import SeaweedFs
 from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.start_nodes import add_edges, launch, wait_until_ready
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.simulator.history import Measured
 
-NAMESPACE = "chaos"  # of the sessions, and the only one of the edges
+NAMESPACE = "chaos"  # of the sessions
+OBJECTS = "objects"  # the namespace whose values are in the bucket. Edges have only these two
 SITE = "shop"
 POLL_SECONDS = 0.05
 # How long a node may take to become ready, and the nodes to have a leader. This is long, because a
@@ -75,8 +77,9 @@ class TargetCluster:
     edges. Faults may add other nodes for a while.
     """
 
-    def __init__(self, directory: Path, journal: Journal) -> None:
+    def __init__(self, directory: Path, journal: Journal, store: SeaweedFs | None = None) -> None:
         self.directory = directory
+        self.store = store
         self.journal = journal
         self.names = tuple(node.name for node in read_state(directory).nodes)
         self.edges: tuple[str, ...] = ()
@@ -87,7 +90,8 @@ class TargetCluster:
 
     async def add_edges(self, count: int) -> None:
         """Start a site of writable edges."""
-        add = partial(add_edges, self.directory, count, [NAMESPACE], site=SITE, is_writable=True)
+        titles = [NAMESPACE, OBJECTS] if self.store else [NAMESPACE]
+        add = partial(add_edges, self.directory, count, titles, site=SITE, is_writable=True)
         self.edges = tuple(edge.name for edge in await in_thread(add))
 
     def node(self, name: str) -> Node:

@@ -10,6 +10,7 @@ import pytest
 
 from scripts.programs.chaos.chaos_run import WATCHERS, run
 from scripts.programs.chaos.fault_plan import (
+    BUCKET_KINDS,
     EDGE_KINDS,
     KINDS,
     Kind,
@@ -91,6 +92,19 @@ async def test_cluster_is_restored_with_its_edge_after_all_machines_are_lost(
     assert document["violations"] == []
     assert document["archive"]["bucket outages"] > 0
     assert document["archive"]["rows restored"] > 10
+
+
+@pytest.mark.long
+async def test_values_of_a_bucket_stay_right_when_the_object_store_is_killed(
+    directory: Path,
+) -> None:
+    # No move: it would wait for 15 s, until the restarted store takes writes.
+    names = ("kill_store", "kill_bucket", "damage_cache")
+    kinds = {name: BUCKET_KINDS[name]._replace(hold_s=(0.0, 0.0)) for name in names}
+    document = await run(replace(SMALL, kinds=kinds, has_bucket=True), 1, directory)
+    assert document["violations"] == []
+    assert document["faults"] == dict.fromkeys(kinds, 1)
+    assert document["bucket"]["reads with 503"] > 0
 
 
 @pytest.mark.long
