@@ -15,6 +15,7 @@ figures:
     edges           1000 edges at one member: the time of a write; reads and memory of an edge
     history         overwrites with the history of keys, against a node that keeps none
     archive         against SeaweedFS: the writes that a loss takes, PUT, GET, restore, requests
+    bucket          against SeaweedFS: 20 GB on small nodes, hits, misses, hit ratio, bytes per key
     bootstrap       an empty node joins: MB/s, against a plain websocket
     catch-up        a node restarts and fetches what it missed: entries/s
     catch-up-bytes  a node was cut off: the bytes that it receives, against the bytes that it missed
@@ -50,6 +51,7 @@ from scripts.programs.bench.figures import (
     acknowledge,
     archive,
     bootstrap,
+    bucket,
     catch_up,
     catch_up_bytes,
     edges,
@@ -84,6 +86,7 @@ FIGURES: dict[str, Measure] = {
     "edges": edges.measure,
     "history": history.measure,
     "archive": archive.measure,
+    "bucket": bucket.measure,
     "bootstrap": bootstrap.measure,
     "catch-up": catch_up.measure,
     "catch-up-bytes": catch_up_bytes.measure,
@@ -144,6 +147,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--json", action="store_true", help="print one JSON document and nothing else"
     )
     parser.add_argument(
+        "--part",
+        action="append",
+        choices=bucket.PARTS,
+        help="measure only this part of the figure `bucket`; may be repeated",
+    )
+    parser.add_argument(
         "--plot", type=Path, metavar="FILE", help="write the figure `peers` as an SVG image"
     )
     parser.add_argument(
@@ -174,6 +183,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error("--against takes no --guard, and no figure except `peers`")
     if parsed.against and not (parsed.against / "scripts" / "cluster").is_file():
         parser.error(f"{parsed.against} is not a checkout of kvp2p: it has no scripts/cluster")
+    if parsed.part and parsed.figures != ["bucket"]:
+        parser.error("only the figure `bucket` has parts: scripts/bench --part PART bucket")
     if parsed.plot and parsed.figures != ["peers"]:
         parser.error("--plot shows only the figure `peers`: scripts/bench --plot FILE peers")
     if parsed.plot and not parsed.plot.parent.is_dir():
@@ -205,6 +216,8 @@ def main() -> int:
         figures = {"peers": partial(peers.measure, checkout=arguments.against)}
     elif arguments.against:
         figures = {"against": partial(other_checkout.measure, arguments.against)}
+    elif arguments.part:
+        figures = {"bucket": partial(bucket.measure, parts=arguments.part)}
     document = run(arguments.figures or list(figures), effort, figures)
     print(json.dumps(document, indent=1) if arguments.json else text_of(document))
     if arguments.plot and document["figures"]:
