@@ -22,7 +22,10 @@ from typing import Final
 import httpx
 import pytest
 
+from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
+from scripts.programs.cluster.bucket import disk_bytes
 from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.signals import stop_cluster
 from tests.system.cluster.rig import Cluster, running_cluster
 from tests.system.conformance.conftest import NAMESPACES
 from tests.system.conformance.installing import NPM, installed
@@ -375,3 +378,25 @@ def test_site_example_sends_content_types_and_answers_304_to_a_known_etag(
         assert (again.status_code, again.content) == (304, b"")
         for missing in ("/no.html", "/%zz"):
             assert worker.get(missing).status_code == 404
+
+
+@pytest.mark.long
+def test_site_example_serves_more_than_its_node_holds(short_tmp_path: Path) -> None:
+    section = EXAMPLES.partition("## A site that is larger")[2]
+    section = section.replace("/tmp/", f"{short_tmp_path}/")  # noqa: S108  it is replaced
+    start, load, _ = re.findall(r"```sh\n(.*?)\n```", section, re.DOTALL)
+    upload, _, serve = load.rpartition("\n")
+    cluster, files = Cluster(short_tmp_path / "big"), short_tmp_path / "big-site"
+    try:
+        run_shell(start, os.environ, ROOT)
+        variables = environment(cluster, "n1")
+        run_shell(upload, variables, ROOT)
+        program = workerd_program(installed(NPM) / "node_modules")
+        with running_worker(f"{serve} --workerd {program}", variables, ROOT) as worker:
+            for path in 2 * sorted(files.iterdir()):
+                assert worker.get(f"/{path.name}").content == path.read_bytes()
+        node = cluster.node("n1").directory
+        assert 0 < disk_bytes(node / CACHE_DIRECTORY) <= 2_000_000
+        assert 2 * disk_bytes(node) < 16_000_000 < disk_bytes(short_tmp_path / "big-bucket")
+    finally:
+        stop_cluster(cluster.directory)
