@@ -78,9 +78,37 @@ GETTING: Final = (
         gives=["HIT", "HIT"],
         cloudflare="`HIT`, `MISS`, `REVALIDATE` or `STALE`",
         kvp2p=(
-            "`HIT`, since a node reads from its own disk; `STALE` if it lags by more than "
-            "`cacheTtl` and cannot reach the leader"
+            "`HIT` if the node has the value on its disk, else `MISS`; `STALE` if it lags by more "
+            "than `cacheTtl` and cannot reach the leader"
         ),
+    ),
+    Case(
+        name="get-long-values",
+        behaviour="each form of `put` and `get`, with values of 2 kB to 600 kB",
+        does="""
+            const keys = ["long/text", "long/tagged", "long/bytes", "long/stream"];
+            const values = [700, 20000, 100000, 200000].map((n) => `"${"é1".repeat(n)}"`);
+            await kv.put(keys[0], values[3]);
+            await far.get(keys[0]);
+            await kv.put(keys[0], values[0], { expirationTtl: 600 });
+            await kv.put(keys[1], values[1], { metadata: { a: 1 } });
+            await kv.put(keys[2], new TextEncoder().encode(values[2]));
+            await kv.put(keys[3], chunks(values[3].slice(0, 9), values[3].slice(9)));
+            const all = await far.get(keys), tagged = await far.getWithMetadata(keys, "json");
+            const found = await Promise.all(keys.map(async (key, at) => [
+                await other.get(key), await text(await other.get(key, "stream")),
+                await text(await kv.get(key, "arrayBuffer")),
+                JSON.stringify(await other.get(key, "json")),
+                (await other.getWithMetadata(key)).value,
+                all.get(key), JSON.stringify(tagged.get(key).value),
+            ].every((value) => value === values[at])));
+            return [
+                found, tagged.get(keys[1]).metadata, (await kv.getWithMetadata(keys[1])).metadata,
+            ];
+        """,
+        gives=[[True] * 4, {"a": 1}, {"a": 1}],
+        objects=("long/text", "long/tagged", "long/bytes", "long/stream"),
+        cloudflare="the values",
     ),
     Case(
         name="get-cache-ttl",

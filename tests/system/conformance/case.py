@@ -19,6 +19,8 @@ class Case:
     `cloudflare` and `kvp2p` are texts for the documentation. `cloudflare` describes the result at
     Cloudflare. Without it, the documentation shows `throws`. `kvp2p` describes the result with
     kvp2p, if that differs.
+
+    `objects` are keys whose values must be in the bucket afterwards, if their namespace uses it.
     """
 
     name: str
@@ -28,6 +30,7 @@ class Case:
     throws: str = ""
     cloudflare: str = ""
     kvp2p: str = ""
+    objects: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         assert self.cloudflare or self.throws, f"{self.name} has neither `cloudflare` nor `throws`"

@@ -1,5 +1,9 @@
 """The cluster and the Cloudflare clients that the tests of this folder share.
 
+The cluster has a bucket, and its caches hold only two small values. Each client runs all its cases
+on a namespace whose values above 1 KiB are objects. workerd and the newer SDK also run them on a
+local namespace, and the recipes use only local ones.
+
 On a machine without Node, pytest leaves out the tests of the JavaScript clients, and names them at
 the end. With CI=true it runs them, and they fail.
 """
@@ -14,12 +18,17 @@ import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Ending, Put
 from kvp2p.core.ids import AccountId, NamespaceId
+from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN
+from scripts.programs.cluster.bucket import object_rows, set_bucket, set_storage
 from scripts.programs.cluster.clock_fault import shift_clock
+from scripts.programs.cluster.node_status import wait_until_equal
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.state_file import read_state
 from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.conformance.case import Case
 from tests.system.conformance.installing import NPM, has_node, installed
 from tests.system.conformance.running import Place, running_miniflare, running_workerd, write_worker
+from tests.waiting import WAIT_S
 
 IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
 WITH_NODE = ["test_binding.py", "test_recipes.py", "test_templates.py", "test_wrangler.py"]
@@ -28,18 +37,22 @@ collect_ignore = WITH_NODE if IS_LEFT_OUT else []
 CLOCK_AHEAD_S = 61
 # The titles of the namespaces. Each client has its own, because several clients write the same
 # keys.
-TITLES = (
-    "workerd",
+IN_THE_BUCKET = (
+    "workerd-bucket",
     "miniflare",
-    "empty",
-    "cloudflare-5",
+    "sdk-5-bucket",
     "cloudflare-4",
     "wrangler",
     "wrangler-2",
-    "recipes",
 )
+TITLES = ("workerd", "cloudflare-5", "empty", "recipes", *IN_THE_BUCKET)
+CACHE_BYTES = 10_000
 NAMESPACES = {title: NamespaceId(title.encode().ljust(16, b"-")) for title in TITLES}
-RUNNERS = {"workerd": running_workerd, "miniflare": running_miniflare}
+RUNNERS = {
+    "workerd": running_workerd,
+    "workerd-bucket": running_workerd,
+    "miniflare": running_miniflare,
+}
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -53,13 +66,19 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.fixture(scope="package")
 def conformance_cluster() -> Iterator[Cluster]:
     """Run three nodes with a namespace for each client, and an expired key for each Worker."""
-    with running_cluster(has_faults=True) as cluster:
+    settings: dict[str, object] = {"store.cache_bytes_max": CACHE_BYTES}
+    with running_cluster(has_faults=True, settings=settings) as cluster:
         account = AccountId(bytes.fromhex(read_state(cluster.directory).account_id))
         for title, namespace in NAMESPACES.items():
             assert (
                 cluster.submit("n1", CreateNamespace(namespace, account, title)).ending
                 is Ending.ACKED
             )
+        set_bucket(cluster.directory, (cluster.directory.parent / "bucket").as_uri())
+        for title in IN_THE_BUCKET:
+            namespace_id = NAMESPACES[title].hex()
+            set_storage(cluster.directory, namespace_id, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
+        assert wait_until_equal(cluster.directory, WAIT_S) is not None
         for title in RUNNERS:
             assert (
                 cluster.submit("n1", Put(NAMESPACES[title], b"expired", b"v", expires_in=60)).ending
@@ -72,17 +91,35 @@ def conformance_cluster() -> Iterator[Cluster]:
         yield cluster
 
 
+def check_objects(cluster: Cluster, title: str, case: Case) -> None:
+    """Check that the long values of a case are objects exactly if their namespace says so."""
+    if case.objects:
+        keys = {key.encode() for key in case.objects}
+        found = keys & object_rows(cluster.node("n2"), title).keys()
+        assert found == (keys if title in IN_THE_BUCKET else set())
+
+
 @pytest.fixture(
-    scope="package", params=["workerd", pytest.param("miniflare", marks=pytest.mark.long)]
+    scope="package",
+    params=[
+        pytest.param(title, marks=[] if title == "workerd" else pytest.mark.long)
+        for title in RUNNERS
+    ],
 )
+def worker_title(request: pytest.FixtureRequest) -> str:
+    """Return the title of a Worker's namespace."""
+    return str(request.param)
+
+
+@pytest.fixture(scope="package")
 def worker_url(
-    request: pytest.FixtureRequest,
+    worker_title: str,
     conformance_cluster: Cluster,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[str]:
     """Run a Worker that writes through one follower and reads through another. Return its URL."""
     cluster = conformance_cluster
-    namespace = NAMESPACES[request.param]
+    namespace = NAMESPACES[worker_title]
     token = read_state(cluster.directory).admin_token
     places = {
         name: Place(cluster.node(node).data_port, which.hex(), token)
@@ -92,8 +129,8 @@ def worker_url(
             ("EMPTY", "n3", NAMESPACES["empty"]),
         )
     }
-    folder: Path = tmp_path_factory.mktemp(request.param)
+    folder: Path = tmp_path_factory.mktemp(worker_title)
     write_worker(folder)
     (port,) = choose_ports(1)
-    with RUNNERS[request.param](installed(NPM) / "node_modules", folder, port, places) as url:
+    with RUNNERS[worker_title](installed(NPM) / "node_modules", folder, port, places) as url:
         yield f"{url}/?ahead={CLOCK_AHEAD_S}"

@@ -112,6 +112,21 @@ MANY: Final = (
         cloudflare="the last value of a key is stored; `None` for a missing key",
     ),
     Case(
+        name="sdk-long-values",
+        behaviour="`bulk_update`, `bulk_get` and `values.get` with values of 2 kB and 300 kB",
+        does="""
+            values = {"long/1": "é1" * 700, "long/2": "é2" * 100_000, "long/3": "short"}
+            store(values)
+            return [
+                far.bulk_get(**at, keys=list(values)).to_dict()["values"] == values,
+                {key: far.values.get(key, **at).read().decode() for key in values} == values,
+            ]
+        """,
+        gives=[True, True],
+        objects=("long/1", "long/2"),
+        cloudflare="the values",
+    ),
+    Case(
         name="sdk-bulk-delete",
         behaviour="`bulk_delete`",
         does="""
@@ -264,7 +279,7 @@ ONLY_5: Final = (
         behaviour="SDK 5: `values.update` with metadata and a TTL",
         does=r"""
             kv.values.update(
-                "binary", **at, value=b"\0\xff\r\n--", metadata={"a": 1}, expiration_ttl=120,
+                "binary", **at, value=b"\0\xff\r\n--" * 200, metadata={"a": 1}, expiration_ttl=120,
             )
             (listed,) = far.keys.list(**at, prefix="binary")
             return [
@@ -272,7 +287,8 @@ ONLY_5: Final = (
                 listed.expiration > 0,
             ]
         """,
-        gives=[[0, 255, 13, 10, 45, 45], {"a": 1}, True],
+        gives=[[0, 255, 13, 10, 45, 45] * 200, {"a": 1}, True],
+        objects=("binary",),
         cloudflare="the same bytes when read",
     ),
     Case(
@@ -298,10 +314,11 @@ ONLY_4: Final = (
         name="sdk4-update",
         behaviour="SDK 4.3.1: `values.update`, which sends value and metadata as one JSON document",
         does="""
-            kv.values.update("old", **at, value="v", metadata='{"a":1}')
+            kv.values.update("old", **at, value="v" * 2_000, metadata='{"a":1}')
             return json.loads(far.values.get("old", **at).read())
         """,
-        gives={"value": "v", "metadata": '{"a":1}'},
+        gives={"value": "v" * 2_000, "metadata": '{"a":1}'},
+        objects=("old",),
         cloudflare="the JSON document is stored as the value",
     ),
 )

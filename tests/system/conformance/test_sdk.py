@@ -13,7 +13,7 @@ import pytest
 
 from tests.system.cluster.rig import Cluster
 from tests.system.conformance.case import Case
-from tests.system.conformance.conftest import NAMESPACES
+from tests.system.conformance.conftest import IN_THE_BUCKET, NAMESPACES, check_objects
 from tests.system.conformance.installing import SDKS, installed
 from tests.system.conformance.sdk_cases import OF_ONE_SDK, SDK_GROUPS
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 PROBE = Path(__file__).with_name("sdk_probe.py")
 SECONDS_MAX = 120
-OLDER_SDK = "cloudflare-4"
+SDK_OF = {sdk: sdk for sdk in SDKS} | {"sdk-5-bucket": "cloudflare-5"}  # by the namespace
 ALONE = {case.name: sdk for sdk, cases in OF_ONE_SDK.items() for case in cases}
 CASES = [
     (sdk, case)
@@ -48,11 +48,11 @@ def write_cases(folder: Path, sdk: str) -> None:
 def results_of(
     conformance_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Callable[[str], dict[str, object]]:
-    """Return a function that runs all cases of an SDK once, and returns their results by name."""
+    """Return a function that runs all cases in a namespace once, and returns their results."""
 
     @cache
-    def run(sdk: str) -> dict[str, object]:
-        state = conformance_cluster.state
+    def run(title: str) -> dict[str, object]:
+        state, sdk = conformance_cluster.state, SDK_OF[title]
         near, far = (f"{state.node(name).data_url}/client/v4" for name in ("n2", "n3"))
         folder = tmp_path_factory.mktemp(sdk)
         write_cases(folder, sdk)
@@ -61,8 +61,8 @@ def results_of(
             "far": far,
             "token": state.admin_token,
             "account": state.account_id,
-            "namespace": NAMESPACES[sdk].hex(),
-            "titles": sdk,
+            "namespace": NAMESPACES[title].hex(),
+            "titles": title,
         }
         done = subprocess.run(
             [str(installed(sdk) / "bin" / "python"), str(PROBE), str(folder), json.dumps(place)],
@@ -79,15 +79,24 @@ def results_of(
 
 
 @pytest.mark.parametrize(
-    ("sdk", "case"),
+    ("title", "case"),
     [
         pytest.param(
-            sdk, case, id=f"{sdk}-{case.name}", marks=pytest.mark.long if sdk == OLDER_SDK else []
+            title,
+            case,
+            id=f"{title}-{case.name}",
+            marks=pytest.mark.long if title in IN_THE_BUCKET else [],
         )
+        for title in SDK_OF
         for sdk, case in CASES
+        if sdk == SDK_OF[title]
     ],
 )
 def test_sdk_gets_the_result_of_the_table(
-    results_of: Callable[[str], dict[str, object]], sdk: str, case: Case
+    conformance_cluster: Cluster,
+    results_of: Callable[[str], dict[str, object]],
+    title: str,
+    case: Case,
 ) -> None:
-    assert results_of(sdk)[case.name] == case.expected
+    assert results_of(title)[case.name] == case.expected
+    check_objects(conformance_cluster, title, case)

@@ -15,9 +15,9 @@ import pytest
 from scripts.programs.cluster.state_file import read_state
 from tests.system.cluster.rig import Cluster
 from tests.system.conformance.case import Case
-from tests.system.conformance.conftest import NAMESPACES
+from tests.system.conformance.conftest import NAMESPACES, check_objects
 from tests.system.conformance.installing import NPM, installed
-from tests.system.conformance.wrangler_cases import FILES, WRANGLER_GROUPS
+from tests.system.conformance.wrangler_cases import FILES, LONG, WRANGLER_GROUPS
 
 pytestmark = pytest.mark.slow
 
@@ -74,6 +74,7 @@ def test_wrangler_prints_the_result_of_the_table(
     conformance_cluster: Cluster, wrangler: Run, case: Case
 ) -> None:
     words = {
+        "long": LONG,
         "namespace": NAMESPACES["wrangler"].hex(),
         "other": NAMESPACES["wrangler-2"].hex(),
         "account": read_state(conformance_cluster.directory).account_id,
@@ -95,3 +96,4 @@ def test_wrangler_prints_the_result_of_the_table(
         assert done.returncode == 0, told
         # wrangler may print another line after the JSON.
         assert json.JSONDecoder().raw_decode(done.stdout)[0] == case.gives
+    check_objects(conformance_cluster, "wrangler", case)

@@ -12,9 +12,10 @@ from typing import Final
 
 from tests.system.conformance.case import Case, Groups
 
+LONG: Final = "long" * 500  # `$long`; a namespace in the bucket stores it as an object
 FILES: Final[dict[str, object]] = {
     "items.json": [
-        {"key": "bulk/1", "value": "one"},
+        {"key": "bulk/1", "value": LONG},
         {
             "key": "bulk/2",
             "value": "dHdv",
@@ -35,11 +36,12 @@ KEYS: Final = (
         name="wrangler-key",
         behaviour="`kv key put` and `kv key get`, with metadata",
         does="""
-            kv key put "a/b c?é" "a value" --metadata '{"a":1}' --ttl 120 \
+            kv key put "a/b c?é" "a $long value" --metadata '{"a":1}' --ttl 120 \
                 --namespace-id $namespace --remote
             kv key get "a/b c?é" --text --namespace-id $namespace --remote
         """,
-        gives="a value",
+        gives="a $long value",
+        objects=("a/b c?é",),
         cloudflare="the value",
     ),
     Case(
@@ -60,7 +62,8 @@ BULK: Final = (
             kv bulk put items.json --namespace-id $namespace --remote
             kv bulk get keys.json --namespace-id $namespace --remote
         """,
-        gives={"bulk/1": "one", "bulk/2": "two", "bulk/none": None},
+        gives={"bulk/1": LONG, "bulk/2": "two", "bulk/none": None},
+        objects=("bulk/1",),
         cloudflare="the values as JSON",
     ),
     Case(
