@@ -164,11 +164,17 @@ class ObjectStoreBucket:
             return bytes(store.get(name).bytes())
         return None
 
-    def stream(self, name: str, offset: int) -> Generator[bytes]:
-        """Yield the parts of an object from an offset on. Raises FileNotFoundError, too."""
+    def stream(self, name: str, offset: int, bytes_min: int = 0) -> Generator[bytes]:
+        """Yield the parts of an object from an offset on.
+
+        Also raises FileNotFoundError, and ObjectDamaged if it has fewer than `bytes_min` in all.
+        """
         options: Any = {"range": {"offset": offset}} if offset else None
         with self._store("read from", None) as store, suppress(FileNotFoundError):
-            yield from store.get(name, options=options).stream(CHUNK_BYTES)
+            found = store.get(name, options=options)
+            if found.meta["size"] < bytes_min:  # a reader can still get an error, and not a part
+                raise ObjectDamaged("is too short")
+            yield from found.stream(CHUNK_BYTES)
             return
         raise FileNotFoundError(name)
 

@@ -106,7 +106,8 @@ class BucketObjects:
         index, pauses, damage = 0, iter(_PAUSES_SECONDS), "is missing"
         while names:
             try:
-                with closing(bucket.stream(names[0], cipher.span(index)[1])) as parts:
+                offset = cipher.span(index)[1]
+                with closing(bucket.stream(names[0], offset, cipher.object_bytes)) as parts:
                     for content in _decrypted(cipher, index, parts):
                         yield content
                         index += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -29,6 +30,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 URL = f"{BUCKET}/values"
 SMALL, LARGE = os.urandom(20_000), os.urandom(2 * CHUNK_BYTES + 5)
 _keys = (f"key-{number}" for number in count())
+Damage = Callable[[bytes, int], bytes | None]  # of an object, and where its second chunk begins
 
 
 class Shop:
@@ -90,46 +92,46 @@ def assert_unavailable(response: httpx.Response) -> None:
     assert "bucket" in response.json()["error"]["message"]
 
 
-DAMAGES: dict[str, Callable[[bytes], bytes | None]] = {
-    "is missing": lambda _: None,
-    "is empty": lambda _: b"",
-    "is short": lambda content: content[:1_000],
-    "was changed": lambda content: content[:99] + bytes([content[99] ^ 1]) + content[100:],
+def changed(content: bytes, at: int) -> bytes:
+    return content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
+
+
+@contextmanager
+def damaged_value(shop: Shop, damage: Damage) -> Iterator[str]:
+    """Yield the path of a value whose object is damaged. Then repair it, and read it."""
+    path, bucket = shop.store(LARGE), ObjectStoreBucket(URL)
+    name, cipher = shop.object_of(path)
+    content = bucket.get(name, cipher.object_bytes)
+    assert content is not None
+    assert LARGE[:32] not in content
+    if (damaged := damage(content, cipher.span(1)[1])) is None:
+        bucket.delete([name])
+    else:
+        bucket.put(name, damaged)
+    yield path
+    bucket.put(name, content)
+    assert shop.read(path) == (200, LARGE)
+
+
+DAMAGES: dict[str, Damage] = {
+    "missing": lambda *_: None,
+    "empty": lambda *_: b"",
+    "cut between chunks": lambda content, second_at: content[:second_at],
+    "one byte short": lambda content, _: content[:-1],
+    "changed": lambda content, _: changed(content, 99),
 }
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_damaged_object_gets_503_until_it_is_repaired(shop: Shop, damage: str) -> None:
-    path, bucket = shop.store(SMALL), ObjectStoreBucket(URL)
-    name, cipher = shop.object_of(path)
-    content = bucket.get(name, cipher.object_bytes)
-    assert content is not None
-    assert SMALL[:32] not in content
-    if (damaged := DAMAGES[damage](content)) is None:
-        bucket.delete([name])
-    else:
-        bucket.put(name, damaged)
-    assert_unavailable(shop.http.get(path))
-    bucket.put(name, content)
-    assert shop.read(path) == (200, SMALL)
-
-
-@pytest.mark.parametrize("more_bytes", [0, 1])
-def test_object_that_ends_behind_its_first_chunk_gives_no_complete_response(
-    shop: Shop, more_bytes: int
-) -> None:
-    path, bucket = shop.store(LARGE), ObjectStoreBucket(URL)
-    name, cipher = shop.object_of(path)
-    content = bucket.get(name, cipher.object_bytes)
-    assert content is not None
-    bucket.put(name, content[: cipher.span(1)[1] + more_bytes])
-    # The first chunk may leave before the node sees the end. Then it closes the connection.
-    try:
+    with damaged_value(shop, DAMAGES[damage]) as path:
         assert_unavailable(shop.http.get(path))
-    except httpx.TransportError as error:
-        assert not isinstance(error, httpx.TimeoutException)  # noqa: PT017  it may not be raised
-    bucket.put(name, content)
-    assert shop.read(path) == (200, LARGE)
+
+
+def test_object_with_a_changed_second_chunk_gives_no_complete_response(shop: Shop) -> None:
+    # The first chunk may leave before the node sees the change. Then it closes the connection.
+    with damaged_value(shop, changed) as path, suppress(httpx.RemoteProtocolError, httpx.ReadError):
+        assert_unavailable(shop.http.get(path))
 
 
 def test_paused_store_delays_only_misses_and_uploads(shop: Shop, s3_server: SeaweedFs) -> None:
