@@ -2,10 +2,11 @@
 
 Decides: the value of this row, and in which folders an object may be.
 Keeps true: B4. Each epoch of each cluster has its own folder. `core/bucket/DESIGN.md` has the
-rules B1 to B7.
+rules B1 to B10.
 In and out: a `BucketRow` in, compact JSON out, and back. An invalid row counts as missing.
 
     {cluster}-{epoch}/objects/{first 7 digits of the id}/{id}      all in hex
+    {cluster}-{epoch}/unused/{counted time}-{random}-{number}      a list of unused objects
 
 An id begins with the time of its upload. So a folder has the uploads of 17 minutes.
 """
@@ -13,9 +14,9 @@ An id begins with the time of its upload. So a folder has the uploads of 17 minu
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, ValueObject, is_value
 from kvp2p.core.data.epoch import Epoch
@@ -26,6 +27,7 @@ from kvp2p.core.limits import BUCKET_KEEP_SECONDS_DEFAULT
 
 BUCKET_KEY: Final = b"bucket"
 MARKER_PREFIX: Final = "kvp2p-values-"
+_ListName = Annotated[str, Meta(pattern=r"^[0-9a-f]{12}-[0-9a-f]{16}\Z")]
 
 
 class BucketProgress(Struct, frozen=True, omit_defaults=True):
@@ -39,6 +41,13 @@ class BucketProgress(Struct, frozen=True, omit_defaults=True):
     objects         how many objects it has found, and `stored_bytes` their size
     unused_objects  how many of them no row names, and `unused_bytes` their size
     problem         why the sweep, the copy or the move does not go on, or ""
+
+    The other fields are in *counted time*: the milliseconds for which keepers have run [B8].
+
+    counted_ms      the counted time at which this row was written
+    last_sweep_ms   that at which the last sweep ended
+    lists           the names of the lists of unused objects without their numbers, oldest first
+    removed_ms      the removal of the objects in the lists up to this time is decided
     """
 
     epoch: str = ""
@@ -52,6 +61,10 @@ class BucketProgress(Struct, frozen=True, omit_defaults=True):
     unused_objects: int = 0
     unused_bytes: int = 0
     problem: str = ""
+    counted_ms: int = 0
+    last_sweep_ms: int = 0
+    lists: tuple[_ListName, ...] = ()
+    removed_ms: int = 0
 
 
 class BucketRow(Struct, frozen=True, omit_defaults=True):

@@ -12,12 +12,12 @@ from itertools import islice
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, AUTHORITY_KEY, admitted_node, has_no_vote
-from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketRow, decode_bucket_row
+from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketProgress, BucketRow, decode_bucket_row
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, signing_occasion
 from kvp2p.core.data.entry import is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.voters import Voters
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
+from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, NamespaceId, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 
@@ -67,6 +67,13 @@ def settings_of(txn: ReadTransaction) -> system_rows.ClusterSettings:
 def bucket_of(txn: ReadTransaction) -> BucketRow | None:
     """Return the bucket of the cluster, or None if it has none."""
     return decode_bucket_row(txn.row(SYSTEM_NAMESPACE, BUCKET_KEY))
+
+
+def bucket_progress_of(txn: ReadTransaction, bucket: BucketRow) -> BucketProgress:
+    """Return the recorded progress. A new epoch has none, and must copy what it has inherited."""
+    if bucket.progress.epoch == txn.epoch.id.hex():
+        return bucket.progress
+    return BucketProgress(txn.epoch.id.hex(), is_copied=txn.epoch.id == FIRST_EPOCH)
 
 
 def removed_members_of(txn: ReadTransaction) -> frozenset[NodeId]:

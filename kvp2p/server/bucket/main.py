@@ -1,4 +1,4 @@
-"""The bucket process of a member: it uploads values, and fills the cache.
+"""The bucket process of a member: it uploads values, fills the cache, and hosts the keeper.
 
 Decides: what a reader learns about a failed download, and when this process ends.
 Keeps true: only this process waits for the bucket. So local namespaces and hits do not notice a
@@ -16,11 +16,13 @@ from typing import Final
 
 import trio
 
+from kvp2p.core.bucket.keeper_state import KeeperSettings
 from kvp2p.core.data.entry import is_object
 from kvp2p.core.errors import BucketError, ObjectDamaged, ValueUnavailable
 from kvp2p.core.limits import CACHE_FETCHES_MAX
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.server import log_output
+from kvp2p.server.bucket.housekeeping import Housekeeping
 from kvp2p.server.bucket.objects import BucketObjects
 from kvp2p.server.bucket.writes import BucketWrites
 from kvp2p.server.cache.value_cache import Fetch, ValueCache
@@ -62,6 +64,10 @@ async def _serve(
         writes = BucketWrites(nursery, node, objects, clock_s)
         nursery.start_soon(writes.serve, write_listener)
         nursery.start_soon(cache.run, read_listener)
+        settings = KeeperSettings(history_ms=config.replica.log_age_ms)
+        nursery.start_soon(
+            Housekeeping(replica.store, node, objects, writes, clock_s).run, settings
+        )
         process.announce_ready()
         while not drain.requested.is_set():
             node.report(cache.samples().named() | writes.samples() | log_output.problem_samples())

@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
-from kvp2p.core.limits import CHUNK_BYTES, URL_CHARS_MAX, WRITE_TIMEOUT_MS_MAX
+from kvp2p.core.limits import CHUNK_BYTES, URL_CHARS_MAX, VALUE_BYTES_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.store.atomic_file import sync_directory
 
 # A request may take this long, and a second more for each _SLOWEST_BYTES_PER_SECOND. Guesses.
@@ -151,6 +151,19 @@ class ObjectStoreBucket:
         with self._store("write to", seconds) as store:
             store.put(name, memoryview(content), use_multipart=False)
             self._sync(name)
+
+    def copy(self, sources: Sequence[str], name: str) -> None:
+        """Copy the first of some objects that exists, unless `name` exists. Nothing is downloaded.
+
+        Raises ObjectDamaged if none exists.
+        """
+        with self._store("copy in", request_seconds(VALUE_BYTES_MAX)) as store:
+            for source in (name, *sources):
+                with suppress(FileNotFoundError):
+                    store.head(name) if source == name else store.copy(source, name)
+                    self._sync(name)
+                    return
+        raise ObjectDamaged("is missing")
 
     def _sync(self, name: str) -> None:
         if self._directory is not None:  # obstore does not sync files

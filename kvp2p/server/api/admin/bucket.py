@@ -27,7 +27,6 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import (
     BUCKET_KEY,
     MARKER_PREFIX,
-    BucketProgress,
     BucketRow,
     bucket_put,
     epoch_folder,
@@ -46,7 +45,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
 from kvp2p.server.api.admin.archive import require_apart, run_probe, write_row
 from kvp2p.server.api.admin.cluster import parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
@@ -214,15 +213,15 @@ def bucket_status(replica: Replica) -> BucketStatus | None:
         txn = view.transaction
         bucket, archive = bucket_of(txn), archive_of(txn)
         cluster, epoch = txn.identity.cluster, txn.epoch
-    if bucket is None:
-        return None
-    progress = bucket.progress if bucket.progress.epoch == epoch.id.hex() else BucketProgress()
+        if bucket is None:
+            return None
+        progress = bucket_progress_of(txn, bucket)
     return BucketStatus(
         url=bucket.url,
         folder=epoch_folder(cluster, epoch.id),
         keep_s=bucket.keep_s,
         effective_keep_s=max(bucket.keep_s, archive.retention_s if archive else 0),
-        is_copying=bucket.is_used and bool(epoch.forks) and not progress.is_copied,
+        is_copying=bucket.is_used and not progress.is_copied,
         copied_objects=progress.copied_objects,
         moved_values=progress.moved_values,
         moved_bytes=progress.moved_bytes,

@@ -1,0 +1,221 @@
+"""The sweep: it finds the objects that no row names, and removes them when their time has come.
+
+Decides: when a sweep is due, which objects are unused, and when they go.
+Keeps true
+* B2: the scan begins after the cutoff is committed, so no row can name an older object anew.
+* B3: a list gets its time after the scan that has filled it. Its objects go only after the hold,
+  after a committed decision, and if one more scan finds no row for them.
+* B4: only names in the folder of the store's epoch are written and deleted.
+* B9: a list that the row does not know stops all sweeps.
+In and out: a task of `keeper.py`. A sweep may end at any step. The next one begins anew.
+Source: Bloom, *Space/time trade-offs in hash coding with allowable errors* (1970).
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any, Final
+
+from xxhash import xxh3_128_intdigest
+
+from kvp2p.core.archive.objects import FolderListing
+from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
+from kvp2p.core.bucket.keeper_state import (
+    GetList,
+    KeeperAction,
+    KeeperState,
+    KeeperTask,
+    PutList,
+    WorkStopped,
+)
+from kvp2p.core.data.bucket_row import BucketProgress, epoch_folder, object_name
+from kvp2p.core.data.entry import is_object, object_uploaded_ms, row_object_id
+from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.ids import version_ms
+from kvp2p.core.machine.events import Notice
+from kvp2p.core.transaction.backlog import archive_of
+
+_TASK: Final = "the sweep"
+_SWEEPS_PER_HOLD: Final = 30  # so the row knows about as many names of lists
+_OBJECT: Final = re.compile(r".*/objects/([0-9a-f]{7})/(\1[0-9a-f]{25})")
+_LIST: Final = re.compile(r".*/([0-9a-f]{12}-[0-9a-f]{16})-\d+")
+_CONFLICT: Final = f"{'f' * 12}-{'f' * 16}-0"  # a list that no row knows
+_COUNTS: Final = ("objects", "stored_bytes", "unused_objects", "unused_bytes")
+_CLONED: Final = (
+    "a copy of a data directory uses the same folder, so nothing is removed. Stop that copy, or "
+    "replace it by `kvp2p restore`. Then delete {folder} in the bucket"
+)
+
+
+class _IdFilter:
+    """A set of ids that has 4 of 1 000 other ids by mistake. Each seed makes other mistakes."""
+
+    def __init__(self, ids_max: int, seed: bytes) -> None:
+        self._bytes = bytearray(max(4 * ids_max, 64 * 1024))
+        self._seed = int.from_bytes(seed, "big")
+
+    def _bits(self, object_id: bytes) -> tuple[int, int]:
+        size = 8 * len(self._bytes)
+        return divmod(xxh3_128_intdigest(object_id, self._seed) % (size * size), size)
+
+    def update(self, ids: Iterable[bytes]) -> None:
+        for object_id in ids:
+            for bit in self._bits(object_id):
+                self._bytes[bit >> 3] |= 1 << (bit & 7)
+
+    def __contains__(self, object_id: bytes) -> bool:
+        one, other = self._bits(object_id)
+        return bool(self._bytes[one >> 3] >> (one & 7) & self._bytes[other >> 3] >> (other & 7) & 1)
+
+
+def hold_ms_of(state: KeeperState) -> int:
+    """Return for how long an object stays after the last row has named it."""
+    archive = archive_of(state.txn)
+    keep_s = max(state.bucket.keep_s, archive.retention_s if archive else 0)
+    return 1_000 * keep_s + state.settings.history_ms
+
+
+def sweep_regularly(state: KeeperState) -> KeeperTask[None]:
+    """Sweep whenever that is due. Repeat a sweep that has stopped."""
+    settings, pause_ms = state.settings, 0
+    while True:
+        every_ms = max(hold_ms_of(state) // _SWEEPS_PER_HOLD, settings.sweep_ms_min)
+        due_ms = state.progress.last_sweep_ms + min(every_ms, settings.sweep_ms_max)
+        if state.progress.swept_ms and state.counted_ms < due_ms:
+            yield None
+            continue
+        try:
+            yield from _Sweep(state).run()
+        except WorkStopped as stop:
+            state.report(_TASK, str(stop))
+            pause_ms = state.longer(pause_ms)
+        else:
+            pause_ms = 0
+        yield from state.sleep(pause_ms)
+
+
+def _time_of(list_name: str) -> int:
+    return int(list_name[:12], 16)
+
+
+class _Sweep:
+    def __init__(self, state: KeeperState) -> None:
+        self._state = state
+        self._folder = epoch_folder(state.txn.identity.cluster, state.txn.epoch.id)
+        self._unused = f"{self._folder}unused/"
+        self._list_name = ""  # of the lists of this sweep, once the row knows it
+        self._list_count = 0
+
+    def run(self) -> KeeperTask[None]:
+        state = self._state
+        # The listing comes before the commit. So the row knows every list of an earlier leader.
+        listing: FolderListing = yield from self._request(ListFolder(self._unused))
+        lists = {name: found[1] for name in listing.sizes if (found := _LIST.fullmatch(name))}
+        cutoff_ms = version_ms(state.txn.position) - state.settings.upload_ms
+        progress = yield from state.commit(lambda _: {}, cutoff_ms)
+        unknown = set(lists.values()).difference(progress.lists)
+        if any(_time_of(one) > progress.removed_ms for one in unknown):
+            yield from self._request(PutList(self._unused + _CONFLICT, []))  # the copy stops, too
+            raise WorkStopped(_CLONED.format(folder=self._unused))
+
+        row_count = sum(totals.live for _, totals in state.txn.all_totals())
+        named = _IdFilter(row_count, state.random.randbytes(8))
+
+        def mark(rows: list[KeyedRow]) -> KeeperTask[None]:
+            named.update([row_object_id(row) for _, _, row in rows if is_object(row)])
+            yield from ()
+
+        yield from state.scan(mark)
+        due = yield from self._decide()
+        listed = _IdFilter(len(lists) * state.settings.list_ids_max, state.random.randbytes(8))
+        for name, list_name in sorted(lists.items()):
+            # An unknown list has arrived after its removal. It is only deleted.
+            ids = [] if list_name in unknown else (yield from self._request(GetList(name)))
+            if list_name in due or list_name in unknown:
+                yield from self._remove([one for one in ids if one not in named])
+                yield from self._request(DeleteObjects([name]))
+            else:
+                listed.update(ids)
+        counts = yield from self._list_unused(cutoff_ms, named, listed)
+
+        def ended(progress: BucketProgress) -> dict[str, Any]:
+            kept = tuple(one for one in progress.lists if one not in due)
+            times = {"swept_ms": version_ms(state.txn.position), "last_sweep_ms": state.counted_ms}
+            return {**{name: counts[name] for name in _COUNTS}, **times, "lists": kept}
+
+        state.report(_TASK, "")
+        yield from state.commit(ended)
+
+    def _decide(self) -> KeeperTask[set[str]]:
+        """Commit the removal of the lists that are older than the hold. Return their names."""
+        state = self._state
+
+        def old(progress: BucketProgress) -> list[str]:
+            latest_ms = progress.counted_ms - hold_ms_of(state)
+            return [one for one in progress.lists if _time_of(one) <= latest_ms]
+
+        def decided(progress: BucketProgress) -> dict[str, Any]:
+            return {"removed_ms": max([progress.removed_ms, *map(_time_of, old(progress))])}
+
+        if not old(state.progress):
+            return set()
+        progress = yield from state.commit(decided)
+        # The condition of that write does not cover the row `archive`. So look at the hold again.
+        return {one for one in old(progress) if _time_of(one) <= progress.removed_ms}
+
+    def _remove(self, ids: list[bytes]) -> KeeperTask[None]:
+        if ids:
+            txn = self._state.txn
+            names = [object_name(txn.identity.cluster, txn.epoch.id, one) for one in ids]
+            yield from self._request(DeleteObjects(names))
+            self._state.notices.append(Notice("objects_removed", "info", {"count": len(ids)}))
+
+    def _list_unused(
+        self, cutoff_ms: int, named: _IdFilter, listed: _IdFilter
+    ) -> KeeperTask[Counter[str]]:
+        """Count all objects. Add the unused ones that no list has yet to new lists."""
+        state, settings, counts, new = self._state, self._state.settings, Counter[str](), []
+        # With a long hold, not each sweep writes lists. So the row stays small.
+        latest_ms = state.counted_ms - hold_ms_of(state) // _SWEEPS_PER_HOLD
+        may_list = all(_time_of(one) <= latest_ms for one in state.progress.lists)
+        for folder in (yield from self._request(ListFolder(f"{self._folder}objects/"))).folders:
+            sizes = iter((yield from self._request(ListFolder(folder))).sizes.items())
+            while part := list(islice(sizes, settings.slice_items)):
+                for name, size in part:
+                    if (found := _OBJECT.fullmatch(name)) is None:
+                        continue
+                    object_id = bytes.fromhex(found[2])
+                    counts["objects"] += 1
+                    counts["stored_bytes"] += size
+                    if object_uploaded_ms(object_id) < cutoff_ms and object_id not in named:
+                        counts["unused_objects"] += 1
+                        counts["unused_bytes"] += size
+                        new += [object_id] if may_list and object_id not in listed else []
+                    if len(new) == settings.list_ids_max:
+                        yield from self._put_list(new)
+                        new = []
+                yield []
+        if new:
+            yield from self._put_list(new)
+        return counts
+
+    def _put_list(self, ids: list[bytes]) -> KeeperTask[None]:
+        """Store a list. Before the first one, commit their name, which has the counted time."""
+        if not self._list_name:
+            random = self._state.random.randbytes(8).hex()
+
+            def with_name(progress: BucketProgress) -> dict[str, Any]:
+                others = [one for one in progress.lists if not one.endswith(random)]
+                return {"lists": (*others, f"{progress.counted_ms:012x}-{random}")}
+
+            self._list_name = (yield from self._state.commit(with_name)).lists[-1]
+        self._list_count += 1
+        yield from self._request(
+            PutList(f"{self._unused}{self._list_name}-{self._list_count}", ids)
+        )
+
+    def _request(self, action: KeeperAction) -> KeeperTask[Any]:
+        return self._state.request(_TASK, action)

@@ -1,0 +1,189 @@
+"""Hosts the keeper (`core/bucket/keeper.py`) in the bucket process, and performs its requests.
+
+Decides: how often the keeper looks at the store, and how a value comes back from the bucket.
+Keeps true
+* A miss waits for at most one slice of a scan. No transaction stays open during a request.
+* B6: a value that is moved back matches the hashes in its row. It does not pass the cache.
+In and out: `run` works until it is cancelled. Requests to the bucket run in threads of their own.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from random import SystemRandom
+from typing import Final, TypeVar
+
+import trio
+
+from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
+from kvp2p.core.bucket.keeper import (
+    ActionResult,
+    BucketKeeper,
+    KeeperRequest,
+    KeeperResults,
+    KeeperTick,
+)
+from kvp2p.core.bucket.keeper_state import (
+    CopyObject,
+    GetList,
+    KeeperAction,
+    KeeperSettings,
+    MoveValue,
+    PutList,
+)
+from kvp2p.core.data.entry import chunk_id, decode_object, encode_chunk_list
+from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put
+from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged, StoreCorrupt
+from kvp2p.core.ids import Now
+from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, WRITE_DEADLINE_MS, WRITE_TIMEOUT_MS_MAX
+from kvp2p.core.machine.events import Notice
+from kvp2p.server import log_output
+from kvp2p.server.bucket.object_store import Bucket, seal, unseal
+from kvp2p.server.bucket.objects import BucketObjects
+from kvp2p.server.bucket.writes import BucketWrites
+from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
+from kvp2p.store.lmdb_store import LmdbStore
+
+TICK_SECONDS: Final = 0.1
+BUSY_SECONDS: Final = 0.002  # between two slices, so a scan takes at most half of a core
+_MOVE_DEADLINE_MS: Final = WRITE_TIMEOUT_MS_MAX // 2  # that of the largest value of a client
+# obstore limits each request, but not those to a directory. A listing may have many pages. Guess.
+_REQUEST_SECONDS_MAX: Final = 600
+_THREADS_MAX: Final = 20  # for a batch, the sweep, and a few that hang
+_T = TypeVar("_T")
+_log = log_output.get_logger("kvp2p.bucket")
+
+
+class Housekeeping:
+    """Feeds the keeper with events, and performs its effects. `clock_s` is the leader's clock."""
+
+    def __init__(
+        self,
+        store: LmdbStore,
+        node: NodeClient,
+        objects: BucketObjects,
+        writes: BucketWrites,
+        clock_s: Callable[[], float],
+    ) -> None:
+        with store.read() as txn:
+            credentials = txn.credentials
+        assert credentials is not None, "the node process does not start without them"
+        self._key = credentials.cluster_key
+        self._store, self._node, self._objects, self._writes = store, node, objects, writes
+        self._clock_s = clock_s
+        self._threads = trio.CapacityLimiter(_THREADS_MAX)
+
+    async def run(self, settings: KeeperSettings) -> None:
+        """Run a keeper. If the store cannot be read, begin with a new one later."""
+        while True:
+            try:
+                await self._run(BucketKeeper(settings, SystemRandom()))
+            except* StoreCorrupt:
+                _log.warning("bucket_work_delayed", reason="the store is damaged")
+            await trio.sleep(settings.retry_ms_max / 1_000)
+
+    async def _run(self, keeper: BucketKeeper) -> None:
+        pause = trio.CancelScope()
+
+        def handle(event: KeeperTick | KeeperResults) -> None:
+            now = Now(time.monotonic_ns(), int(self._clock_s() * 1_000))
+            with self._store.read() as txn:
+                effects = keeper.handle(event, now, txn)
+            for effect in effects:
+                if isinstance(effect, Notice):
+                    getattr(_log, effect.level)(effect.kind, **effect.fields)
+                else:
+                    nursery.start_soon(answer, effect)
+            if keeper.is_busy:
+                pause.deadline = min(pause.deadline, trio.current_time() + BUSY_SECONDS)
+
+        async def answer(request: KeeperRequest) -> None:
+            handle(KeeperResults(request.number, await self._perform_all(request)))
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                with trio.move_on_at(trio.current_time() + TICK_SECONDS) as pause:
+                    handle(KeeperTick())
+                    await trio.sleep_forever()
+
+    async def _perform_all(self, request: KeeperRequest) -> list[ActionResult]:
+        results: list[ActionResult] = [None] * len(request.actions)
+
+        async def fill(at: int) -> None:
+            try:
+                results[at] = await self._perform(request.url, request.actions[at])
+            except (BucketError, ObjectDamaged) as error:
+                results[at] = error
+            except ArchiveError as error:  # an invalid URL
+                results[at] = BucketError(str(error))
+
+        async with trio.open_nursery() as nursery:
+            for at in range(len(results)):
+                nursery.start_soon(fill, at)
+        return results
+
+    async def _perform(self, url: str, action: KeeperAction) -> ActionResult:
+        if isinstance(action, Put):
+            return await self._node.submit([action], WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
+        if isinstance(action, MoveValue):
+            if not action.put.to_bucket:
+                return await self._move_back(*action)
+            deadline_ns = time.monotonic_ns() + _MOVE_DEADLINE_MS * 1_000_000
+            return await self._writes.write((action.put,), deadline_ns)
+        bucket = self._objects.bucket_at(url)
+        if isinstance(action, CopyObject):
+            return await self._in_thread(partial(bucket.copy, *action))
+        return await self._in_thread(partial(perform_for_sweep, bucket, self._key, action))
+
+    async def _in_thread(self, call: Callable[[], _T]) -> _T:
+        with trio.move_on_after(_REQUEST_SECONDS_MAX):
+            return await trio.to_thread.run_sync(
+                call, abandon_on_cancel=True, limiter=self._threads
+            )
+        raise BucketError("the bucket does not answer. Check the object store, or its disk")
+
+    async def _move_back(self, put: Put, row: bytes) -> Outcome:
+        node, chunks = self._node, decode_object(put.value).chunks
+
+        def download() -> list[bytes]:
+            with closing(self._objects.download(row)) as arriving:
+                contents = list(arriving)
+            if tuple(map(chunk_id, contents)) != chunks.ids:
+                raise ObjectDamaged("was changed")
+            return contents
+
+        contents = await self._in_thread(download)
+        if chunks.value_bytes <= INLINE_VALUE_BYTES_MAX:
+            return await node.submit([put._replace(value=b"".join(contents))], _MOVE_DEADLINE_MS)
+        upload = node.open_upload()
+        try:
+            for chunk, content in zip(chunks.ids, contents, strict=True):
+                node.stage_nowait(upload, chunk, content, staged := OutcomeWaiter())
+                if (outcome := await staged.wait()).ending is not Ending.ACKED:
+                    return outcome
+            put = put._replace(value=encode_chunk_list(chunks), is_chunked=True)
+            node.submit_nowait([put], _MOVE_DEADLINE_MS, ended := OutcomeWaiter(), upload=upload)
+            return await ended.wait()
+        finally:
+            node.end_upload(upload)
+
+
+def perform_for_sweep(
+    bucket: Bucket, key: bytes, action: ListFolder | DeleteObjects | PutList | GetList
+) -> ActionResult:
+    """Perform a request of the sweep, and return its result. Raises BucketError."""
+    if isinstance(action, ListFolder):
+        return bucket.list(action.folder)
+    if isinstance(action, DeleteObjects):
+        bucket.delete(action.names)
+    elif isinstance(action, PutList):
+        bucket.put(action.name, seal(key, *action))
+    else:
+        try:
+            return unseal(key, action.name, bucket.get(action.name, 0), list[bytes])
+        except ObjectDamaged:
+            return []  # its objects get into a new list
+    return None

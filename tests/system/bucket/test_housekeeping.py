@@ -1,0 +1,151 @@
+"""Sweeps, moves and the copy of inherited objects on real nodes, with a directory as the bucket."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import trio
+
+from kvp2p import Client, Replica
+from kvp2p.core.bucket.keeper_state import KeeperSettings
+from kvp2p.core.data.bucket_row import BucketProgress, BucketRow, bucket_put
+from kvp2p.core.data.entry import Kind, decode_row
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.system_rows import namespace_key
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import CHUNK_BYTES
+from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
+from kvp2p.server.bucket.housekeeping import Housekeeping
+from kvp2p.server.bucket.objects import BucketObjects
+from kvp2p.server.bucket.writes import BucketWrites
+from kvp2p.server.config import SOCKET_FILE
+from kvp2p.server.unix_socket.node_client import NodeClient
+from tests.system.cluster.rig import running_cluster
+from tests.system.edges.rig import Served, edge_cluster
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.slow
+
+VALUES = {"small": b"s", "inline": os.urandom(20_000), "chunks": os.urandom(2 * CHUNK_BYTES + 1)}
+
+
+def progress_in(directory: Path) -> BucketProgress:
+    with Replica(directory) as replica, replica.store.read() as txn:
+        return bucket_progress_of(txn, bucket_of(txn) or BucketRow(""))
+
+
+def files_in(folder: Path) -> dict[Path, bytes]:
+    return {one: one.read_bytes() for one in folder.rglob("*") if one.is_file()}
+
+
+def values_at(client: Client) -> dict[str, bytes | None]:
+    return {key: client.get("menu", key) for key in VALUES}
+
+
+def test_values_move_there_and_back_although_the_bucket_fails_and_the_leader_changes(
+    tmp_path: Path,
+) -> None:
+    (bucket := tmp_path / "bucket").mkdir()
+    with running_cluster(2) as cluster:
+        first, second = cluster.node("n1"), cluster.node("n2")
+        with Client(first.data_url, cluster.state.admin_token) as client:
+            menu = client.create_namespace("menu").id
+            for key, value in VALUES.items():
+                client.put("menu", key, value, metadata={"of": key}, expires_in_s=3_600)
+            listed = list(client.list("menu"))
+            client.admin("PUT", "/bucket", {"url": bucket.as_uri()})
+
+            def kinds_after_move() -> list[Kind] | None:
+                with Replica(first.directory) as replica, replica.store.read() as txn:
+                    space = replica.resolve(menu)
+                    if b"is_moving" in (txn.row(SYSTEM_NAMESPACE, namespace_key(space)) or b""):
+                        return None
+                    return [decode_row(space, *keyed).kind for keyed in txn.rows(space)]
+
+            client.admin("PUT", f"/namespaces/{menu}/storage", {"storage": "bucket"})
+            assert wait_until(kinds_after_move) == [Kind.OBJECT, Kind.OBJECT, Kind.VALUE]
+            assert values_at(client) == VALUES
+            away = bucket.rename(tmp_path / "away")
+            client.admin("PUT", f"/namespaces/{menu}/storage", {"storage": "local"})
+            wait_until(lambda: "the move of" in progress_in(second.directory).problem)
+            cluster.let_lead("n2")
+            away.rename(bucket)
+            assert wait_until(kinds_after_move) == [Kind.CHUNKED, Kind.VALUE, Kind.VALUE]
+            bucket.rename(away)
+            assert values_at(client) == VALUES
+            assert [(one.metadata, one.expires_at) for one in client.list("menu")] == [
+                (one.metadata, one.expires_at) for one in listed
+            ]
+
+
+async def keep_in_haste(directory: Path, is_done: Callable[[], object]) -> None:
+    """Run a second keeper beside that of a node. It adds nothing to the time to keep."""
+    settings = KeeperSettings(history_ms=0, upload_ms=0, sweep_ms_min=100)
+    node = NodeClient(str(directory / SOCKET_FILE), "bucket")
+    with Replica(directory) as replica:
+        objects = BucketObjects(replica.store)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(node.run)
+            writes = BucketWrites(nursery, node, objects, time.time)
+            keeper = Housekeeping(replica.store, node, objects, writes, time.time)
+            nursery.start_soon(keeper.run, settings)
+            await until(is_done)
+            nursery.cancel_scope.cancel()
+
+
+def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_folder(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    directory = tmp_path_factory.mktemp("keeper")
+    (bucket := directory / "bucket").mkdir()
+    with edge_cluster(directory) as cluster:
+        member, admin = cluster.member, cluster.admin
+        row = bucket_put(BucketRow(bucket.as_uri(), keep_s=1), None)  # no route allows so little
+        submit(member.directory, row)
+        admin.admin("PUT", f"/namespaces/{cluster.menu}/storage", {"storage": "bucket"})
+        admin.put("menu", "inline", bytes(20_000))
+        (replaced,) = files_in(bucket)
+        for key, value in VALUES.items():
+            admin.put("menu", key, value)
+        kept = files_in(bucket)
+        del kept[replaced]
+        trio.run(
+            keep_in_haste,
+            member.directory,
+            lambda: not replaced.exists() and not progress_in(member.directory).lists,
+        )
+        assert files_in(bucket) == kept
+        backup, restored = str(directory / "backup"), directory / "copy"
+        assert member.command("backup", str(member.directory), backup).returncode == 0
+    assert member.command("restore", "--lead-alone", backup, str(restored)).returncode == 0
+    (original,) = bucket.iterdir()
+    copy = Served(restored, member.token)
+    copy.start()
+    try:
+        with copy.client() as client:
+            assert client.get("menu", "inline") == VALUES["inline"]
+            wait_until(lambda: progress_in(restored).copied_objects == len(kept))
+            wait_until(lambda: progress_in(restored).is_copied)
+            client.delete("menu", "inline")
+            trio.run(keep_in_haste, restored, lambda: len(list(bucket.glob("*/objects/*/*"))) == 3)
+            assert files_in(original) == kept
+            shutil.rmtree(original)
+            assert client.get("menu", "chunks") == VALUES["chunks"]  # no cache has it yet
+    finally:
+        copy.stop()
+
+
+def submit(directory: Path, put: Put) -> None:
+    async def send() -> None:
+        node = NodeClient(str(directory / SOCKET_FILE), "bucket")
+        async with trio.open_nursery() as nursery:
+            await nursery.start(node.run)
+            assert not (await node.submit([put], 50_000)).code
+            nursery.cancel_scope.cancel()
+
+    trio.run(send)
