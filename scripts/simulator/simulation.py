@@ -91,6 +91,7 @@ class Report:
     edges: int = 0
     edge_acked: int = 0  # writes through edges
     archive: dict[str, int] = field(default_factory=dict)  # counts of restores and the like
+    bucket: dict[str, int] = field(default_factory=dict)  # counts of removals and the like
 
     @property
     def is_good(self) -> bool:
@@ -134,20 +135,7 @@ class Simulation:
         began = time.perf_counter()
         try:
             self._boot() and self._safety() and self._liveness()
-            self.cluster.history.extend(
-                self.cluster.final_records(self._reunited_ns, is_purged=self._is_purged)
-            )
-            self.cluster.history.extend(
-                self.cluster.recorder.measurements(
-                    self.cluster.network.counts["queued_max"],
-                    self.cluster.plan.network.queue_messages_max,
-                )
-            )
-            if self.part is None:
-                faults, keeps_history = tuple(self.nemesis.fired), self.plan.keeps_history
-                expected = Expected(faults, 1, ACKED_MIN, CHANGES_MIN, keeps_history)
-                self.cluster.history.append(expected)
-            self._violations.extend(check(self.cluster.history))
+            self._check()
         except MachineFailed as failure:
             where = (
                 "".join(traceback.format_exception(failure.__cause__)) if failure.__cause__ else ""
@@ -156,6 +144,22 @@ class Simulation:
         except EndlessRun as failure:
             self._violations.append(Violation("C10", str(failure)))
         return self._report(time.perf_counter() - began)
+
+    def _check(self) -> None:
+        self.cluster.history.extend(
+            self.cluster.final_records(self._reunited_ns, is_purged=self._is_purged)
+        )
+        self.cluster.history.extend(
+            self.cluster.recorder.measurements(
+                self.cluster.network.counts["queued_max"],
+                self.cluster.plan.network.queue_messages_max,
+            )
+        )
+        if self.part is None:
+            faults, keeps_history = tuple(self.nemesis.fired), self.plan.keeps_history
+            expected = Expected(faults, 1, ACKED_MIN, CHANGES_MIN, keeps_history)
+            self.cluster.history.append(expected)
+        self._violations.extend(check(self.cluster.history))
 
     def _boot(self) -> bool:
         cluster = self.cluster

@@ -43,7 +43,7 @@ from scripts.programs.simulate.shrink_failure import read_part, shrink
 from scripts.programs.simulate.simulation_report import show_failure, show_totals
 from scripts.simulator.edges.figures import EDGES, SITE_EDGES
 from scripts.simulator.history import to_line
-from scripts.simulator.planted_bugs import ALL_PLANTED_BUGS, PLANTED_ARCHIVE_BUGS, PLANTED_EDGE_BUGS
+from scripts.simulator.planted_bugs import ALL_PLANTED_BUGS, PLANTED_BUGS
 from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from scripts.simulator.real_nodes.traffic import show_traffic
 from scripts.simulator.shrinking import failed_claim
@@ -171,7 +171,7 @@ def _find_wrong_usage(options: argparse.Namespace) -> str:
         if other or options.trace or any(unfit):
             return "--edges can be combined only with --seed"
         return "" if 1 <= options.edges <= EDGES_MAX else f"--edges must be from 1 to {EDGES_MAX}"
-    if options.planted in {*PLANTED_EDGE_BUGS, *PLANTED_ARCHIVE_BUGS} and options.weeks:
+    if options.planted in {*ALL_PLANTED_BUGS} - {*PLANTED_BUGS} and options.weeks:
         return f"the bug {options.planted!r} does not go with --weeks"
     if options.real and other:
         return "--real cannot be combined with --shrink, --twice or --grade"

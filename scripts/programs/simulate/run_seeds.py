@@ -18,10 +18,17 @@ from typing import Protocol, TypeVar
 from scripts.programs.progress import elapsed, progress
 from scripts.simulator.archive.hosts import ArchiverHost
 from scripts.simulator.archive.simulation import ArchiveSimulation, has_archive
+from scripts.simulator.bucket.hosts import KeeperHost
+from scripts.simulator.bucket.simulation import BucketSimulation, has_bucket
 from scripts.simulator.checkers import Violation
 from scripts.simulator.edges.simulation import EdgeSimulation, has_edges
 from scripts.simulator.host import Host
-from scripts.simulator.planted_bugs import PLANTED_ARCHIVE_BUGS, PLANTED_BUGS, PLANTED_EDGE_BUGS
+from scripts.simulator.planted_bugs import (
+    PLANTED_ARCHIVE_BUGS,
+    PLANTED_BUCKET_BUGS,
+    PLANTED_BUGS,
+    PLANTED_EDGE_BUGS,
+)
 from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from scripts.simulator.real_nodes.real_host import RealHost
 from scripts.simulator.real_nodes.real_simulation import simulate
@@ -92,6 +99,9 @@ def run_seed(
     if planted in PLANTED_ARCHIVE_BUGS or (has_archive(seed) and not planted):
         bug = PLANTED_ARCHIVE_BUGS[planted] if planted else ArchiverHost
         return ArchiveSimulation(seed, part=part, bug=bug, printer=printer).run()
+    if planted in PLANTED_BUCKET_BUGS or (has_bucket(seed) and not planted):
+        keeper = PLANTED_BUCKET_BUGS[planted] if planted else KeeperHost
+        return BucketSimulation(seed, part=part, bug=keeper, printer=printer).run()
     if has_edges(seed) and not planted:
         return EdgeSimulation(seed, part=part, printer=printer).run()
     return Simulation(

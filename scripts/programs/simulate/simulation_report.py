@@ -67,7 +67,6 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
     node_hours = sum(report.virtual_s * report.nodes for report in reports) / 3600
     bad = [report.seed for report in reports if not report.is_good]
     sizes = sorted({report.nodes for report in reports})
-    archive = sum((Counter(report.archive) for report in reports), Counter[str]())
     recoveries_s = sorted(report.recovery_s for report in reports)
     lines = {
         "seeds": f"{len(reports)} ({reports[0].seed} to {reports[-1].seed}), {len(bad)} with "
@@ -83,8 +82,8 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         "edges": f"{sum(one.edges for one in reports)} in "
         f"{sum(bool(one.edges) for one in reports)} runs; "
         f"{sum(one.edge_acked for one in reports)} writes through them acked",
-        "archive": f"in {sum(bool(one.archive) for one in reports)} runs"
-        + "".join(f", {what} {count}" for what, count in sorted(archive.items())),
+        "archive": _describe_counts([one.archive for one in reports]),
+        "bucket": _describe_counts([one.bucket for one in reports]),
         "faults": f"{faults.total()}: "
         f"{', '.join(f'{kind} {count}' for kind, count in sorted(faults.items()))}",
         "recovery": f"until all nodes were equal: median {median(recoveries_s):.1f} s, "
@@ -107,6 +106,11 @@ def _describe_atomic_views(reports: Sequence[Report]) -> str:
         f"nodes showed a received write {whole} times as a whole; in part {in_snapshot} times "
         f"during a snapshot, and {without_history} times because the sender lacked a replaced row"
     )
+
+
+def _describe_counts(runs: list[dict[str, int]]) -> str:
+    counts = sorted(sum(map(Counter, runs), Counter[str]()).items())
+    return f"in {sum(map(bool, runs))} runs" + "".join(f", {what} {n}" for what, n in counts)
 
 
 def _describe_readers(reports: Sequence[Report]) -> str:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.archive.uploader import (
@@ -36,6 +36,7 @@ TIMEOUT_S: Final = 10
 FAILURES: Final = ("refused", "stored", "hangs", "late")
 
 Result = int | FolderListing | Outcome | BucketError | None
+_T = TypeVar("_T")
 
 
 @dataclass(slots=True)
@@ -46,7 +47,38 @@ class BucketWeather:
     failure_share: float = 0.0
     failures: tuple[str, ...] = FAILURES
     unreachable_from: set[str] = field(default_factory=set)  # names of members
+    is_read_only: bool = False  # only runs with values in the bucket have this fault
     struck: Counter[str] = field(default_factory=Counter)
+
+    def send(
+        self,
+        host: Host,
+        random: Random,
+        at_bucket: Callable[[], _T],
+        answer: Callable[[_T | BucketError], None],
+    ) -> str:
+        """Let a request of a member travel to the bucket and back. Return its failure, or ""."""
+        after = host.world.schedule.after
+        delay_ns = self.delay_ms * (0.2 + 1.6 * random.random()) * MS
+        failure = ""
+        if host.name in self.unreachable_from or random.random() < self.failure_share:
+            failure = "refused" if self.unreachable_from else random.choice(self.failures)
+            self.struck[failure] += 1
+        error = BucketError(f"the simulated bucket has failed: {failure}")
+        if failure in ("hangs", "late"):
+            after(TIMEOUT_S * SECOND, lambda: answer(error))
+            delay_ns = 2 * TIMEOUT_S * random.random() * SECOND
+        elif failure:
+            after(2 * delay_ns, lambda: answer(error))
+
+        def arrive() -> None:
+            result = at_bucket()
+            if not failure:
+                after(delay_ns, lambda: answer(result))
+
+        if failure not in ("refused", "hangs"):
+            after(delay_ns, arrive)
+        return failure
 
 
 class ArchiverHost:
@@ -123,24 +155,7 @@ class ArchiverHost:
 
     def request(self, action: BucketAction, answer: Callable[[Result], None]) -> None:
         """Send a request to the bucket."""
-        weather, random, after = self.weather, self.random, self._schedule.after
-        delay_ns = weather.delay_ms * (0.2 + 1.6 * random.random()) * MS
-        failure = ""
-        if self.host.name in weather.unreachable_from or random.random() < weather.failure_share:
-            failure = "refused" if weather.unreachable_from else random.choice(weather.failures)
-            weather.struck[failure] += 1
+        failure = self.weather.send(
+            self.host, self.random, lambda: perform(self.bucket, KEY, action), answer
+        )
         self.host.note(f"archiver sends {type(action).__name__} {str(action[0])[42:]} {failure}")
-        error = BucketError(f"the simulated bucket has failed: {failure}")
-        if failure in ("hangs", "late"):
-            after(TIMEOUT_S * SECOND, lambda: answer(error))
-            delay_ns = 2 * TIMEOUT_S * random.random() * SECOND
-        elif failure:
-            after(2 * delay_ns, lambda: answer(error))
-
-        def arrive() -> None:
-            result = perform(self.bucket, KEY, action)
-            if not failure:
-                after(delay_ns, lambda: answer(result))
-
-        if failure not in ("refused", "hangs"):
-            after(delay_ns, arrive)

@@ -11,10 +11,12 @@ docstring says what the bug does, and which rule it breaks.
 from __future__ import annotations
 
 from scripts.simulator.archive.hosts import ArchiverHost
+from scripts.simulator.bucket.simulation import KeeperBug
 from scripts.simulator.edges.simulation import EdgeBug
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import (
     archive_bugs,
+    bucket_bugs,
     chunk_bugs,
     commit_bugs,
     condition_bugs,
@@ -117,4 +119,18 @@ PLANTED_ARCHIVE_BUGS: dict[str, type[ArchiverHost]] = {
     "retention ignores the setting": archive_bugs.RetentionShortened,
 }
 
-ALL_PLANTED_BUGS = [*PLANTED_BUGS, *PLANTED_EDGE_BUGS, *PLANTED_ARCHIVE_BUGS]
+# With one of these, every seed has values in a bucket.
+PLANTED_BUCKET_BUGS: dict[str, KeeperBug] = {
+    "leader ignores the cutoff": bucket_bugs.CutoffIgnored,
+    "hold without the history": bucket_bugs.HistoryForgotten,
+    "hold without the archive": bucket_bugs.RetentionIgnored,
+    "hold by the wall clock": bucket_bugs.HoldByWallClock,
+    "sweep skips hidden namespaces": bucket_bugs.HiddenNamespacesSkipped,
+    "sweep from a stale store": bucket_bugs.StaleStoreScanned,
+    "copy removes its source": bucket_bugs.InheritedObjectRemoved,
+    "move without a condition": bucket_bugs.MoveWithoutCondition,
+    "move drops the expiry": bucket_bugs.MoveDropsExpiry,
+    "failed move counts as done": bucket_bugs.FailedMoveIgnored,
+}
+
+ALL_PLANTED_BUGS = [*PLANTED_BUGS, *PLANTED_EDGE_BUGS, *PLANTED_ARCHIVE_BUGS, *PLANTED_BUCKET_BUGS]

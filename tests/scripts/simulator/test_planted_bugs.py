@@ -15,7 +15,12 @@ from scripts.simulator import simulation as simulation_module
 from scripts.simulator.checkers import CHECKERS
 from scripts.simulator.faults.nemesis import FaultPlan
 from scripts.simulator.host import Host
-from scripts.simulator.planted_bugs import PLANTED_ARCHIVE_BUGS, PLANTED_BUGS, PLANTED_EDGE_BUGS
+from scripts.simulator.planted_bugs import (
+    PLANTED_ARCHIVE_BUGS,
+    PLANTED_BUCKET_BUGS,
+    PLANTED_BUGS,
+    PLANTED_EDGE_BUGS,
+)
 from scripts.simulator.run_plan import draw_plan
 from scripts.simulator.seeds import Seeds
 from scripts.simulator.simulation import Simulation
@@ -220,6 +225,6 @@ def test_every_planted_bug_is_documented() -> None:
         summary = (bug.__doc__ or "").splitlines()[0]
         assert summary.endswith(f"[{BUG_RUNS[name][1]}].")
         rows.append(f"| {name} | {summary} | scenario | no alarm | no |")
-    for name, archiver in PLANTED_ARCHIVE_BUGS.items():
-        rows.append(f"| {name} | {archiver.__doc__} | scenario | no alarm | no |")
+    for name, host in (PLANTED_ARCHIVE_BUGS | PLANTED_BUCKET_BUGS).items():
+        rows.append(f"| {name} | {host.__doc__} | scenario | no alarm | no |")
     assert [line for line in DESIGN.read_text().splitlines() if line.startswith("|")][2:] == rows

@@ -1,0 +1,140 @@
+"""Planted bugs of the bucket. Each changes what a keeper or a leader sees, or what it sends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, cast
+
+from msgspec import structs
+
+from kvp2p.core.archive.uploader import DeleteObjects
+from kvp2p.core.bucket.keeper import BucketKeeper
+from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, MoveValue
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.archive_row import ARCHIVE_KEY
+from kvp2p.core.data.bucket_row import BUCKET_KEY, decode_bucket_row
+from kvp2p.core.data.entry import encode_plain_row, row_version
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.operations import Condition, Ending, Outcome
+from kvp2p.core.errors import BucketError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Now
+from kvp2p.core.transaction.judge import Judgement, WriteGroup
+from kvp2p.core.transaction.store_port import ReadTransaction
+from scripts.simulator.bucket.hosts import Answer, KeeperHost
+from scripts.simulator.host import Host
+from scripts.simulator.virtual_time import MS
+
+
+class _View:
+    """A transaction with some other attributes."""
+
+    def __init__(self, txn: ReadTransaction, changes: dict[str, object]) -> None:
+        self._txn = txn
+        vars(self).update(changes)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._txn, name)
+
+
+def _changed(txn: ReadTransaction, **changes: object) -> ReadTransaction:
+    return cast("ReadTransaction", _View(txn, changes))
+
+
+class CutoffIgnored(Host):
+    """The leader accepts a row whose object is older than the cutoff [B2]."""
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        def row(namespace: NamespaceId, key: bytes) -> bytes | None:
+            found = txn.row(namespace, key)
+            if found is None or key != BUCKET_KEY or (bucket := decode_bucket_row(found)) is None:
+                return found
+            value = system_rows.encode_value(structs.replace(bucket, cutoff_ms=0))
+            return encode_plain_row(value, row_version(found))
+
+        return super().judge(_changed(txn, row=row), group)
+
+
+class HistoryForgotten(KeeperHost):
+    """The hold lacks the time for which the history names an object [B3]."""
+
+    def new_machine(self) -> BucketKeeper:
+        return BucketKeeper(replace(self.settings, history_ms=0), self.random)
+
+
+class RetentionIgnored(KeeperHost):
+    """The hold ignores the retention of the archive [B3]."""
+
+    def view(self, txn: ReadTransaction) -> ReadTransaction:
+        return _changed(txn, row=lambda *at: None if at[1] == ARCHIVE_KEY else txn.row(*at))
+
+
+class HoldByWallClock(KeeperHost):
+    """The keeper counts time with a wall clock, which may jump [B3]."""
+
+    def now(self) -> Now:
+        return replace(super().now(), mono_ns=self.host.now().wall_ms * MS)
+
+
+class HiddenNamespacesSkipped(KeeperHost):
+    """The scan skips the namespaces that are deleted, but can come back [B3]."""
+
+    def view(self, txn: ReadTransaction) -> ReadTransaction:
+        def all_rows(after: RowKey | None = None) -> Iterator[KeyedRow]:
+            for one in txn.all_rows(after):
+                own = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(one[0]))
+                if not system_rows.hides_namespace(own):
+                    yield one
+
+        return _changed(txn, all_rows=all_rows)
+
+
+class StaleStoreScanned(KeeperHost):
+    """The scan reads a state of the store from before the cutoff [B3]."""
+
+    _rows: list[KeyedRow] | None = None
+
+    def view(self, txn: ReadTransaction) -> ReadTransaction:
+        rows = self._rows = self._rows or list(txn.all_rows())
+        return _changed(txn, all_rows=lambda at: (one for one in rows if not at or one[:2] > at))
+
+
+class InheritedObjectRemoved(KeeperHost):
+    """A new epoch removes an inherited object from the old folder after its copy [B4]."""
+
+    def perform(self, action: KeeperAction, answer: Answer) -> None:
+        def copied(result: object) -> None:
+            if result is None and isinstance(action, CopyObject):
+                self.perform(DeleteObjects(action.sources), lambda _: None)
+            answer(result)
+
+        super().perform(action, copied)
+
+
+class MoveWithoutCondition(KeeperHost):
+    """A move overwrites what a client has written meanwhile [B10]."""
+
+    def perform(self, action: KeeperAction, answer: Answer) -> None:
+        if isinstance(action, MoveValue):
+            action = action._replace(put=action.put._replace(condition=Condition.ALWAYS))
+        super().perform(action, answer)
+
+
+class MoveDropsExpiry(KeeperHost):
+    """A value that is moved loses its expiry [B10]."""
+
+    def perform(self, action: KeeperAction, answer: Answer) -> None:
+        if isinstance(action, MoveValue):
+            action = action._replace(put=action.put._replace(expires_at=0))
+        super().perform(action, answer)
+
+
+class FailedMoveIgnored(KeeperHost):
+    """A value counts as moved back although its download has failed [B10]."""
+
+    def perform(self, action: KeeperAction, answer: Answer) -> None:
+        def ended(result: object) -> None:
+            is_hidden = isinstance(action, MoveValue) and isinstance(result, BucketError)
+            answer(Outcome(Ending.ACKED) if is_hidden else result)
+
+        super().perform(action, ended)
