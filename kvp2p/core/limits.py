@@ -563,6 +563,11 @@ DELTA_POSITIONS_MAX: Final = 8_192  # positions of the log that one delta covers
 EDGE_MESSAGE_BYTES_MAX: Final = 320 * 1024
 EDGE_QUEUE_BYTES_MAX: Final = 2 * 1024 * 1024  # unsent messages of a link; guess
 EDGE_PUSH_BYTES_MAX: Final = 1024 * 1024  # with more of them, a host drops deltas
+EDGE_SLICE_BYTES_MAX: Final = (
+    3 * CHUNK_BYTES
+)  # that an edge awaits on a link; so no delta is dropped
+EDGE_SLICES_MAX: Final = 32  # the same for their number; guess
+SLICES_WAITING_MAX: Final = 512  # requests of edges that wait for the cache of one node; guess
 EDGE_KEPT_BYTES_MAX: Final = 4 * 1024 * 1024  # deltas that an edge keeps for its neighbours; guess
 EDGE_PARTS_BYTES_MAX: Final = 4 * 1024 * 1024  # parts of snapshots that it keeps for them; guess
 EDGE_UNSTORED_BYTES_MAX: Final = 2 * 1024 * 1024  # deltas that wait for its disk; guess

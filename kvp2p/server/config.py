@@ -30,6 +30,7 @@ from kvp2p.core.limits import (
     BACKLOG_BYTES_MIN,
     CACHE_BYTES_DEFAULT,
     CLOCK_OFFSET_MS_MAX,
+    EDGE_PATTERNS_MAX,
     HISTORY_BYTES_DEFAULT,
     HTTP_BODY_TIMEOUT_SECONDS,
     HTTP_CONNECTIONS_MAX,
@@ -85,8 +86,15 @@ class StoreSettings:
     backlog_bytes_max: int = BACKLOG_BYTES_DEFAULT
     #: Room on the disk for values that the node fetches, such as those in a bucket. 0 keeps none.
     cache_bytes_max: int = CACHE_BYTES_DEFAULT
+    #: Only for an edge: namespaces whose values of over 32 KiB it keeps in its cache, and not in
+    #: its store. Each is an id, or a title in which `*` matches any text.
+    cached_namespaces: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
+        if len(self.cached_namespaces) > EDGE_PATTERNS_MAX or not all(self.cached_namespaces):
+            raise ConfigError(
+                f"cached_namespaces may have {EDGE_PATTERNS_MAX} patterns, and no empty one"
+            )
         _require_range("map_bytes", self.map_bytes, MAP_BYTES_MIN, MAP_BYTES_MAX)
         _require_range("history_bytes_max", self.history_bytes_max, 0, MAP_BYTES_MAX)
         _require_range("cache_bytes_max", self.cache_bytes_max, 0, MAP_BYTES_MAX)

@@ -91,6 +91,16 @@ def init(
             help="For an edge that reaches no member: the mesh port of an edge that does.",
         ),
     ] = None,
+    cached_namespace: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATTERN",
+            help="For an edge: keep the large values of these namespaces only in the cache.",
+        ),
+    ] = None,
+    cache_bytes_max: Annotated[
+        int | None, typer.Option(help="Room on the disk for the cache. [default: 1 GiB]")
+    ] = None,
     host: Host = None,
     advertise: Advertise = None,
     data_port: DataPort = None,
@@ -127,13 +137,16 @@ def init(
         "advertise_mesh_port": advertise_mesh_port,
         "gateways": gateways,
         "master_key": absolute_key_file(master_key),
+        "store.cache_bytes_max": cache_bytes_max,
+        "store.cached_namespaces": cached_namespace or None,
     }
     name = name or directory.absolute().name
     is_edge = join is not None and parse_join_token(join).is_for_edges
     if join is not None and is_edge:
         created = create_edge(directory, name, join, settings, site=site, via=via)
-    elif site is not None or via is not None:
-        usage("--site and --via need a token from `kvp2p join-token create --edge`")
+    elif site is not None or via is not None or cached_namespace:
+        flags = "--cached-namespace needs" if cached_namespace else "--site and --via need"
+        usage(f"{flags} a token from `kvp2p join-token create --edge`")
     elif join is None:
         created = create_cluster(directory, name, settings)
     else:

@@ -157,6 +157,25 @@ class Enrolment(Struct, frozen=True):
     refusal: str = ""
 
 
+class Caching(Struct, frozen=True):
+    """The namespaces whose large values an edge only caches.
+
+    patterns         its setting `cached_namespaces`
+    namespaces       those that the patterns match
+    converting       namespaces that have entered or left them, and have rows of the former kind
+    converted_upto   the last converted key in the first of these
+    """
+
+    patterns: tuple[str, ...] = ()
+    namespaces: tuple[NamespaceId, ...] = ()
+    converting: tuple[NamespaceId, ...] = ()
+    converted_upto: bytes = b""
+
+    def covers(self, namespace: NamespaceId) -> bool:
+        """Return whether a row of this namespace may lack chunks without being pending."""
+        return namespace in self.namespaces or namespace in self.converting
+
+
 class EdgeProgress(Struct, frozen=True):
     """How complete and how current the rows of an edge are.
 
@@ -173,6 +192,7 @@ class EdgeProgress(Struct, frozen=True):
     loading: tuple[NamespaceId, ...] = ()
     current_ms: int = 0
     purge: Purge | None = None
+    caching: Caching = Caching()
 
 
 def decode_row_value(row: bytes | None, kind: type[_T]) -> _T | None:

@@ -211,6 +211,12 @@ def decode_object(body: bytes) -> ValueObject:
     return ValueObject(chunks, *_OBJECT_END.unpack(body[-_OBJECT_END.size :]))
 
 
+def listed_chunks(row: bytes) -> ChunkList:
+    """Return the chunks of a value in chunks or in an object. Raises RemoteProtocolError."""
+    body = row[row_value_at(row) :]
+    return decode_object(body).chunks if row[0] == _OBJECT else decode_chunk_list(body)
+
+
 def row_object_id(row: bytes) -> bytes:
     """Return the id of the object that a row names, without decoding the row."""
     return row[-48:-32]

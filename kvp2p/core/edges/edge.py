@@ -10,18 +10,22 @@ from __future__ import annotations
 
 from typing import Final, assert_never
 
+from msgspec import structs
+
 from kvp2p import __version__
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.caller_requests import CallerRequests
 from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, REPORT_NS, Allowance
 from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
-from kvp2p.core.edges.edge_store import EdgeResult, EdgeSummary, RewindBatch
+from kvp2p.core.edges.edge_store import CachingBatch, EdgeResult, EdgeSummary, RewindBatch
 from kvp2p.core.edges.events import (
     Arrived,
     CallerWrite,
     EdgeEffect,
     EdgeEvent,
+    EndFetch,
+    FetchValue,
     LinkEnded,
     LinkOpened,
     Resync,
@@ -33,8 +37,10 @@ from kvp2p.core.edges.links import Links
 from kvp2p.core.edges.messages import EdgeMessage, EdgeReport, PassReport
 from kvp2p.core.edges.repair import EdgeRepair
 from kvp2p.core.edges.signatures import Purpose, context
+from kvp2p.core.edges.slices import refusal_of
 from kvp2p.core.edges.transfers import ChunkFetcher, Snapshots
 from kvp2p.core.edges.tree import STALE_NS, Tree
+from kvp2p.core.edges.values import MissFetcher
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, Now, first_stamp_at
 from kvp2p.core.limits import EDGE_HOPS_MAX, EXPLANATION_CHARS_MAX, LOG_TRIM_MAX
@@ -50,7 +56,10 @@ _TRIM_NS: Final = 600_000 * MS  # guess
 
 
 class EdgeMachine:
-    """One edge. `secret` is that of its private key. Its neighbours dial it at `url`."""
+    """One edge. `secret` is that of its private key. Its neighbours dial it at `url`.
+
+    `cached` has the patterns of the namespaces whose large values it only caches.
+    """
 
     def __init__(
         self,
@@ -61,15 +70,19 @@ class EdgeMachine:
         random: Random,
         now: Now,
         join: tuple[str, ...] = (),
+        cached: tuple[str, ...] = (),
     ) -> None:
         self.state = state = EdgeState(summary, secret, random, now)
         self.links = Links(state, url, join, self._rewind, self._send_report)
         self.tree = Tree(state, self.links)
         self.snapshots = Snapshots(state, self.tree)
         self.chunks = ChunkFetcher(state)
+        self.values = MissFetcher(state, self.links)
         self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
         self.callers = CallerRequests(state, self.links)
         self._settings = settings
+        self._cached = cached
+        self._is_converting = False  # a CachingBatch is on its way
         self._instance = random.randbytes(4)
         self._was_ready = False
         self._is_resetting = False  # the disk was full, and batches from before are still waiting
@@ -108,13 +121,17 @@ class EdgeMachine:
                 self.snapshots.reset()
                 self.chunks.reset()
                 self.repair.on_disk_full()
-                self._is_resetting = True
+                self._is_resetting, self._is_converting = True, False
             case CallerWrite() | StageChunk():
                 self.callers.on_write(event)
             case EndUpload():
                 self.callers.on_upload_end(event.upload)
             case Await():
                 self.callers.on_await(event)
+            case FetchValue():
+                self.values.begin(event)
+            case EndFetch():
+                self.values.end(event.fetch)
             case Resync():
                 self.repair.begin("a scrub has found damage")
             case _:
@@ -134,10 +151,12 @@ class EdgeMachine:
             self.tree.forget_deltas()
             self.snapshots.reset()
         links = len(state.links)
+        self._convert()
         self.snapshots.advance()
         self.repair.advance()
         self.tree.advance()
         self.chunks.advance()
+        self.values.advance()
         self.callers.advance()
         self._report()
         self.links.advance()
@@ -173,6 +192,20 @@ class EdgeMachine:
             ):
                 state.disk_full_reason = ""
                 state.notice("caught_up_after_full_disk")
+
+    def _convert(self) -> None:
+        """Let the store follow the setting for cached namespaces, one batch at a time."""
+        state, caching = self.state, self.state.store.progress.caching
+        has_rows = caching.converting and not state.store.awaits_chunks
+        if self._is_converting or not (has_rows or caching.patterns != self._cached):
+            return
+
+        def on_stored(_: EdgeResult) -> None:
+            self._is_converting = False
+
+        if state.is_due(state.paused_until_ns):
+            self._is_converting = True
+            state.persist(CachingBatch(self._cached), on_stored)
 
     def _rewind(self, epoch: Epoch) -> None:
         """Drop all data, because the new epoch lacks some of it."""
@@ -234,7 +267,7 @@ class EdgeMachine:
             case messages.Part():
                 self.snapshots.on_part(link, message.signed)
             case messages.Slice():
-                self.chunks.on_slice(link, message)
+                (self.values if message.request else self.chunks).on_slice(link, message)
             case messages.Renewal() if link.is_member:
                 self._on_renewal(link, message)
             case messages.WriteResponse() if link.is_member:
@@ -266,9 +299,12 @@ class EdgeMachine:
                 link.wanted_part = message
             case messages.SliceRequest():
                 if self.tree.has_all_revocations:
-                    state.effects.append(ServeSlice(link.number, message))
+                    # A fetch for the upstream would ask the upstream.
+                    may_fetch = message.may_fetch and link is not state.upstream
+                    request = structs.replace(message, may_fetch=may_fetch)
+                    state.effects.append(ServeSlice(link.number, request))
                 else:
-                    state.send(link, messages.Slice(message.chunk, message.offset, 0, b""))
+                    state.send(link, refusal_of(message, "it is taking a snapshot"))
             case PassReport():
                 link.allowance.spend(1, state.now_ns)
                 self._pass_report(link, message)

@@ -31,6 +31,7 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey, Tail
 from kvp2p.core.data.messages import Run
 from kvp2p.core.data.system_rows import namespace_of_key
+from kvp2p.core.edges.cached_namespaces import chunks_to_pull, convert_rows, follow_patterns
 from kvp2p.core.edges.messages import Delta, RangeDelta
 from kvp2p.core.edges.streams import rows_after, state_digest
 from kvp2p.core.ids import (
@@ -128,6 +129,15 @@ class RewindBatch:
     may_use_reserve = True
 
 
+@dataclass(frozen=True, slots=True)
+class CachingBatch:
+    """Store the patterns of the namespaces that are only cached, and convert some rows."""
+
+    patterns: tuple[str, ...]
+
+    may_use_reserve = True
+
+
 EdgeBatch = (
     DeltaBatch
     | HashBatch
@@ -135,6 +145,7 @@ EdgeBatch = (
     | SnapshotEnd
     | EnrolmentBatch
     | RewindBatch
+    | CachingBatch
     | ChunkBatch
     | LogTrim
     | RecountBatch
@@ -146,6 +157,7 @@ class EdgeStoreState(NamedTuple):
 
     `head` is the position of the last delta. It is beyond `position` only during a snapshot.
     `wanted` has some missing chunks, each with a row that lists it. `digest` is as in a `Delta`.
+    With `awaits_chunks`, the conversion of a namespace waits for some of them.
     """
 
     epoch: Epoch
@@ -156,6 +168,7 @@ class EdgeStoreState(NamedTuple):
     pending: PendingSummary
     wanted: tuple[tuple[RowKey, ChunkId], ...]
     digest: int
+    awaits_chunks: bool
 
 
 class EdgeResult(NamedTuple):
@@ -203,10 +216,14 @@ def apply_edge_batch(
     match batch:
         case DeltaBatch():
             _apply_delta(txn, rows, batch.delta)
+            if any(one[0] == SYSTEM_NAMESPACE for one in batch.delta.writes):
+                follow_patterns(txn, txn.edge_progress.caching.patterns)
         case HashBatch():
             runs = hash_runs(rows_after(txn, (one for one, _ in txn.all_totals()), batch.after))
         case PartBatch():
             rest, changed_rows = _apply_part(txn, rows, batch)
+            if batch.part.after is None or batch.part.after[0] == SYSTEM_NAMESPACE:
+                follow_patterns(txn, txn.edge_progress.caching.patterns)
         case SnapshotEnd():
             _end_snapshot(txn, rows, batch)
         case EnrolmentBatch():
@@ -217,6 +234,10 @@ def apply_edge_batch(
             txn.set_edge_progress(structs.replace(txn.edge_progress, current_ms=current_ms))
         case RewindBatch():
             rest = _rewind(txn, rows, batch)
+        case CachingBatch():
+            if batch.patterns != txn.edge_progress.caching.patterns:
+                follow_patterns(txn, batch.patterns)
+            convert_rows(txn, rows.chunks)
         case ChunkBatch() | LogTrim():
             rest = batch if apply_batch(txn, batch, is_full=is_full).rest else None
         case RecountBatch():
@@ -262,7 +283,8 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
         missing.difference_update(listed)
     facts = (txn.epoch, txn.position, _head(txn), txn.edge_progress, txn.bootstrapped)
     held = [one for one, _ in txn.all_totals() if one != SYSTEM_NAMESPACE]
-    return EdgeStoreState(*facts, pending, tuple(wanted), state_digest(txn, held))
+    to_pull, digest = chunks_to_pull(txn), state_digest(txn, held)
+    return EdgeStoreState(*facts, pending, (*wanted, *to_pull), digest, bool(to_pull))
 
 
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
@@ -381,7 +403,7 @@ def _end_loading(txn: WriteTransaction) -> None:
 
 def _rewind(txn: WriteTransaction, rows: RowJoiner, batch: RewindBatch) -> RewindBatch | None:
     txn.set_bootstrapped(False)
-    txn.set_edge_progress(EdgeProgress())
+    txn.set_edge_progress(EdgeProgress(caching=txn.edge_progress.caching))
     txn.set_log_start(txn.position)
     trimmed = trim_log(txn, LogTrim(txn.position, Stamp(0), 0, LOG_TRIM_MAX))
     stored = list(islice(txn.all_rows(), SNAPSHOT_ROWS_COMPARED_MAX))

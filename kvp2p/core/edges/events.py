@@ -18,10 +18,12 @@ What the host promises
   any other message it closes the link.
 * It applies `StoreBatch`es in order with `edge_store.apply_edge_batch`. Each ends in one `Stored`
   or `PersistFailed`, in the same order.
+* It limits the number of fetches, and sends `EndFetch` for one that makes no progress.
 """
 
 from __future__ import annotations
 
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Acknowledge, Operation
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.edges.edge_store import EdgeBatch, EdgeResult
@@ -96,6 +98,22 @@ class Resync:
 
 
 @fast_dataclass
+class FetchValue:
+    """Fetch the value of a row for the cache. The answers are `Fetched`."""
+
+    fetch: int
+    row_key: RowKey
+    row: bytes
+
+
+@fast_dataclass
+class EndFetch:
+    """Give up a fetch, unless it has ended."""
+
+    fetch: int
+
+
+@fast_dataclass
 class MemberClock:
     """The fields of the member's latest `ReadinessReport`. Both are 0 if they are unknown.
 
@@ -143,10 +161,29 @@ class StoreBatch:
 
 @fast_dataclass
 class ServeSlice:
-    """Send the result of `streams.read_slice` on a link, from a new read transaction."""
+    """Perform the result of `streams.serve_slice`, from a new read transaction."""
 
     link: LinkId
     request: SliceRequest
+
+
+@fast_dataclass
+class ServeFromCache:
+    """Answer a request from the cache, with the chunk `index` of a row. This must not take long."""
+
+    link: LinkId
+    request: SliceRequest
+    row: bytes
+    index: int
+
+
+@fast_dataclass
+class Fetched:
+    """The next chunk of a fetch, which matches its hash. Or the reason why the fetch has failed."""
+
+    fetch: int
+    content: bytes
+    failure: str = ""
 
 
 @fast_dataclass
@@ -168,10 +205,9 @@ class Submit:
 
 _LinkEvent = Wake | LinkOpened | LinkEnded | Arrived
 _LinkEffect = Transmit | CloseLink | Notice
-EdgeEvent = (
-    _LinkEvent | Stored | PersistFailed | CallerWrite | StageChunk | EndUpload | Await | Resync
-)
-EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply
+_CallerEvent = CallerWrite | StageChunk | EndUpload | Await | Resync | FetchValue | EndFetch
+EdgeEvent = _LinkEvent | Stored | PersistFailed | _CallerEvent
+EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched
 # The publisher is a client of the replica. So it emits what an edge gets, and the reverse.
 PublisherEvent = _LinkEvent | MemberClock | Reply
-PublisherEffect = _LinkEffect | Submit | StageChunk | EndUpload
+PublisherEffect = _LinkEffect | Submit | StageChunk | EndUpload | ServeFromCache

@@ -135,6 +135,13 @@ class Links:
         """Why the last dials to a member have failed, or ""."""
         return "; ".join(filter(None, self._failures))
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the edge gets no deltas, and has dialled several members in vain."""
+        state = self.state
+        has_failed = self.failure and self._attempts > min(3, len(state.enrolment.members))
+        return state.upstream is None and bool(has_failed or state.enrolment.refusal)
+
     def _order_ways(self) -> None:
         enrolment, random = self.state.enrolment, self.state.random
         members, relays = [one.url for one in enrolment.members], list(enrolment.relays)

@@ -272,20 +272,36 @@ class Part(_EdgeMessage, frozen=True, tag=14):
 
 
 class SliceRequest(_EdgeMessage, frozen=True, tag=15):
-    """Ask for a slice of a chunk. The row must list it: a chunk id alone gives no access."""
+    """Ask for a slice of a chunk. The row must list it: a chunk id alone gives no access.
+
+    request    the answer repeats it. It is 0 if the store of the sender wants the chunk
+    version    that of the row. None is the present one
+    may_fetch  whether the receiver should fetch a value that it does not have
+    is_first   whether the request counts as a read of the receiver's cache
+    """
 
     row_key: _RowKey
     chunk: _Chunk
     offset: _Count
+    request: _Count = 0
+    version: _Version | None = None
+    may_fetch: bool = True
+    is_first: bool = False
 
 
 class Slice(_EdgeMessage, frozen=True, tag=16):
-    """Bytes of a chunk of `total_bytes`. `data` is empty if the sender lacks the chunk."""
+    """Bytes of a chunk of `total_bytes`. `data` is empty if the sender lacks the chunk.
+
+    Without a `refusal`, it may have it soon. `replaced_at` is a position without the row.
+    """
 
     chunk: _Chunk
     offset: _Count
     total_bytes: Annotated[int, Meta(ge=0, le=CHUNK_BYTES)]
     data: bytes
+    request: _Count = 0
+    refusal: _Text = ""
+    replaced_at: _Version | None = None
 
 
 # --- writes, only between an edge and a member

@@ -48,13 +48,13 @@ from kvp2p.core.edges.events import (
 )
 from kvp2p.core.edges.messages import EdgeMessage, EdgeReport, Graft, PartRequest, encode
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
+from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.edges.streams import (
     Holding,
     StreamChanges,
     holding_of,
     read_changes,
     read_range,
-    read_slice,
     state_digest,
     system_rows_of,
 )
@@ -476,7 +476,7 @@ class PublisherMachine:
                 allowance.count_part(message, now_ns)
                 self._queued[session.number, PartRequest] = message
             case messages.SliceRequest():
-                self._send(session, read_slice(self._txn, message, stream.holding))
+                self._emit(serve_slice(self._txn, session.number, message, stream.holding))
             case messages.Renew():
                 allowance.spend(REPEATED_REQUEST, now_ns)
                 self._renew(session, known)

@@ -25,7 +25,6 @@ from kvp2p.core.data.entry import (
     encode_row,
     is_tombstone,
     row_checksum_holds,
-    row_chunks,
     row_expires_at,
     row_version,
 )
@@ -38,12 +37,11 @@ from kvp2p.core.data.system_rows import (
     encode_token,
     namespace_of_key,
 )
-from kvp2p.core.edges.messages import HOLDING_BYTES, PartRequest, Slice, SliceRequest
+from kvp2p.core.edges.messages import HOLDING_BYTES, PartRequest
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Version
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
-    CHUNK_PART_BYTES,
     DELTA_BYTES,
     DELTA_BYTES_MAX,
     DELTA_POSITIONS_MAX,
@@ -252,18 +250,3 @@ def rows_after(
     for namespace in sorted(one for one in namespaces if one >= first):
         for key, row in txn.rows(namespace, after=first_key if namespace == first else None):
             yield namespace, key, row
-
-
-def read_slice(
-    txn: ReadTransaction, request: SliceRequest, holding: Holding | None = None
-) -> Slice:
-    """Return a slice of a chunk. An edge passes no `holding`: it may pass on what it holds."""
-    namespace, key = request.row_key
-    is_held = (
-        txn.totals(namespace) is not None if holding is None else namespace in holding.namespaces
-    )
-    row = txn.row(namespace, key) if is_held else None
-    is_listed = row is not None and request.chunk in row_chunks(row)
-    content = (txn.chunk(request.chunk) if is_listed else None) or b""
-    data = content[request.offset : request.offset + CHUNK_PART_BYTES]
-    return Slice(request.chunk, request.offset, len(content), data)

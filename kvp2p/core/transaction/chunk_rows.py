@@ -4,7 +4,8 @@ Decides: how long a chunk is kept, when a pending row becomes visible, and which
 instead.
 Keeps true
 * I3: while chunks of a row are missing, the row is pending. The position and the state hash count
-  it at once, but readers see the row that it replaced.
+  it at once, but readers see the row that it replaced. The exception is a namespace that an edge
+  only caches.
 * I4: reference counts change in the transaction that changes the rows. A chunk is kept while a
   stored row, a shown row, the journal or the history lists it, or a write has staged it.
 * I9: a result lists a limited number of pending rows and missing chunks. The rest is listed when
@@ -106,6 +107,11 @@ def shown_of(txn: ReadTransaction, row: bytes) -> bytes | None:
     return row if pending is None else pending.shown or None
 
 
+def may_lack_chunks(txn: ReadTransaction, namespace: NamespaceId, row: bytes) -> bool:
+    """Return whether a stored row is pending, or an edge reads its value through the cache."""
+    return txn.pending(row_version(row)) is not None or txn.edge_progress.caching.covers(namespace)
+
+
 class ChunkRows:
     """Updates reference counts and pending rows during one batch."""
 
@@ -128,7 +134,7 @@ class ChunkRows:
         # Add the new references before removing the old ones: both rows may list the same chunk.
         has_all_chunks = self.add_references(row)
         shown, since = self._detach(old_row)
-        if has_all_chunks:
+        if has_all_chunks or namespace in self._txn.edge_progress.caching.namespaces:
             self.drop_references(shown)
         else:
             self._txn.put_pending(PendingRow(row_version(row), namespace, key, shown, since))
@@ -151,6 +157,18 @@ class ChunkRows:
         if is_chunked(row):
             self.is_changed = True
             self.drop_references(self._detach(row)[0])
+
+    def drop_contents(self, row: bytes) -> None:
+        """Show a stored row, and drop the contents of the chunks that nothing else lists."""
+        txn = self._txn
+        if (pending := txn.pending(row_version(row)) if is_chunked(row) else None) is not None:
+            self.is_changed = True
+            txn.delete_pending(pending.version)
+            self.drop_references(pending.shown)
+        for chunk in row_chunks(row):
+            if _state(txn, chunk) == ChunkState(1, is_stored=True):
+                txn.set_chunk_state(chunk, None)
+                txn.set_chunk_state(chunk, ChunkState(1, is_stored=False))
 
     def _detach(self, row: bytes | None) -> tuple[bytes, Version]:
         """End the pending state of `row`. Return `shown` and `since` for the row that follows it.
@@ -203,15 +221,15 @@ class ChunkRows:
             if not (state := _state(self._txn, chunk)).references:
                 self._txn.set_chunk_state(chunk, ChunkState(1, state.is_stored))
 
-    def verify(self, row: bytes) -> tuple[list[ChunkId], int]:
+    def verify(self, namespace: NamespaceId, row: bytes) -> tuple[list[ChunkId], int]:
         """Return the chunks of a stored row that are damaged or lost, and the bytes read."""
         chunks, damaged, bytes_read = row_chunks(row), [], 0
         self._keep(chunks)
         for chunk in chunks:
             content, is_stored = self._txn.chunk(chunk), _state(self._txn, chunk).is_stored
             bytes_read += len(content or b"")
-            is_on_its_way = not is_stored and self._txn.pending(row_version(row))
-            if not is_on_its_way and not (is_stored and content and chunk_id(content) == chunk):
+            is_left_out = not is_stored and may_lack_chunks(self._txn, namespace, row)
+            if not is_left_out and not (is_stored and content and chunk_id(content) == chunk):
                 damaged.append(chunk)
         return damaged, bytes_read
 

@@ -135,7 +135,7 @@ def _recount_rows(
         bytes_read += len(row)
         if row_checksum_holds(row):
             corrections += txn.index_row(namespace, key, row)
-            damaged, chunk_bytes = rows.chunks.verify(row)
+            damaged, chunk_bytes = rows.chunks.verify(namespace, row)
             damaged_chunks.update(dict.fromkeys(damaged))
             bytes_read += chunk_bytes
         else:

@@ -137,6 +137,9 @@ METRIC_HELP: Final = {
     "kvp2p_edge_takes_writes": "1 if this edge is writable, and not cut off from the members.",
     "kvp2p_edge_has_upstream": "1 while a member or a neighbour sends deltas to this edge.",
     "kvp2p_edge_neighbours": "Other edges to which this edge has links.",
+    "kvp2p_edge_converting_namespaces": (
+        "Namespaces whose large values move between the store and the cache of this edge."
+    ),
     "kvp2p_edge_tunnels": "Connections of other edges that this edge passes on to a member.",
     "kvp2p_edge_deltas_total": "Deltas that this edge has accepted, heartbeats included.",
     "kvp2p_edge_duplicate_deltas_total": "Deltas that brought this edge nothing new.",

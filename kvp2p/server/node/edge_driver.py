@@ -11,6 +11,7 @@ and replies out. An error of the machine or of the store thread ends the node pr
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -28,18 +29,24 @@ from kvp2p.core.edges.events import (
     CallerWrite,
     EdgeEffect,
     EdgeEvent,
+    EndFetch,
+    Fetched,
+    FetchValue,
+    ServeFromCache,
     ServeSlice,
     StoreBatch,
     Stored,
-    Transmit,
     Wake,
 )
-from kvp2p.core.edges.streams import read_slice
-from kvp2p.core.errors import StoreFull
+from kvp2p.core.edges.slices import serve_slice
+from kvp2p.core.errors import StoreFull, ValueUnavailable
 from kvp2p.core.ids import Now, Version
+from kvp2p.core.limits import CACHE_FETCHES_MAX
 from kvp2p.core.machine.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
 from kvp2p.net.clocks import MONOTONIC_CLOCK, WallClock
 from kvp2p.net.edge_links import EdgeLinks
+from kvp2p.server.cache.slice_server import SliceServer
+from kvp2p.server.cache.value_cache import Fetch
 from kvp2p.server.config import NodeConfig
 from kvp2p.server.node.replica_driver import MS, OutcomeCallback, StoreWriter
 from kvp2p.store.lmdb_store import LmdbStore
@@ -56,9 +63,10 @@ log = structlog.get_logger("kvp2p.edge")
 
 
 class EdgeDriver:
-    """Runs the machine of one edge. The node sets `links` before it calls `run`."""
+    """Runs the machine of one edge. The node sets `links` and `slices` before it calls `run`."""
 
     links: EdgeLinks
+    slices: SliceServer
 
     def __init__(self, store: LmdbStore, config: NodeConfig, wall_clock: WallClock) -> None:
         self.store = store
@@ -69,16 +77,17 @@ class EdgeDriver:
         self._slept_ns = 0
         self._inbox: deque[EdgeEvent] = deque()
         self._callbacks: dict[int, OutcomeCallback] = {}
-        self._numbers = count(1)  # of requests and uploads
+        self._fetches: dict[int, trio.MemorySendChannel[Fetched]] = {}
+        self._fetching = trio.Semaphore(CACHE_FETCHES_MAX)
+        self._numbers = count(1)  # of requests, uploads and fetches
         self._alarm = trio.CancelScope()  # its deadline wakes `run`
         self._failure: Exception | None = None
         with store.read() as txn:
             summary, credentials = summarize_edge(txn), txn.credentials
         assert credentials is not None, "an edge has them since it has joined"
         secret, chance = credentials.cluster_key, random.SystemRandom()
-        self.machine = EdgeMachine(
-            summary, secret, config.mesh_url, config.replica, chance, self._now(), config.join
-        )
+        facts = (summary, secret, config.mesh_url, config.replica, chance, self._now())
+        self.machine = EdgeMachine(*facts, config.join, config.store.cached_namespaces)
 
     # --- requests of local processes. After the last one, the caller must call `handle_events`.
 
@@ -116,6 +125,23 @@ class EdgeDriver:
     def end_upload(self, upload: int) -> None:
         """Tell the member that the chunks of an upload are no longer needed."""
         self.handle(EndUpload(upload))
+
+    async def fetch(self, fetch: Fetch) -> None:
+        """Bring a value from other nodes into the cache. This is a `ValueSource`."""
+        async with self._fetching:
+            number = next(self._numbers)
+            # It stays short, because this task runs between any two messages of a link.
+            self._fetches[number], chunks = trio.open_memory_channel[Fetched](math.inf)
+            try:
+                self.handle(FetchValue(number, fetch.at, fetch.row))
+                while not fetch.is_whole:
+                    fetched = await chunks.receive()
+                    if fetched.failure:
+                        raise ValueUnavailable(fetched.failure)
+                    fetch.add(fetched.content)
+            finally:
+                self.handle(EndFetch(number))
+                del self._fetches[number]
 
     def _register(self, callback: OutcomeCallback) -> int:
         request = next(self._numbers)
@@ -185,7 +211,7 @@ class EdgeDriver:
         )
         self.handle_events()
 
-    def _perform(self, effect: EdgeEffect) -> None:
+    def _perform(self, effect: EdgeEffect | ServeFromCache) -> None:
         match effect:
             case StoreBatch():
                 self.writer.submit(effect.ticket, effect.batch)
@@ -193,8 +219,12 @@ class EdgeDriver:
                 self._callbacks.pop(effect.request)(effect.outcome)
             case ServeSlice():
                 with self.store.read() as txn:
-                    piece = read_slice(txn, effect.request)
-                self.links.perform(Transmit((effect.link,), piece))
+                    answer = serve_slice(txn, effect.link, effect.request)
+                self._perform(answer)
+            case ServeFromCache():
+                self.slices.serve(effect)
+            case Fetched():
+                self._fetches[effect.fetch].send_nowait(effect)
             case Notice():
                 advice = {"check": _ADVICE[effect.kind]} if effect.kind in _ADVICE else {}
                 getattr(log, effect.level)(effect.kind, **effect.fields, **advice)

@@ -10,6 +10,7 @@ In and out: `run` returns after SIGTERM, or with EXIT_MOVED when the machine has
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
@@ -27,9 +28,11 @@ from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.core.transaction.apply import state_of
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.edge_links import EdgeLinks
+from kvp2p.server.cache.slice_server import SliceServer
+from kvp2p.server.cache.value_cache import ValueCache
 from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.config import SOCKET_FILE, NodeConfig
-from kvp2p.server.listeners import end_at_new_address
+from kvp2p.server.listeners import end_at_new_address, open_cache_listener
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import OwnCertificate
 from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
@@ -44,6 +47,7 @@ from kvp2p.server.unix_socket.messages import (
 from kvp2p.server.unix_socket.node_server import LocalConnection, LocalServer
 
 _WARNING_NS: Final = 60_000 * MS  # between two warnings that no member is reached; guess
+_OWN_COUNTERS: Final = -1  # in place of a connection: this process reads the cache for neighbours
 _DIAL_ADVICE: Final = (
     "this edge answers reads from its own data, and keeps dialling. Check its network, and that "
     "the mesh port of a member can be reached"
@@ -53,28 +57,35 @@ log = structlog.get_logger("kvp2p.edge")
 
 def run(config: NodeConfig, process: ChildProcess, follows_address: bool) -> None:
     """Run the edge until SIGTERM. The working directory must be its data directory."""
-    with node_process(config, process, is_edge=True) as facts:
-        trio.run(_serve, process, facts, follows_address)
+    with node_process(config, process, is_edge=True) as facts, open_cache_listener() as reads:
+        trio.run(_serve, process, facts, reads, follows_address)
 
 
-async def _serve(process: ChildProcess, facts: ProcessFacts, follows_address: bool) -> None:
+async def _serve(
+    process: ChildProcess, facts: ProcessFacts, reads: socket.socket, follows_address: bool
+) -> None:
     config, store = facts.config, facts.store
     driver = EdgeDriver(store, config, facts.clock)
     machine = driver.machine
     # By the cluster's clock, so that clients accept the certificate of a machine with a wrong one.
     certificate = OwnCertificate(store, config, machine.state.clock_ms)
     reports = Reports(driver, config)
+    bytes_max = config.store.cache_bytes_max
+    cache = ValueCache(config.directory, bytes_max, store, driver.fetch, "the cluster")
 
     def documents_of(make: Callable[[NodeStatus], object]) -> object:
         driver.handle(Wake())  # so that the machine has the present time
         return make(reports.status())
 
+    def metrics(own: NodeStatus) -> dict[str, float]:
+        facts.counters.report(_OWN_COUNTERS, tuple(driver.slices.reads.samples().items()))
+        return (
+            facts.metrics() | _metrics(driver, own) | cache.samples().named() | certificate.gauges()
+        )
+
     documents: dict[str, Callable[[], object]] = {
         "status": partial(documents_of, lambda own: facts.status(own, certificate.credentials)),
-        "metrics": partial(
-            documents_of,
-            lambda own: {**facts.metrics(), **_metrics(driver, own), **certificate.gauges()},
-        ),
+        "metrics": partial(documents_of, metrics),
     }
     server = EdgeServer(driver, facts.counters, documents, facts.check_readers)
     driver.on_events_handled = lambda: server.publish(reports.update())
@@ -87,7 +98,9 @@ async def _serve(process: ChildProcess, facts: ProcessFacts, follows_address: bo
             dial_from=config.mesh.dial_from,
             data_url=config.data_url,
         )
+        driver.slices = SliceServer(nursery, str(config.directory), driver.links.perform)
         await nursery.start(driver.run)
+        nursery.start_soon(cache.run, reads)
         listen = partial(trio.serve_tcp, driver.links.accept, config.mesh_port, host=config.host)
         await nursery.start(listen)
         await nursery.start(server.run, SOCKET_FILE)
@@ -267,5 +280,6 @@ def _metrics(driver: EdgeDriver, own: NodeStatus) -> dict[str, float]:
         "kvp2p_edge_has_upstream": int(own.upstream is not None),
         "kvp2p_edge_neighbours": len(own.neighbours),
         "kvp2p_edge_tunnels": 0 if links.tunnels is None else links.tunnels.count,
+        "kvp2p_edge_converting_namespaces": len(state.store.progress.caching.converting),
         **{f"kvp2p_edge_{name}_total": total for name, total in totals.items()},
     }

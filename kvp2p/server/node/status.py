@@ -361,6 +361,11 @@ def node_process(
             name = txn.identity.name
             if is_edge != (txn.enrolment is not None):
                 raise ConfigError("the store could not be read at the start; start the node again")
+        if config.store.cached_namespaces and not is_edge:
+            raise ConfigError(
+                "cached_namespaces is only for edges, and this node is a member; remove the "
+                "setting, and use `kvp2p namespace set-storage` to keep values in a bucket"
+            )
         process.show_in_ps(name)
         with closing(AuditLog(config.audit, config.directory, name)) as audit:
             yield ProcessFacts(config, store, audit)

@@ -28,6 +28,7 @@ from kvp2p.core.edges.events import (
     MemberClock,
     PublisherEffect,
     PublisherEvent,
+    ServeFromCache,
     Transmit,
     Wake,
 )
@@ -41,6 +42,7 @@ from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.server import log_output
 from kvp2p.server.api.admin.member_documents import first_that_fits
 from kvp2p.server.audit.audit_log import AuditLog
+from kvp2p.server.cache.slice_server import SliceServer
 from kvp2p.server.child_process import ChildProcess
 from kvp2p.server.config import SOCKET_FILE, NodeConfig
 from kvp2p.server.node.status import PublisherSamples
@@ -112,6 +114,7 @@ class PublisherHost:
             handshakes_max=PUBLISHER_UNPROVEN_MAX,
             first_bytes_max=PUBLISHER_FIRST_BYTES_MAX,
         )
+        self._slices = SliceServer(nursery, str(replica.store.directory.parent), self.links.perform)
         self._replica = replica
         self._node = node
         self._policy = policy
@@ -162,6 +165,8 @@ class PublisherHost:
     def _perform(self, effect: PublisherEffect) -> None:
         if isinstance(effect, Transmit | CloseLink):
             self.links.perform(effect)
+        elif isinstance(effect, ServeFromCache):
+            self._slices.serve(effect)
         elif isinstance(effect, Notice):
             # Any program can cause a notice, so their number is limited.
             fields = {**effect.fields, "detail": effect.fields.get("reason", "")}
@@ -218,6 +223,7 @@ class PublisherHost:
     async def _report_regularly(self) -> None:
         while True:
             others = self._policy.rules.samples() | self._policy.log.samples()
+            others |= self._slices.reads.samples()
             self._node.report(self._samples().named() | others | log_output.problem_samples())
             self._replica.check()
             await trio.sleep(REPORT_SECONDS)

@@ -58,6 +58,7 @@ from kvp2p.core.ids import (
     moved_version,
 )
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
+from kvp2p.core.transaction.chunk_rows import may_lack_chunks
 from kvp2p.core.transaction.garbage_collection import PURGE_MARK
 from kvp2p.core.transaction.quotas import count_usage
 from kvp2p.core.transaction.row_join import state_hash_seed
@@ -554,7 +555,7 @@ class ChunkCheck:
     """Checks the chunks of large values. What each entry must satisfy:
 
     * A chunked row, whose value is in chunks, refers only to chunks that are in the table `chunks`.
-      The row is pending if the content of one of them is not stored.
+      The row is pending if the content of one of them is not stored, unless an edge only caches it.
     * An entry of the table `pending` belongs to a stored row, which has the same version and refers
       to chunks. The row that readers see until all chunks have arrived has a valid checksum.
     * The chunks of a row of the tail are staged and stored. The tail does not count as a reference.
@@ -576,7 +577,8 @@ class ChunkCheck:
     def check_row_chunks(self, reader: StoreReadTransaction, full_key: bytes, row: bytes) -> None:
         """Check the chunks of a row. The caller has already checked the row's checksum."""
         has_all_chunks = self.check_references(reader, full_key, row)
-        if not has_all_chunks and reader.pending(row_version(row)) is None:
+        namespace = NamespaceId(full_key[:ID_BYTES])
+        if not has_all_chunks and not may_lack_chunks(reader, namespace, row):
             self._report(
                 "chunk_missing",
                 full_key,

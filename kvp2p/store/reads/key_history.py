@@ -59,7 +59,13 @@ def versions_of(
     for _, (row, *_) in groupby(rows, row_version):
         is_live = not is_hidden(row, lambda: now_s)
         is_current = is_live and row == shown
-        yield KeyVersion(row, is_current, is_current or (is_live and has_chunks(txn, row)))
+        is_readable = is_current or (is_live and has_value(txn, row_key[0], row))
+        yield KeyVersion(row, is_current, is_readable)
+
+
+def has_value(txn: ReadTransaction, namespace: NamespaceId, row: bytes) -> bool:
+    """Return whether the store has the value of a row, or a read would try to fetch it."""
+    return has_chunks(txn, row) or txn.edge_progress.caching.covers(namespace)
 
 
 def has_chunks(txn: ReadTransaction, row: bytes) -> bool:

@@ -17,6 +17,8 @@ from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX
 from kvp2p.core.limits import (
     ADMISSIONS_MAX,
+    CACHE_FETCHES_MAX,
+    CHUNK_PART_BYTES,
     CHUNK_PULLS_MAX,
     CHUNKS_PER_VALUE_MAX,
     CHUNKS_PER_WRITE_MAX,
@@ -27,6 +29,7 @@ from kvp2p.core.limits import (
     EDGE_PARTS_BYTES_MAX,
     EDGE_PATTERNS_MAX,
     EDGE_REVOCATIONS_MAX,
+    EDGE_SLICES_MAX,
     EDGE_UNSTORED_BYTES_MAX,
     EDGE_UPLOAD_CHUNKS_MAX,
     EDGE_WRITES_MAX,
@@ -55,6 +58,7 @@ from kvp2p.core.limits import (
     STATE_HASHES_MAX,
     TAIL_ENTRIES_MAX,
     UPLOADS_MAX,
+    VALUE_BYTES_MAX,
     VOTERS_MAX,
     WRITE_CHUNK_PULLS_MAX,
     WRITE_QUEUE_MAX,
@@ -118,8 +122,8 @@ LIMITS: Final[dict[str, int]] = {
     "Staging.missing": CHUNKS_PER_WRITE_MAX,
     "_LargeWrite.asked": 2 * VOTERS_MAX,
     "_LargeWrite.holders": 2 * VOTERS_MAX,
-    "_Fetch.asked": ROSTER_ROWS_MAX,
-    "_Fetch.progress": 3,
+    "_Miss.asked": ROSTER_ROWS_MAX,
+    "_Miss.progress": 3,
     "_Transfer.after": 2,
     "Repair._after": 2,
     "StateHashes.offsets": PEERS_MAX,
@@ -169,7 +173,11 @@ LIMITS: Final[dict[str, int]] = {
 _EDGE_REQUESTS_MAX: Final = PUBLISHER_LINKS_MAX * EDGE_WRITES_MAX
 _NAMESPACES_MAX: Final = 1_000_000  # the store limits them, not the peers
 # The same for an edge machine and a publisher machine.
+_SLICES_PER_VALUE_MAX: Final = VALUE_BYTES_MAX // CHUNK_PART_BYTES
 EDGE_LIMITS: Final[dict[str, int]] = {
+    "Caching.converting": 2 * _NAMESPACES_MAX,
+    "Caching.namespaces": 2 * _NAMESPACES_MAX,
+    "Caching.patterns": EDGE_PATTERNS_MAX,
     "CallerRequests._passed": EDGE_WRITES_MAX,
     "CallerRequests._waiting": EDGE_WRITES_MAX,
     "Directory._sites": EDGES_MAX,
@@ -178,6 +186,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "Directory.namespaces": _NAMESPACES_MAX,
     "EdgeLink.clocks_ns": 2,
     "EdgeLink.route": 2,
+    "EdgeMachine._cached": EDGE_PATTERNS_MAX,
     "EdgeMachine._reported": 3,
     "EdgeMachine._signer": 3,
     "EdgeProgress.loading": _NAMESPACES_MAX,
@@ -190,7 +199,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "EdgeState.store.epoch.forks": EPOCH_FORKS_MAX,
     "EdgeState.store.pending.since": PENDING_VERSIONS_MAX,
     "EdgeState.store.pending.wanted": 2 * MISSING_CHUNKS_MAX,
-    "EdgeState.store.wanted": 2 * MISSING_CHUNKS_MAX,
+    "EdgeState.store.wanted": 2 * MISSING_CHUNKS_MAX + CHUNKS_PER_VALUE_MAX,
     "EdgeState.storing": EDGE_UNSTORED_BYTES_MAX // 300,
     "EdgeWrites._next_readers": _EDGE_REQUESTS_MAX,
     "EdgeWrites._submitted": _EDGE_REQUESTS_MAX,
@@ -203,6 +212,8 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "Links._retries": 2 * EDGE_NEIGHBOURS_MAX,
     "Links._revoked": EDGE_REVOCATIONS_MAX,
     "Links.ways": ROSTER_ROWS_MAX + 2 * EDGE_NEIGHBOURS_MAX,
+    "MissFetcher._fetches": CACHE_FETCHES_MAX,
+    "MissFetcher._windows": 3 * EDGE_LINKS_MAX,
     "PublisherMachine._effects": 0,
     "PublisherMachine._queued": 2 * PUBLISHER_LINKS_MAX,
     "PublisherMachine._removed": REMOVED_MEMBERS_MAX,
@@ -220,11 +231,19 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "ChunkFetcher._wanted": 2,
     "Tree._kept": EDGE_KEPT_BYTES_MAX // 300,
     "Tree.route": 2,
+    "_Attempt.slices": _SLICES_PER_VALUE_MAX,
+    "_Attempt.unasked": _SLICES_PER_VALUE_MAX,
+    "_Miss.chunks.ids": CHUNKS_PER_VALUE_MAX,
+    "_Miss.refusals": 3 * EDGE_LINKS_MAX,
+    "_Miss.row_key": 2,
+    "_Miss.timeouts": 3 * EDGE_LINKS_MAX,
     "_Stream.holding.accounts": _NAMESPACES_MAX,
     "_Stream.holding.namespaces": _NAMESPACES_MAX,
     "_Stream.patterns": EDGE_PATTERNS_MAX,
     "_Stream.subscribers": PUBLISHER_LINKS_MAX,
     "_Stream.system_rows": _NAMESPACES_MAX,
+    "_Window.asked": EDGE_SLICES_MAX,
+    "_Window.asked[].place": 2,
 }
 # `container_lengths` does not look inside objects of these modules. They are immutable values that
 # the codec or the store has checked, or they belong to the host.

@@ -20,6 +20,7 @@ from typing import Final
 
 from kvp2p.core.data.edges import SIGNING_KEY, Address, EdgeRow, Enrolment, edge_put
 from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import (
     Acknowledge,
     CreateNamespace,
@@ -37,7 +38,7 @@ from kvp2p.core.edges.edge_store import apply_edge_batch, summarize_edge
 from kvp2p.core.edges.messages import EdgeMessage, decode_message, decode_signed, encode
 from kvp2p.core.edges.publisher import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
-from kvp2p.core.edges.streams import read_slice
+from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
@@ -90,6 +91,7 @@ class Step(IntEnum):
     DISK_FILLS = 8  # or has room again
     CLIENT_WRITES = 9
     STORE_IS_DAMAGED = 10
+    CACHE_MISSES = 11
 
 
 def feed_delta(data: bytes) -> None:
@@ -143,6 +145,12 @@ def _large(namespace: NamespaceId, content: bytes) -> Put:
 
 
 @cache
+def _large_row() -> tuple[RowKey, bytes]:
+    with _member_stores()[-1].read() as txn:
+        return (_MENU, b"large"), txn.row(_MENU, b"large") or b""
+
+
+@cache
 def _allowed_rows() -> set[tuple[NamespaceId, bytes, bytes]]:
     rows = set()
     for store in _member_stores():
@@ -157,6 +165,7 @@ class _Scene:
     def __init__(self) -> None:
         self.sent: list[EdgeMessage] = []  # by both machines
         self._now_ns, self._written, self._numbers = MS, 0, 1_000
+        self._fetch = 0
         self._is_cut = self._is_full = False
         self._store = MemoryStore(
             Identity(_CLUSTER, _ACCOUNT, NodeId(bytes(16)), "till"), bootstrapped=False
@@ -195,6 +204,10 @@ class _Scene:
                 self._run(events.CallerWrite(self._numbers, *write, token=b"t"), to_edge=True)
             case Step.STORE_IS_DAMAGED:
                 self._run(events.Resync(), to_edge=True)
+            case Step.CACHE_MISSES:
+                self._run(events.EndFetch(self._fetch), to_edge=True)
+                self._fetch += 1
+                self._run(events.FetchValue(self._fetch, *_large_row()), to_edge=True)
             case _:
                 self._send(kind, data)
         self._run(events.Wake(), to_edge=False)
@@ -278,9 +291,14 @@ class _Scene:
                 with self._store.write() as txn:
                     result = apply_edge_batch(txn, batch)
                 yield True, events.Stored(ticket, result)
-            case events.ServeSlice(request=request):
+            case events.ServeSlice(link=link, request=request):
                 with self._store.read() as reader:
-                    self.sent.append(read_slice(reader, request))
+                    answer = serve_slice(reader, link, request)
+                yield from self._perform(answer, at_edge=at_edge)
+            case events.ServeFromCache(request=request):
+                assert request.row_key[0] != _SECRETS, "a machine serves another namespace"
+            case events.Fetched(content=content, failure=""):
+                assert content == _CHUNK, "the edge has fetched other bytes than those of the row"
             case events.Submit() | StageChunk():
                 is_write = isinstance(effect, events.Submit) and effect.edge and effect.operations
                 assert not is_write, "the publisher has accepted a write without a token"
@@ -310,6 +328,7 @@ def _examples() -> list[EdgeMessage]:
     scene = _Scene()
     for _ in _member_stores():
         scene.step(Step.MEMBER_WRITES, b"")
+    scene.step(Step.CACHE_MISSES, b"")
     scene.step(Step.TIME_PASSES, bytes(21))
     operations = cbor.encode(encode_operations((Put(_MENU, b"k", b"v"),)))
     return [
@@ -336,7 +355,7 @@ def edges_seeds() -> list[bytes]:
     random, inputs = Random(0), []
     for _ in range(60):
         steps = []
-        for kind in random.choices(list(Step), (6, 1, 2, 3, 1, 2, 2, 1, 1, 1, 1), k=12):
+        for kind in random.choices(list(Step), (6, 1, 2, 3, 1, 2, 2, 1, 1, 1, 1, 2), k=12):
             is_message = kind < Step.TIME_PASSES
             data = encode(random.choice(_examples())) if is_message else bytes(random.randrange(40))
             steps.append(_step(kind, data))

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import Any, Final
 
+from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Outcome, unknown
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import NEVER
@@ -29,12 +30,13 @@ from kvp2p.core.edges.edge_store import (
 from kvp2p.core.edges.events import EdgeEffect, EdgeEvent, MemberClock, PublisherEffect, Wake
 from kvp2p.core.edges.messages import EdgeMessage
 from kvp2p.core.edges.publisher import PublisherMachine
-from kvp2p.core.edges.streams import read_slice
+from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
 from kvp2p.core.ids import Now
 from kvp2p.core.machine.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
 from kvp2p.core.machine.replica import ReplicaMachine
 from scripts.simulator.clocks import Oscillator
 from scripts.simulator.cluster import Cluster
+from scripts.simulator.edges.caches import SLICE_WAIT_MS, Cache
 from scripts.simulator.edges.network import EdgeNetwork, Endpoint, Place
 from scripts.simulator.host import EPOCH_MS, Host, MachineFailed
 from scripts.simulator.memory_store import MemoryStore
@@ -58,6 +60,8 @@ class Surroundings:
     is_traced: bool = True
     on_stored: Callable[[EdgeHost, EdgeBatch], None] = lambda _edge, _batch: None
     on_notice: Callable[[Endpoint, Notice], None] = lambda _node, _notice: None
+    bucket: dict[ChunkId, bytes] = field(default_factory=dict)  # the chunks of all objects
+    bucket_faults: list[str] = field(default_factory=list)  # "fails" or "hangs"
 
 
 def _show(item: object) -> str:
@@ -160,6 +164,8 @@ class EdgeHost(_Process):
     """One edge. `lie` stands between its machine and its neighbours while it lies."""
 
     machine: EdgeMachine
+    cache: Cache
+    cached: tuple[str, ...] = ()  # its setting `cached_namespaces`
     sync_ms = 2.0
 
     def __init__(
@@ -189,9 +195,9 @@ class EdgeHost(_Process):
         uptime_ns = 1 + int(self.random.random() * 3_600_000 * MS)
         self._booted_ns = self.oscillator.own_ns(self.schedule.now_ns) - uptime_ns
         settings = self.around.cluster.plan.settings
-        self.machine = EdgeMachine(
-            self.summary(), self.secret, self.url, settings, self.random, self.now()
-        )
+        facts = (self.summary(), self.secret, self.url, settings, self.random, self.now())
+        self.machine = EdgeMachine(*facts, cached=self.cached)
+        self.cache = Cache(self.deliver, self.later)
         self.deliver(_WAKE)
 
     def summary(self) -> EdgeSummary:
@@ -232,7 +238,7 @@ class EdgeHost(_Process):
     def _handle(self, event: EdgeEvent) -> list[EdgeEffect]:
         return self.machine.handle(event, self.now())
 
-    def _perform(self, effect: EdgeEffect) -> None:
+    def _perform(self, effect: EdgeEffect | events.ServeFromCache) -> None:
         network = self.around.network
         match effect:
             case events.Transmit(links=links, message=message):
@@ -247,7 +253,12 @@ class EdgeHost(_Process):
                 network.close(self, link)
             case events.ServeSlice(link=link, request=request):
                 with self.store.read() as txn:
-                    self.transmit((link,), read_slice(txn, request))
+                    answer = serve_slice(txn, link, request)
+                self._perform(answer)
+            case events.ServeFromCache(link=link):
+                self.cache.serve(effect, partial(self.transmit, (link,)))
+            case events.Fetched():
+                self.cache.on_fetched(effect)
             case Reply(request=number, outcome=outcome):
                 self._waiting.pop(number)(outcome)
             case Notice():
@@ -349,6 +360,10 @@ class PublisherHost(_Process):
                 network.transmit(self, links, message)
             case events.CloseLink(link=link):
                 network.close(self, link)
+            case events.ServeFromCache():
+                self.later(
+                    self.random.random() ** 3 * SLICE_WAIT_MS * MS, partial(self._serve, effect)
+                )
             case events.Submit(edge="") if effect.operations:
                 self.around.cluster.write(member, *effect.operations)
             case events.Submit():
@@ -363,6 +378,13 @@ class PublisherHost(_Process):
                 member.deliver(EndUpload(upload + _UPLOADS_FROM))
             case Notice():
                 self.around.on_notice(self, effect)
+
+    def _serve(self, effect: events.ServeFromCache) -> None:
+        around, request = self.around, effect.request
+        answer = slice_of(request, b"" if around.bucket_faults else around.bucket[request.chunk])
+        if "fails" in around.bucket_faults:
+            answer = refusal_of(request, "the bucket cannot be read")
+        around.network.transmit(self, (effect.link,), answer)
 
     def _reply_to(self, request: int) -> OnOutcome:
         def reply(outcome: Outcome | None) -> None:

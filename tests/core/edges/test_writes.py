@@ -100,6 +100,11 @@ def test_wait_for_a_version_of_another_namespace_ends_before_the_next_heartbeat(
         (Put(SECRETS, b"k", b"v"), b"writer", "forbidden"),
         (Put(SYSTEM_NAMESPACE, b"voters", b"{}"), b"writer", "forbidden"),
         (DeleteNamespace(MENU), b"writer", "forbidden"),
+        (
+            Put(MENU, b"k", large_put(b"k", b"v")[0].value + bytes(52), is_object=True),
+            b"writer",
+            "forbidden",
+        ),
     ],
 )
 def test_member_refuses_what_token_or_edge_does_not_permit(

@@ -46,10 +46,10 @@ from kvp2p.core.data.system_rows import (
 from kvp2p.core.edges import events
 from kvp2p.core.edges.edge import EdgeMachine
 from kvp2p.core.edges.edge_store import apply_edge_batch, summarize_edge
-from kvp2p.core.edges.messages import EdgeMessage, Push, decode_message, encode
+from kvp2p.core.edges.messages import EdgeMessage, Push, Slice, decode_message, encode
 from kvp2p.core.edges.publisher import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
-from kvp2p.core.edges.streams import read_slice
+from kvp2p.core.edges.slices import NOT_CACHED, refusal_of, serve_slice, slice_of
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, NamespaceId, NodeId, Now, Version
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.machine.events import EndUpload, Notice, PersistFailed, Reply, StageChunk
@@ -69,6 +69,14 @@ _M = TypeVar("_M")
 Filter = Callable[["Node", EdgeMessage], EdgeMessage | None]
 
 
+@dataclass
+class Fetch:
+    number: int
+    row: bytes
+    content: bytes = b""
+    failure: str = ""
+
+
 class Node:
     """One end of links. Without a machine, it only records what it gets."""
 
@@ -82,6 +90,7 @@ class Node:
         self.received: list[EdgeMessage] = []
         self.notices: list[Notice] = []
         self.replies: dict[int, Outcome] = {}
+        self.cache: dict[bytes, bytes] = {}  # the contents of chunks
         self.filter: Filter = lambda _, message: message
         self._wake_ns = -1
         world.nodes[self.url] = self
@@ -138,11 +147,20 @@ class Node:
                     self.send(number, effect.message)
             case events.CloseLink():
                 self.close(effect.link)
+            case events.ServeFromCache(request=request):
+                is_hit = request.chunk in self.cache
+                self.send(
+                    effect.link,
+                    slice_of(request, self.cache[request.chunk]) if is_hit else self.miss(effect),
+                )
             case Notice():
                 self.notices.append(effect)
             case Reply():
                 assert effect.request not in self.replies
                 self.replies[effect.request] = effect.outcome
+
+    def miss(self, effect: events.ServeFromCache) -> Slice:
+        return refusal_of(effect.request, NOT_CACHED)
 
     def wake_at(self, at_ns: int) -> None:
         def wake() -> None:
@@ -203,6 +221,8 @@ class EdgeNode(Node):
         self.is_full = False
         self.disk_ns = MS
         self.clock_error_ms = 0
+        self.cached: tuple[str, ...] = ()
+        self.fetches: dict[int, Fetch] = {}
         self.start()
 
     def start(self, *join: str) -> None:
@@ -210,7 +230,7 @@ class EdgeNode(Node):
         with self.store.read() as txn:
             summary = summarize_edge(txn)
         random = Random(self.world.random.random())
-        facts = (self.secret, self.url, ReplicaSettings(), random, self._now(), join)
+        facts = (self.secret, self.url, ReplicaSettings(), random, self._now(), join, self.cached)
         self.machine = EdgeMachine(summary, *facts)
         self.handle(events.Wake())
 
@@ -229,8 +249,28 @@ class EdgeNode(Node):
                 self._store_later(effect, self.machine)
             elif isinstance(effect, events.ServeSlice):
                 with self.store.read() as txn:
-                    self.send(effect.link, read_slice(txn, effect.request))
+                    self.perform(serve_slice(txn, effect.link, effect.request))
+            elif isinstance(effect, events.Fetched):
+                self.cache[chunk_id(effect.content)] = effect.content
+                self.fetches[effect.fetch].content += effect.content
+                self.fetches[effect.fetch].failure = effect.failure
         self.wake_at(self.machine.wake_at_ns)
+
+    def miss(self, effect: events.ServeFromCache) -> Slice:
+        if not effect.request.may_fetch:
+            return super().miss(effect)
+        fetch = next((one for one in self.fetches.values() if one.row == effect.row), None)
+        failure = (fetch or self.fetch(effect.request.row_key[1], effect.row)).failure
+        return refusal_of(effect.request, failure) if failure else slice_of(effect.request, b"")
+
+    def fetch(self, key: bytes, row: bytes | None = None) -> Fetch:
+        """Begin to fetch a value of the menu."""
+        with self.store.read() as txn:
+            fetch = Fetch(next(self.world.numbers), row or txn.row(MENU, key) or b"")
+        self.fetches[fetch.number] = fetch
+        event = events.FetchValue(fetch.number, (MENU, key), fetch.row)
+        self.world.schedule.after(0, lambda: self.handle(event))
+        return fetch
 
     def _store_later(self, effect: events.StoreBatch, machine: EdgeMachine) -> None:
         def store() -> None:

@@ -58,7 +58,7 @@ from kvp2p.server.tokens.shares import Shares
 from kvp2p.store.reads.key_history import (
     KeyVersion,
     PastKey,
-    has_chunks,
+    has_value,
     keys_at,
     versions_of,
 )
@@ -161,7 +161,7 @@ class HistoryHandler:
         end = b"true"
         for count, one in enumerate(keys_at(txn, namespace, prefix_of(query), after, stamp, now_s)):
             if one.is_changed or (one.then and not only_changed):
-                listed.append(_past_key(txn, one))
+                listed.append(_past_key(txn, namespace, one))
             if len(listed) == limit or count == LIST_ROWS_SCANNED_MAX:
                 cursor = encode_cursor(namespace, one.key).encode()
                 end = b'false,"cursor":"%016x%b"' % (stamp, cursor)
@@ -200,11 +200,11 @@ def _continued(namespace: NamespaceId, cursor: bytes, stamp_max: Stamp) -> tuple
     return Stamp(int(found[1], 16)), decode_cursor(namespace, found[2].decode())
 
 
-def _past_key(txn: ReadTransaction, one: PastKey) -> bytes:
+def _past_key(txn: ReadTransaction, namespace: NamespaceId, one: PastKey) -> bytes:
     members = b'"name":' + ascii_json(one.key.decode("utf-8", "replace"))
     if one.then is not None:
-        has_value = ascii_json(has_chunks(txn, one.then))
-        members += b',"then":{%b,"has_value":%b}' % (_value_members(one.then), has_value)
+        is_readable = ascii_json(has_value(txn, namespace, one.then))
+        members += b',"then":{%b,"has_value":%b}' % (_value_members(one.then), is_readable)
     if one.now is not None:
         members += b',"now":{%b}' % _value_members(one.now)
     return b"{%b}" % members

@@ -1,0 +1,65 @@
+"""Answers a request for a slice of a chunk, at a member or a relay.
+
+Decides: whether the store answers it or the cache, and whether the edge should ask again.
+Keeps true: E3. An edge gets only chunks that a present or an earlier row of its stream lists.
+In and out: a read transaction and a request in; an effect out.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvp2p.core.data.entry import (
+    is_chunked,
+    is_object,
+    listed_chunks,
+    row_checksum_holds,
+    row_version,
+)
+from kvp2p.core.edges.events import LinkId, ServeFromCache, Transmit
+from kvp2p.core.edges.messages import Slice, SliceRequest
+from kvp2p.core.edges.streams import Holding
+from kvp2p.core.ids import Version
+from kvp2p.core.limits import CHUNK_PART_BYTES, EXPLANATION_CHARS_MAX
+from kvp2p.core.transaction.store_port import ReadTransaction
+
+NOT_CACHED: Final = "its cache does not have the value"
+
+
+def serve_slice(
+    txn: ReadTransaction, link: LinkId, request: SliceRequest, holding: Holding | None = None
+) -> Transmit | ServeFromCache:
+    """Answer a request. An edge passes no `holding`: it may pass on what it holds."""
+    namespace, version = request.row_key[0], request.version
+    is_held = (
+        txn.totals(namespace) is not None if holding is None else namespace in holding.namespaces
+    )
+    row = stored = txn.row(*request.row_key) if is_held else None
+    if is_held and version is not None and (row is None or row_version(row) != version):
+        row = next(txn.replaced_rows(request.row_key, version), None)
+    is_large = row and row_checksum_holds(row) and (is_chunked(row) or is_object(row))
+    ids = listed_chunks(row).ids if row and is_large else ()
+    if row is None or request.chunk not in ids or version not in (None, row_version(row)):
+        is_on_its_way = version is not None and version > txn.position
+    elif is_chunked(row) and (content := txn.chunk(request.chunk)):
+        return Transmit((link,), slice_of(request, content))
+    else:
+        is_on_its_way = txn.pending(row_version(row)) is not None
+        if is_object(row) or (holding is None and not is_on_its_way):
+            return ServeFromCache(link, request, row, ids.index(request.chunk))
+    if is_on_its_way:
+        return Transmit((link,), slice_of(request, b""))
+    replaced_at = row_version(stored) if stored else txn.position
+    return Transmit((link,), refusal_of(request, "it does not have this version", replaced_at))
+
+
+def slice_of(request: SliceRequest, content: bytes) -> Slice:
+    """Return the answer with a slice of a chunk. Without content, the edge should ask again."""
+    data = content[request.offset : request.offset + CHUNK_PART_BYTES]
+    return Slice(request.chunk, request.offset, len(content), data, request.request)
+
+
+def refusal_of(request: SliceRequest, reason: str, replaced_at: Version | None = None) -> Slice:
+    """Return the answer after which the edge asks another source."""
+    text = "".join(filter(str.isprintable, reason[:EXPLANATION_CHARS_MAX]))
+    return Slice(request.chunk, request.offset, 0, b"", request.request, text, replaced_at)

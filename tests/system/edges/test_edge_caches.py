@@ -1,0 +1,145 @@
+"""Edges as caches, with real processes and a bucket in a directory."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+import httpx
+import pytest
+
+from kvp2p import Replica
+from kvp2p.server.config import CONFIG_FILE
+from kvp2p.server.supervisor.data_directory import create_cluster
+from scripts.programs.cluster.ports import choose_ports
+from tests.system.disks.nodes import ROOT
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.waiting import WAIT_S, wait_until
+
+pytestmark = pytest.mark.slow
+CACHE_BYTES = 2_000_000
+
+
+class Site(NamedTuple):
+    """`menu` is in the bucket. `menu-local` is not, and only `first` has it in its store."""
+
+    cluster: EdgeCluster
+    first: Served
+    second: Served
+    bucket: Path
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    bucket = tmp_path_factory.mktemp("bucket")
+    with edge_cluster(tmp_path_factory.mktemp("caches")) as cluster:
+        cluster.admin.admin("PUT", "/bucket", {"url": bucket.as_uri()})
+        cluster.admin.admin("PUT", f"/namespaces/{cluster.menu}/storage", {"storage": "bucket"})
+        cluster.admin.create_namespace("menu-local")
+        settings: dict[str, object] = {"host": "127.0.0.1", "store.cache_bytes_max": CACHE_BYTES}
+        first = cluster.add_edge("e1", settings, site="shop", is_writable=True)
+        wait_until(lambda: cluster.admin.admin("GET", "/edges")["edges"][0]["url"])
+        settings["store.cached_namespaces"] = ["*-local"]
+        second = cluster.add_edge("e2", settings, site="shop")
+        wait_until(lambda: second.status()["neighbours"] == ["e1"])
+        yield Site(cluster, first, second, bucket)
+
+
+def put(site: Site, path: str, size: int, through: Served | None = None) -> bytes:
+    """Write a value, and wait until both edges show its row."""
+    value = Random(f"{path} {size}").randbytes(size)
+    version = ask(through or site.cluster.member, "PUT", path, value).headers["KV-Version"]
+    edges = (site.first, site.second)
+    wait_until(lambda: {ask(x, "HEAD", path).headers.get("KV-Version") for x in edges} == {version})
+    return value
+
+
+def ask(node: Served, method: str, path: str, body: bytes | None = None) -> httpx.Response:
+    url, headers = f"{node.url}/v1/{path}", {"Authorization": f"Bearer {node.token}"}
+    return httpx.request(method, url, content=body, headers=headers, timeout=WAIT_S, verify=False)  # noqa: S501  no TLS
+
+
+def get(node: Served, path: str) -> tuple[bytes, str | None]:
+    answer = ask(node, "GET", path)
+    assert answer.status_code == 200, answer.text
+    return answer.content, answer.headers.get("CF-Cache-Status")
+
+
+def metric(node: Served, name: str) -> float:
+    lines = node.ask("GET", "/metrics").body.decode().splitlines()
+    return next(float(one.split()[-1]) for one in lines if one.startswith(f"kvp2p_{name} "))
+
+
+def test_value_that_an_edge_writes_is_an_object_and_misses_once(site: Site) -> None:
+    objects = set(site.bucket.rglob("objects/*/*"))
+    value = put(site, "menu/written", 600_000, site.first)
+    assert len(set(site.bucket.rglob("objects/*/*")) - objects) == 1
+    assert get(site.second, "menu/written") == (value, "MISS")
+    assert get(site.second, "menu/written") == (value, "HIT")
+    assert metric(site.second, "cache_bytes") >= 600_000
+
+
+def test_value_larger_than_the_cache_reaches_a_replica(site: Site) -> None:
+    value = put(site, "menu/huge", 2 * CACHE_BYTES)
+    with Replica(site.second.directory) as replica:
+        assert replica.get("menu", "huge") == value
+    assert metric(site.second, "cache_bytes") <= CACHE_BYTES
+
+
+def test_changed_key_is_fetched_again_before_a_client_asks(site: Site) -> None:
+    put(site, "menu/changed", 20_000)
+    get(site.second, "menu/changed")
+    fetched = metric(site.second, "cache_fetched_bytes_total")
+    value = put(site, "menu/changed", 30_000)
+    wait_until(lambda: metric(site.second, "cache_fetched_bytes_total") == fetched + 30_000)
+    assert get(site.second, "menu/changed") == (value, "HIT")
+
+
+def set_cached(edge: Served, old: str, new: str) -> None:
+    edge.stop()
+    settings = edge.directory / CONFIG_FILE
+    settings.write_text(settings.read_text().replace(old, new))
+    edge.start()
+
+
+def test_setting_moves_the_values_of_a_local_namespace_both_ways(site: Site) -> None:
+    edge, path = site.second, "menu-local/k"
+    value = put(site, path, 300_000)
+    cached = [(value, "HIT"), (value, "MISS")]  # a neighbour may have asked for it
+    assert get(site.first, path) == (value, None)
+    assert get(edge, path) in cached
+    set_cached(edge, "*-local", "nothing")
+    wait_until(lambda: get(edge, path) == (value, None))
+    set_cached(edge, "nothing", "*-local")
+    wait_until(lambda: get(edge, path) in cached)
+    scrub = edge.command("scrub", str(edge.directory))
+    assert scrub.returncode == 0, scrub.stdout + scrub.stderr
+
+
+def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(site: Site) -> None:
+    value = put(site, "menu/read", 100_000)
+    put(site, "menu/unread", 100_000)
+    get(site.first, "menu/read")
+    site.cluster.member.stop()
+    try:
+        site.first.stop()
+        site.first.start()
+        assert get(site.first, "menu/read") == (value, "HIT")
+        wait_until(lambda: site.second.ask("GET", "/v1/menu/read").body == value)
+        answer = ask(site.second, "GET", "menu/unread")
+        assert (answer.status_code, "Retry-After" in answer.headers) == (503, True)
+        assert "no neighbour has it, and no member is reached" in answer.text
+    finally:
+        site.cluster.member.start()
+    wait_until(lambda: site.second.ask("GET", "/v1/menu/unread").status == 200)
+
+
+def test_member_refuses_to_start_with_cached_namespaces(tmp_path: Path) -> None:
+    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
+    create_cluster(tmp_path / "n1", "n1", {**ports, "store.cached_namespaces": ["*"]})
+    command = [sys.executable, "-m", "kvp2p.server.supervisor", str(tmp_path / "n1")]
+    done = subprocess.run(command, capture_output=True, timeout=WAIT_S, check=False, cwd=ROOT)
+    assert done.returncode != 0
+    assert b"cached_namespaces is only for edges" in done.stdout + done.stderr
