@@ -126,7 +126,7 @@ def content_of_row(txn: ReadTransaction, namespace: NamespaceId, key: bytes, row
     entry = decode_row(namespace, key, row)
     if entry.kind is Kind.TOMBSTONE:
         return ABSENT_CONTENT
-    if entry.kind is Kind.VALUE:
+    if entry.kind is not Kind.CHUNKED:  # the content of an object is what its row says
         return content_of(entry.value, entry.metadata)
     chunks = decode_chunk_list(entry.value)
     contents = [txn.chunk(chunk) for chunk in chunks.ids]

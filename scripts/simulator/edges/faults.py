@@ -36,6 +36,7 @@ from scripts.simulator.edges.network import End, uplink_of
 from scripts.simulator.virtual_time import MS, SECOND
 
 YEAR_MS: Final = 365 * 86_400_000
+CACHED: Final = ((), (), ("*",), ("kept", "title 1"))  # settings of edges
 _EVERY_S: Final = 8.0  # each kind strikes about this often
 
 
@@ -243,6 +244,19 @@ def damage_edge_store(_nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     edge.deliver(events.Resync())
 
 
+def change_caching(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Restart an edge with another setting for the namespaces that it only caches."""
+    edge.cached = nemesis.random.choice(CACHED)
+    crash_edge(nemesis, edge)
+
+
+def break_bucket(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
+    """Let the bucket fail or hang."""
+    faults, fault = nemesis.mesh.around.bucket_faults, nemesis.random.choice(("fails", "hangs"))
+    faults.append(fault)
+    nemesis.repair_later(lambda: faults.remove(fault))
+
+
 def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Run a second edge from a copy of the directory."""
     edges, random = nemesis.mesh.edges, Random(nemesis.random.random())
@@ -309,6 +323,6 @@ EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
     for fault in (
         *(crash_edge, cut_power, kill_links, cut_site, cut_edge, congest, move_edge),
         *(fill_edge_disk, set_edge_clock, damage_edge_store, copy_edge),
-        *(change_edge, remove_edge, replace_signing_key),
+        *(change_edge, remove_edge, replace_signing_key, change_caching, break_bucket),
     )
 }

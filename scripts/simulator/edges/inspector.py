@@ -5,6 +5,7 @@ sends to an edge, and at the lag of each edge twice a second.
 Keeps true: it raises an alarm unless all of this holds.
 * E1. An edge stores only committed rows and chunks. Readers see no row older than one that they
   have seen, or than the edge's position. At its position it has the rows that the members had.
+  It has the chunks of each row that it shows, unless it reads this namespace through its cache.
 * E2. No row is newer than a revocation that the edge lacks.
 * E3. An edge gets only rows of its namespaces, and none from after its removal.
 * E5. Its lag is not less than the age of the first write that it lacks.
@@ -144,9 +145,14 @@ class Inspector:
             if not any(_is_as_in(state, row_key, row) for state in states):
                 found = "lacks" if row is None else f"has {show_version(row_version(row))} at"
                 yield Problem("E1", f"{found} {_name(row_key)} at {show_version(txn.position)}")
-        newest = txn.position
+        newest, caching = txn.position, txn.edge_progress.caching
         for row_key, row in rows.items():
             shown = shown_of(txn, row)
+            is_cached = row_key[0] in {*caching.namespaces} - {*caching.converting}
+            if is_cached and shown != row:
+                yield Problem(
+                    "E1", f"waits for the chunks of {_name(row_key)}, which it only caches"
+                )
             if shown is None:
                 continue
             version = row_version(shown)
@@ -154,7 +160,10 @@ class Inspector:
             if version < seen.versions.get(row_key, version):
                 yield Problem("E1", f"shows {_name(row_key)} in an older version than before")
             seen.versions[row_key] = version
-            if any(chunk_id(txn.chunk(one) or b"") != one for one in row_chunks(shown)):
+            contents = {one: txn.chunk(one) for one in row_chunks(shown)}
+            if any(content and chunk_id(content) != one for one, content in contents.items()):
+                yield Problem("E1", f"shows {_name(row_key)} with a wrong chunk")
+            if not all(contents.values()) and not caching.covers(row_key[0]):
                 yield Problem("E1", f"shows {_name(row_key)} without its chunks")
         if visible and newest in self.log.states:
             yield from self._check_tokens(txn, self.log.states[newest])

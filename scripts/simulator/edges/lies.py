@@ -140,6 +140,13 @@ def damage(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeMess
     return [structs.replace(message, **{name: data[:at] + rest})]
 
 
+def forge_slices(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeMessage]:
+    """Invent the bytes of large values, and be honest otherwise."""
+    if not isinstance(message, messages.Slice):
+        return _honest(message)
+    return [structs.replace(message, data=liar.random.randbytes(len(message.data)))]
+
+
 def replay(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeMessage]:
     """Send old deltas and parts, also those of other streams, epochs and signing keys."""
     if isinstance(message, Part):
@@ -227,6 +234,6 @@ LIES: Final[dict[str, Lie]] = {
     lie.__name__: lie
     for lie in (
         *(forge, damage, replay, reorder, drop_some, withhold),
-        *(trickle, flood, graft_for_ever, boast, swap_runs, pose),
+        *(trickle, flood, graft_for_ever, boast, swap_runs, pose, forge_slices),
     )
 }

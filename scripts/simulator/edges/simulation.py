@@ -3,7 +3,8 @@
 Decides: what a seed makes of the mesh, and what must become true after the faults.
 Keeps true: it reports a violation of L unless, in this order,
 1. the edges of a site that is cut off become equal,
-2. all honest edges become current while the liars go on lying,
+2. all honest edges become current while the liars go on lying, and can read the values that
+   their caches miss,
 3. each site ends with one uplink for each stream, and each edge with the rows of the members.
 In and out: a seed in; a `Report` out.
 """
@@ -19,19 +20,21 @@ from msgspec import structs
 from kvp2p.core.data.edges import REVOKED_PREFIX
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.data.operations import CreateNamespace, Put, RenameNamespace
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.limits import CACHE_WAIT_SECONDS
 from kvp2p.core.transaction.store_port import ReadTransaction
 from scripts.simulator.clocks import Oscillator
 from scripts.simulator.edges.clients import EdgeClients
 from scripts.simulator.edges.committed_log import CommittedLog, Patterns, State
-from scripts.simulator.edges.faults import EDGE_FAULTS, YEAR_MS, EdgeNemesis
+from scripts.simulator.edges.faults import CACHED, EDGE_FAULTS, YEAR_MS, EdgeNemesis
 from scripts.simulator.edges.hosts import EdgeHost, PublisherHost
 from scripts.simulator.edges.inspector import Inspector
 from scripts.simulator.edges.lies import LIES
 from scripts.simulator.edges.mesh import Mesh
 from scripts.simulator.edges.network import uplink_of
+from scripts.simulator.edges.value_readers import ValueReaders
 from scripts.simulator.faults.all_faults import FAULTS
 from scripts.simulator.run_plan import DRIFT_PPM_MAX, RunPlan, draw_plan
 from scripts.simulator.seeds import Seeds
@@ -128,6 +131,7 @@ class EdgeSimulation(Simulation):
         self.clients = EdgeClients(
             self.inspector, self.workload.namespaces, seeds.random("clients")
         )
+        self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))
         self._random = seeds.random("sites")
 
     def _boot(self) -> bool:
@@ -137,7 +141,10 @@ class EdgeSimulation(Simulation):
         """Let the edges join and start. Return whether all members know them."""
         mesh, cluster, random = self.mesh, self.cluster, self._random
         mesh.create_signing_key()
-        mesh.commit(CreateNamespace(_KEPT, cluster.account, "kept"))
+        mesh.commit(CreateNamespace(_KEPT, cluster.account, "new"))
+        self.readers.set_bucket()
+        # The history does not record that change of the namespace's row, so another one follows.
+        mesh.commit(RenameNamespace(_KEPT, "kept"))
         for number, size in enumerate(self.mesh_plan.sites):
             site, patterns = f"site{number}" if size > 1 else None, random.choice(_PATTERNS[:2])
             for _ in range(size):
@@ -150,6 +157,7 @@ class EdgeSimulation(Simulation):
             edge.oscillator = Oscillator(random.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX))
             edge.clock_offset_ms = random.choice((0, 0, 0, -YEAR_MS, YEAR_MS))
             edge.sync_ms = random.choice((0.5, 5.0, 50.0))
+            edge.cached = random.choice(CACHED)
             edge.start()
         return is_known
 
@@ -163,11 +171,12 @@ class EdgeSimulation(Simulation):
     def _safety(self) -> bool:
         self.cluster.note(f"faults of edges: {', '.join(self.mesh_plan.kinds)}")
         self.clients.start()
+        self.readers.start()
         self.edge_nemesis.start()
         return super()._safety()
 
     def _liveness(self) -> bool:
-        self.clients.is_stopped = True
+        self.clients.is_stopped = self.readers.is_stopped = True
         self.edge_nemesis.stop()
         if self.inspector.has_failed:
             self.workload.stop()
@@ -189,7 +198,7 @@ class EdgeSimulation(Simulation):
         self.mesh.commit(Put(_KEPT, b"after the faults", b"all edges get this"))
         if not (self._reach("every write at an edge ends", 60.0, self._is_idle)):
             return False
-        if not self.reach_current("although relays lie"):
+        if not (self.reach_current("although relays lie") and self._read_values()):
             return False
         self.edge_nemesis.stop_lies()
         return (
@@ -201,6 +210,15 @@ class EdgeSimulation(Simulation):
     def reach_current(self, when: str) -> bool:
         """Wait until all honest edges have the rows of the members."""
         return self._reach_none(f"all edges are current {when}", CURRENT_S_MAX, self._behind)
+
+    def _read_values(self) -> bool:
+        self.cluster.run_for(CACHE_WAIT_SECONDS)  # the fetches that began during the faults end
+        failures = self.readers.read_misses(self._served())
+
+        def find() -> Iterator[str]:
+            return (f"{name}: {failure}" for name, failure in failures.items())
+
+        return self._reach_none("all edges read values that they miss", CURRENT_S_MAX, find)
 
     def _reach_none(self, what: str, seconds: float, find: Callable[[], Iterator[str]]) -> bool:
         self.cluster.note(f"wait until {what}")
@@ -238,6 +256,9 @@ class EdgeSimulation(Simulation):
                 with edge.store.read() as txn:
                     own, true = _live_rows(txn, None), _live_rows(member, held)
                     is_whole = txn.edge_progress.is_complete and not any(txn.pending_rows())
+                    caching = txn.edge_progress.caching
+                cached = held & state.matching(edge.cached)
+                is_whole &= not caching.converting and held & {*caching.namespaces} == cached
                 different = sorted(x for x in own.keys() | true.keys() if own.get(x) != true.get(x))
                 if different or not is_whole or edge.lag_ms() or edge.machine.unready_reason():
                     why = edge.machine.unready_reason() or edge.machine.link_problem()

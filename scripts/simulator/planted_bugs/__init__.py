@@ -107,6 +107,8 @@ PLANTED_EDGE_BUGS: dict[str, EdgeBug] = {
     "renamed namespace stays in its stream": edge_bugs.LeavingNamespaceIsSent,
     "lag counts from the restart": edge_bugs.LagFromStart,
     "write judged by another token": edge_bugs.TokenOfEarlierWrite,
+    "edge trusts a slice": edge_bugs.SliceIsTrusted,
+    "cached rows stay without chunks": edge_bugs.CachedRowsStayEmpty,
 }
 
 # With one of these, every seed has an archive.

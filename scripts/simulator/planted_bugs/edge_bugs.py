@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from kvp2p.core.data.entry import is_tombstone
+from kvp2p.core.data.entry import chunk_id, is_tombstone
 from kvp2p.core.edges.edge_store import DeltaBatch, EdgeBatch, EdgeResult, EdgeSummary, PartBatch
 from kvp2p.core.edges.events import Arrived, EdgeEffect, EdgeEvent, PublisherEffect, PublisherEvent
-from kvp2p.core.edges.messages import Delta, Push, WriteRequest, decode_signed, encode
+from kvp2p.core.edges.messages import Delta, Push, Slice, WriteRequest, decode_signed, encode
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -83,6 +83,29 @@ class LagFromStart(EdgeHost):
         now_ms = self.now().wall_ms + summary.clock_offset_ms
         progress = structs.replace(summary.state.progress, current_ms=now_ms)
         return summary._replace(state=summary.state._replace(progress=progress))
+
+
+class SliceIsTrusted(EdgeHost):
+    """An edge does not check the hash of a chunk that it fetches for its cache [B6]."""
+
+    def _handle(self, event: EdgeEvent) -> list[EdgeEffect]:
+        if isinstance(event, Arrived) and isinstance(piece := event.message, Slice) and piece.data:
+            for fetch in self.machine.values._fetches.values():  # noqa: SLF001
+                ids = (chunk_id(piece.data) if x == piece.chunk else x for x in fetch.chunks.ids)
+                fetch.chunks = fetch.chunks._replace(ids=tuple(ids))
+        return super()._handle(event)
+
+
+class CachedRowsStayEmpty(EdgeHost):
+    """An edge does not pull the chunks of a namespace that it no longer only caches [E1]."""
+
+    def apply(self, batch: EdgeBatch) -> EdgeResult:
+        result = super().apply(batch)
+        if result.state.awaits_chunks:
+            with self.store.write() as txn:
+                caching = structs.replace(txn.edge_progress.caching, converting=())
+                txn.set_edge_progress(structs.replace(txn.edge_progress, caching=caching))
+        return result
 
 
 class LeavingNamespaceIsSent(PublisherHost):
