@@ -131,6 +131,7 @@ class ArchiveStatus(Struct, kw_only=True):
     stored_bytes: int = 0
     backlog_bytes: int = 0  # what the node that answers keeps for the archive
     problem: str = ""
+    uses_bucket: bool = False  # the archive has only the keys of the values in the bucket
 
 
 class NamespaceStorage(Struct, kw_only=True):

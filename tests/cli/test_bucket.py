@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import shutil
 import tempfile
+import time
+from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+from itertools import starmap
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import Mock
@@ -14,14 +20,32 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p import Replica
-from kvp2p.cli.commands import namespaces
-from kvp2p.cli.failures import REFUSED, USAGE, Failure
+from kvp2p.cli.commands import backups, namespaces
+from kvp2p.cli.failures import DAMAGED, REFUSED, USAGE, Failure
 from kvp2p.client import RequestFailed
-from kvp2p.core.data.entry import is_object
+from kvp2p.client.steps import OnProgress
+from kvp2p.core.data.entry import (
+    Kind,
+    decode_object,
+    encode_object,
+    encode_row,
+    is_object,
+    row_object_id,
+    row_value_at,
+    row_version,
+)
+from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.ids import EpochId, NamespaceId, first_stamp_at, make_version
+from kvp2p.core.limits import CHUNK_BYTES
+from kvp2p.server.bucket.scrub import BucketScrub, BucketSummary
 from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.store.checks.scrub import Finding
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads.cached_values import ValueCipher
 from scripts.programs.cluster.ports import choose_ports
 from tests.cli.conftest import Result
 from tests.system.edges.rig import Served
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -171,3 +195,213 @@ def test_archive_and_values_never_share_a_prefix(
     assert "has the values of a cluster" in kvp2p("archive", "start", other, *key).err
     (tmp_path / f"{'0' * 32}-{'0' * 8}" / "snapshots").mkdir(parents=True)
     assert "has an archive" in kvp2p("bucket", "set", tmp_path.as_uri()).err
+
+
+def copy_of(bucketed: Bucketed, kvp2p: Run, folder: Path, *options: str) -> tuple[str, str]:
+    """Restore a backup of the node. Return the directory, and what `restore` has said."""
+    assert kvp2p("backup", str(bucketed.node.directory), f"{folder}/backup").status == 0
+    restored = kvp2p("restore", f"{folder}/backup", f"{folder}/copy", *options)
+    assert restored.status == 0
+    return f"{folder}/copy", restored.err
+
+
+@pytest.fixture
+def logo(bucketed: Bucketed) -> Iterator[Path]:
+    """The file of the object of `logo`. It is repaired after the test."""
+    (file,) = (bucketed.folder / "values").rglob(
+        row_object_id(bucketed.row("assets", "logo")).hex()
+    )
+    content = file.read_bytes()
+    yield file
+    file.write_bytes(content)
+
+
+def scrub(
+    bucketed: Bucketed, on_progress: OnProgress = lambda *_: None
+) -> tuple[list[Finding], BucketSummary]:
+    found: list[Finding] = []
+    with Replica(bucketed.node.directory) as replica:
+        return found, BucketScrub(replica.store, 0).run(found.append, on_progress)
+
+
+@pytest.mark.parametrize(
+    ("change", "damage"),
+    [
+        (lambda content: content[:-1], "is too short"),
+        (lambda _: b"", "is too short"),
+        (lambda content: content + b"x", "is too long"),
+        (lambda content: content[::-1], "was changed"),
+    ],
+)
+def test_scrub_names_the_key_of_a_damaged_object(
+    bucketed: Bucketed, logo: Path, change: Callable[[bytes], bytes], damage: str
+) -> None:
+    logo.write_bytes(change(logo.read_bytes()))
+    (found,), _ = scrub(bucketed)
+    assert (found.title, found.damage.key) == ("assets", b"logo")
+    assert found.damage.message.endswith(f"{logo.name} {damage}")
+
+
+def test_object_with_the_right_key_must_also_match_its_hashes(
+    kvp2p: Run, bucketed: Bucketed, logo: Path, tmp_path: Path
+) -> None:
+    cipher, other = ValueCipher.of(bucketed.row("assets", "logo")), LARGE[::-1]
+    parts = (other[:CHUNK_BYTES], other[CHUNK_BYTES:])
+    logo.write_bytes(b"".join(starmap(cipher.encrypt, enumerate(parts))))
+    assert scrub(bucketed)[1].damaged == 1
+    assert kvp2p("backup", str(bucketed.node.directory), f"{tmp_path}/backup").status == 0
+    refused = kvp2p("export", "assets", "--from-backup", f"{tmp_path}/backup")
+    assert refused.status == REFUSED
+    assert "the value of logo is in the bucket, but its object was changed" in refused.err
+
+
+def test_only_scrub_of_the_bucket_notices_a_missing_object(
+    kvp2p: Run, bucketed: Bucketed, logo: Path
+) -> None:
+    logo.unlink()
+    shown = kvp2p("scrub", str(bucketed.node.directory), "--bucket")
+    assert shown.status == DAMAGED
+    assert re.fullmatch(rb"object\tassets/logo\tthe object \S+ is missing\n", shown.out)
+    assert "log entries: no damage found." in shown.err
+
+
+def test_scrub_counts_old_orphans_but_no_recent_upload(bucketed: Bucketed, logo: Path) -> None:
+    with bucketed.node.client() as client:
+        client.put("assets", "icon", MEDIUM)  # its former object is recent
+    old = logo.parent.with_name("0000000") / ("0" * 32)
+    old.parent.mkdir()
+    old.write_bytes(b"orphan")
+    found, summary = scrub(bucketed)
+    old.unlink()
+    names = {name.rpartition("/")[2] for name in summary.orphan_names}
+    assert not found
+    assert old.name in names
+    assert all(int(name[:12], 16) < 1_000 * (time.time() - 60) for name in names)
+    assert logo.name not in names
+
+
+def test_key_that_is_replaced_during_a_scrub_is_not_damaged(bucketed: Bucketed) -> None:
+    with bucketed.node.client() as client:
+        client.put("assets", "replaced", MEDIUM)
+        name = row_object_id(bucketed.row("assets", "replaced")).hex()
+        next((bucketed.folder / "values").rglob(name)).unlink()
+        assert scrub(bucketed)[1].damaged == 1
+        assert not scrub(bucketed, on_progress=lambda *_: client.delete("assets", "replaced"))[0]
+
+
+def test_scrub_of_a_new_epoch_finds_the_inherited_objects(
+    kvp2p: Run, bucketed: Bucketed, tmp_path: Path
+) -> None:
+    directory, said = copy_of(bucketed, kvp2p, tmp_path, "--lead-alone")
+    assert "The new epoch copies" in said
+    assert "Warning" not in said
+    shown = kvp2p("scrub", directory, "--bucket", "--json")
+    assert shown.status == 0
+    assert shown.document["bucket"]["bytes"] >= len(LARGE + MEDIUM)
+    assert shown.document["bucket"]["other_folders"] == [bucketed.status()["folder"]]
+
+
+def test_backup_states_its_limit_and_an_older_one_is_restored_with_a_warning(
+    kvp2p: Run, bucketed: Bucketed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made = kvp2p("backup", str(bucketed.node.directory), f"{tmp_path}/backup")
+    until = datetime.fromisoformat(re.findall(r"restored with them until (\S+),", made.err)[0])
+    assert 0 <= time.time() + bucketed.status()["keep_s"] - until.timestamp() < 60
+    monkeypatch.setattr(backups, "time", Mock(time=lambda: until.timestamp() + 1))
+    assert "reads of them get 503" in kvp2p("restore", f"{tmp_path}/backup", f"{tmp_path}/n").err
+
+
+def test_import_undo_and_restore_key_keep_values_in_the_bucket(
+    kvp2p: Run, bucketed: Bucketed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    exported, keys = kvp2p("export", "assets").out, ("icon", "logo")
+    assert kvp2p("namespace", "create", "copy", "--storage", "bucket").status == 0
+    assert kvp2p("import", "copy", "-", stdin=exported).status == 0
+    assert all(is_object(bucketed.row("copy", key)) for key in keys)
+    versions = [row_version(bucketed.row("copy", key)).hex() for key in keys]
+    assert kvp2p("delete", "copy", "--prefix", "", "--yes").status == 0
+    assert str(len(LARGE)).encode() in kvp2p("history", "copy", "logo", "--json").out
+    assert kvp2p("restore-key", "copy", "icon", "--version", versions[0]).status == 0
+    assert kvp2p("undo", "copy", "--to", max(versions), "--yes").status == 0
+    assert all(is_object(bucketed.row("copy", key)) for key in keys)
+    assert kvp2p("export", "copy").out == exported
+
+
+def test_archive_lacks_the_values_but_its_export_downloads_them(
+    kvp2p: Run, bucketed: Bucketed, tmp_path: Path
+) -> None:
+    url, key = (tmp_path / "archive").as_uri(), ("--key", f"file:{tmp_path}/key")
+    started = kvp2p("archive", "start", url, *key, "--retention-days", "90")
+    assert b"lacks      the values that are in the bucket" in started.out
+    assert b"90 days (the retention of the archive)" in kvp2p("bucket", "status").out
+    assert "overlaps with" in kvp2p("bucket", "set", url).err
+    assert "not in the archive" in kvp2p("archive", "verify").err
+    assert kvp2p("archive", "stop", "--yes").status == 0
+    exported = kvp2p("export", "assets", "--from-archive", url, *key, "--at", "now")
+    assert exported.out == kvp2p("export", "assets").out
+    assert "The new epoch copies" in kvp2p("restore", url, f"{tmp_path}/new", *key).err
+
+
+def test_encrypted_and_compacted_store_still_names_its_objects(
+    kvp2p: Run, bucketed: Bucketed, tmp_path: Path
+) -> None:
+    directory, _ = copy_of(bucketed, kvp2p, tmp_path)
+    (tmp_path / "key").write_text("ab" * 32)
+    (tmp_path / "key").chmod(0o600)
+    assert kvp2p("encrypt", "--dir", directory, "--master-key", f"file:{tmp_path}/key").status == 0
+    assert kvp2p("compact", "--dir", directory).status == 0
+    assert "restored with them until" in kvp2p("backup", directory, f"{tmp_path}/second").err
+    exported = kvp2p("export", "assets", "--from-backup", f"{tmp_path}/second")
+    assert exported.out == kvp2p("export", "assets").out
+
+
+def test_client_retries_while_a_value_is_unavailable(bucketed: Bucketed) -> None:
+    values, away = bucketed.folder / "values", bucketed.folder / "away"
+
+    def failed_reads() -> bool:
+        return bool(bucketed.node.status()["cache"]["failed_reads"])
+
+    with bucketed.node.client() as client, ThreadPoolExecutor(1) as pool:
+        client.put("assets", "late", MEDIUM)
+        values.rename(away)
+        try:
+            read = pool.submit(client.get, "assets", "late")
+            wait_until(failed_reads)
+        finally:
+            away.rename(values)
+        assert read.result() == MEDIUM
+        client.delete("assets", "late")
+
+
+def test_merge_of_a_journal_writes_the_values_of_objects_anew(bucketed: Bucketed) -> None:
+    status, cluster = bucketed.status(), bucketed.node.status()["cluster_id"]
+    with bucketed.node.client() as client:
+        spaces = [bytes.fromhex(client.create_namespace(one).id) for one in ("assets", "plain")]
+    rows: list[KeyedRow] = []
+    for number, key in enumerate(("icon", "logo", "icon")):  # the last object is missing
+        row = bucketed.row("assets", key)
+        stored = decode_object(row[row_value_at(row) :])._replace(epoch=EpochId(b"lost"))
+        if number == 2:
+            stored = stored._replace(id=bytes(16))
+        version = make_version(9, first_stamp_at(int(time.time() * 1_000)), stored.epoch)
+        row = encode_row(Kind.OBJECT, encode_object(stored), None, 0, version)
+        rows += [(NamespaceId(one), b"merged%d" % number, row) for one in spaces]
+    lost = bucketed.folder / "values" / f"{cluster}-{b'lost'.hex()}"
+    shutil.copytree(bucketed.folder / "values" / status["folder"], lost)
+    bucketed.node.stop()
+    with LmdbStore.open(bucketed.node.directory / "store") as store, store.write() as txn:
+        for keyed_row in rows:
+            txn.put_journal_row(keyed_row)
+    bucketed.node.start()
+    with bucketed.node.client() as client:
+        for result in ("merged", "present"):
+            merged = client.admin("POST", "/leader/journal/merge", {})["rows"]
+            assert Counter(one["result"] for one in merged) == {result: 4, "incomplete": 2}
+        shutil.rmtree(lost)
+        for title in ("assets", "plain"):
+            assert [client.get(title, f"merged{number}") for number in (0, 1)] == [MEDIUM, LARGE]
+            row = bucketed.row(title, "merged1")
+            assert is_object(row) == (title == "assets")
+        client.delete("assets", "merged0")
+        client.delete("assets", "merged1")

@@ -42,6 +42,10 @@ _STOP_SECONDS_MAX: Final = 3.0  # for the upload of the last writes
 _CLOCK_ERROR_MS_MAX: Final = 60_000  # between a leader and this machine; guess
 _KEY_FORMS: Final = "file:PATH|environment:NAME|command:TEXT"
 _RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and `start` with --retention-days."
+COPIES_OBJECTS: Final = (
+    "Some values are in the bucket, so the members need its credentials. The new epoch copies "
+    "their objects into a folder of its own. `kvp2p bucket status` shows the progress."
+)
 _KEY_HELP: Final = "Where the key of the archive is: 64 hex digits."
 
 ArchiveKey = Annotated[str | None, typer.Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)]
@@ -72,7 +76,8 @@ def start(
     """Upload all data to an object store, and then each write within about a second.
 
     Everything is encrypted with the key. If its file does not exist, this command creates it.
-    Keep a copy away from the cluster: without it, the archive cannot be read.
+    Keep a copy away from the cluster: without it, the archive cannot be read. Of the values in
+    the object store of `kvp2p bucket set`, the archive has only the keys.
 
     Each member takes the credentials from its own environment: for S3, AWS_ACCESS_KEY_ID,
     AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. A directory must be the same one at
@@ -206,6 +211,8 @@ def verify(
     if problem := archive_problem(found):
         message = f"the archive is right up to {shown_time(found.latest_ms)}, but not current"
         raise Failure(NOT_WELL, "behind", message, problem)
+    if state.uses_bucket:
+        say("The values in the bucket are not in the archive. `kvp2p scrub --bucket` checks them.")
     report(
         session,
         {"at_ms": found.latest_ms, "keys": state.keys, "state_hash": state.data_hash},
@@ -282,6 +289,8 @@ def restore_from_archive(
             reader, folder, at_ms, directory, name, settings, place, on_progress
         )
     _say_detours(state)
+    if state.uses_bucket:
+        say(COPIES_OBJECTS)
     last_ms = version_ms(state.position)
     if as_json:
         found = {"at_ms": last_ms, "position": state.position.hex(), "keys": state.keys}

@@ -11,14 +11,20 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import IO, Annotated, Any, Final
+from typing import IO, TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, restore_from_archive
+from kvp2p.cli.commands.archive import (
+    COPIES_OBJECTS,
+    ArchiveEpoch,
+    ArchiveKey,
+    restore_from_archive,
+)
 from kvp2p.cli.commands.local_node import (
     Advertise,
     DataPort,
@@ -31,7 +37,12 @@ from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.session import Json, print_json
-from kvp2p.client.status.wording import counted, shown_size
+from kvp2p.client.status.wording import counted, listed, shown_size, shown_time
+
+if TYPE_CHECKING:
+    from kvp2p.server.bucket.scrub import BucketSummary
+    from kvp2p.server.supervisor.backup import Manifest
+    from kvp2p.store.checks.scrub import Finding
 
 _LOST_DAMAGE: Final = "damage was found, but could not be printed"
 # Reading a damaged or truncated LMDB file can end the process with one of these signals.
@@ -72,6 +83,9 @@ def backup(
     node. Keep it secret: it is enough to read every value and to pose as the node. FILE appears
     only when it is complete. It is a tar archive with a manifest and digests.
 
+    Values that are in a bucket stay there: FILE has only their keys. So it can be restored
+    completely only within the time of `kvp2p bucket set --keep`. The command prints this limit.
+
     With -, the backup goes to stdout and needs no disk space. The store is then read twice. A
     slow reader makes the file of a busy node grow.
 
@@ -96,6 +110,11 @@ def backup(
                 made = stream_backup(directory, stdout, on_progress=on_progress)
         else:
             made = make_backup(directory, file, overwrites=overwrite, on_progress=on_progress)
+    if made.manifest.bucket_keep_s:
+        say(
+            "The backup lacks the values that are in the bucket. It can be restored with them "
+            f"until {shown_time(made.manifest.values_kept_until_ms)}, unless you shorten the time to keep."
+        )
     if as_json:
         print_json({"file": str(made.file), "bytes": made.file_bytes, **made.manifest.document()})
         return
@@ -202,6 +221,9 @@ def _restore_backup(
             on_progress=on_progress,
         )
     manifest = made.manifest
+    warn_of_removed_values(manifest)
+    if manifest.bucket_keep_s and lead_alone:
+        say(COPIES_OBJECTS)
     if made.stopped_archive:
         say(
             f"The node does not continue the archive in {made.stopped_archive}, which may have "
@@ -232,6 +254,16 @@ def _restore_backup(
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
 
 
+def warn_of_removed_values(manifest: Manifest) -> None:
+    """Warn if a backup is so old that the bucket may lack its values."""
+    if manifest.bucket_keep_s and manifest.values_kept_until_ms < time.time() * 1_000:
+        say(
+            "Warning: the bucket had to keep the values of this backup only until "
+            f"{shown_time(manifest.values_kept_until_ms)}. Those that were replaced or deleted "
+            "may be gone, and reads of them get 503. `kvp2p scrub --bucket` lists their keys."
+        )
+
+
 def open_backup_file(file: Path) -> AbstractContextManager[IO[bytes]]:
     """Open the argument that names a backup. Raises Failure."""
     if file == DASH and sys.stdin.isatty():
@@ -248,6 +280,9 @@ def scrub(
             "--consistent", help="Also check the totals of namespaces that are being written to."
         ),
     ] = False,
+    checks_bucket: Annotated[
+        bool, typer.Option("--bucket", help="Also check the values that are in the bucket.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Check the store of a node for damage.
@@ -259,8 +294,14 @@ def scrub(
     Totals of a namespace are not checked if the node writes to it at the same time. --consistent
     checks them too, in one long transaction. Until this transaction ends, the node's file grows.
 
+    --bucket needs a member whose store is current and sound, and the credentials of the bucket in
+    the environment. It downloads the object of each key, and prints the keys whose objects are
+    missing or damaged. It also counts the orphans: objects that no key names, such as replaced
+    values. They are no damage, and sweeps remove them. --json lists the first 1000.
+
     Examples:
       kvp2p scrub ./n1
+      kvp2p scrub ./n1 --bucket --mib-per-second 0
       kvp2p scrub ./n1 --mib-per-second 4 --json
     """
     from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
@@ -272,6 +313,13 @@ def scrub(
     if not as_json:
         _say_summary(summary)
     repair = _repair(directory, arguments, found) if found else None
+    if checks_bucket and found:
+        summary["bucket"] = None
+        say("The bucket was not checked. Run the command again when the store is sound.")
+    elif checks_bucket:
+        store = directory / STORE_DIRECTORY
+        found, summary["bucket"] = _check_bucket(store, mib_per_second << 20, prints=not as_json)
+        summary["damaged"] = summary["bucket"].damaged
     if as_json:
         with exit_code_kept(DAMAGED if found else 0, _LOST_DAMAGE):
             print_json({"damage": found, **summary, "repair": repair})
@@ -298,6 +346,45 @@ def _check(arguments: list[str], *, prints: bool) -> tuple[list[dict[str, Any]],
             done = told.get("done", done)
     summary = done or {"damaged": len(found), "rows": None, "positions": None, "not_compared": []}
     return found, summary
+
+
+def _check_bucket(
+    path: Path, bytes_per_second: int, *, prints: bool
+) -> tuple[list[dict[str, Any]], BucketSummary]:
+    """Check the objects of a sound store. Return the damage and the summary."""
+    from kvp2p.server.bucket.scrub import BucketScrub
+    from kvp2p.store.lmdb_store import LmdbStore
+
+    found: list[dict[str, Any]] = []
+
+    def on_found(finding: Finding) -> None:
+        found.append(finding.document())
+        if prints:
+            _print_damage(found[-1])
+
+    with LmdbStore.open(path, readonly=True) as store, byte_progress("downloading") as on_progress:
+        summary = BucketScrub(store, bytes_per_second).run(on_found, on_progress)
+    if prints:
+        _say_bucket_summary(summary)
+    return found, summary
+
+
+def _say_bucket_summary(summary: BucketSummary) -> None:
+    read = f"{counted(summary.objects, 'object')} ({shown_size(summary.bytes)}) in {summary.url}"
+    if summary.damaged:
+        say(
+            f"{read}: {summary.damaged} missing or damaged. Restore them in the object store, or "
+            "write or delete their keys."
+        )
+    else:
+        say(f"{read}: no damage found.")
+    if summary.orphans:
+        orphans = f"{counted(summary.orphans, 'orphan')} ({shown_size(summary.orphan_bytes)})"
+        say(f"{orphans}. Sweeps remove such objects when their time to keep is over.")
+    if summary.other_folders:
+        say(
+            f"Other epochs have folders that this one never sweeps: {listed(summary.other_folders)}"
+        )
 
 
 def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) -> dict[str, Any]:

@@ -34,12 +34,12 @@ from kvp2p.cli.bulk_writes import (
     write_all,
 )
 from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
-from kvp2p.cli.commands.backups import open_backup_file
+from kvp2p.cli.commands.backups import open_backup_file, warn_of_removed_values
 from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.commands.undo import find_earlier, keys_at, point_of
-from kvp2p.cli.failures import NOT_FOUND, Failure, not_written, usage
+from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, not_written, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
 from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown
 from kvp2p.cli.session import (
@@ -55,13 +55,15 @@ from kvp2p.cli.session import (
 )
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
-from kvp2p.core.errors import RequestError
+from kvp2p.core.data.entry import Entry, decode_row, is_object, row_checksum_holds
+from kvp2p.core.errors import ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
     from kvp2p.client.bulk_client import BulkClient
+    from kvp2p.server.bucket.objects import BucketObjects
     from kvp2p.store.reads.replica import Replica
 
 _NAMESPACES_SHOWN_MAX: Final = 20
@@ -193,6 +195,8 @@ def export(
     --from-archive needs no node either, but the credentials of the bucket and its --key. It
     restores the last state into TMPDIR. With it, --at takes a time, and no version.
 
+    Both download the values that are in the cluster's bucket, and need its credentials for that.
+
     Examples:
       kvp2p export settings > dump.json
       kvp2p export logs --prefix 2026-11- --output november.json
@@ -275,22 +279,44 @@ def _copy_backup(
         replica, manifest = open_backup(source, master_key=master_key, on_progress=on_progress)
     with replica:
         say(f"Backup of node {manifest.name}, as of {manifest.made_at}")
+        warn_of_removed_values(manifest)
         _copy_replica(replica, source.name, namespace, prefix, bulk)
 
 
 def _copy_replica(
     replica: Replica, source: str, namespace: str, prefix: str, bulk: BulkFile
 ) -> None:
-    chosen = _find_namespace(replica, namespace, source)
+    from kvp2p.server.bucket.objects import BucketObjects
+
+    chosen, objects = _find_namespace(replica, namespace, source), BucketObjects(replica.store)
     total = sum(1 for _ in _keys(replica, chosen, prefix)) if sys.stderr.isatty() else 0
     # On the same terminal, the bar would overwrite the entries.
     with count_progress("exporting", total, is_shown=not bulk.stream.isatty()) as advance:
         for key in _keys(replica, chosen, prefix):
-            found = replica.find(chosen, key, verify=True)
+            found = _download(replica, objects, chosen, key) or replica.find(
+                chosen, key, verify=True
+            )
             assert found is not None, "neither the store nor its clock changes"
             metadata = None if found.metadata is None else json.loads(found.metadata)
             bulk.add(key, found.value, metadata, found.expires_at or None)
             advance()
+
+
+def _download(
+    replica: Replica, objects: BucketObjects, namespace: NamespaceId, key: str
+) -> Entry | None:
+    """Return the entry of a key with its value, if that is in the bucket. No node can fetch it."""
+    with replica.view() as view:
+        row = view.stored_row(namespace, key.encode())
+    if row is None or not is_object(row) or not row_checksum_holds(row):
+        return None
+    try:
+        value = b"".join(objects.checked_chunks(row))
+    except ObjectDamaged as error:
+        message = f"the value of {shown(key)} is in the bucket, but its object {error}"
+        advice = "Use a newer state, or export the other keys with --prefix."
+        raise Failure(REFUSED, "value_unavailable", message, advice) from error
+    return replace(decode_row(namespace, key.encode(), row), value=value)
 
 
 def _keys(replica: Replica, namespace: NamespaceId, prefix: str) -> Iterator[str]:

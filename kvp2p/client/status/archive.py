@@ -39,4 +39,6 @@ def describe_archive(archive: ArchiveStatus) -> Iterator[tuple[str, str]]:
     for before_ms, after_ms in archive.gaps:
         yield "gap", f"between {shown_time(before_ms)} and {shown_time(after_ms)}"
     yield "size", f"about {shown_size(archive.stored_bytes)}"
+    if archive.uses_bucket:
+        yield "lacks", "the values that are in the bucket; see `kvp2p bucket status`"
     yield "uploader", archive.uploader or "-"

@@ -36,7 +36,7 @@ from kvp2p.core.data.entry import is_object, object_uploaded_ms, row_object_id
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.ids import version_ms
 from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.backlog import archive_of
+from kvp2p.core.transaction.backlog import keep_seconds_of
 
 _TASK: Final = "the sweep"
 _SWEEPS_PER_HOLD: Final = 30  # so the row knows about as many names of lists
@@ -73,9 +73,7 @@ class _IdFilter:
 
 def hold_ms_of(state: KeeperState) -> int:
     """Return for how long an object stays after the last row has named it."""
-    archive = archive_of(state.txn)
-    keep_s = max(state.bucket.keep_s, archive.retention_s if archive else 0)
-    return 1_000 * keep_s + state.settings.history_ms
+    return 1_000 * keep_seconds_of(state.txn, state.bucket) + state.settings.history_ms
 
 
 def sweep_regularly(state: KeeperState) -> KeeperTask[None]:

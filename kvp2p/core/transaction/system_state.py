@@ -76,6 +76,12 @@ def bucket_progress_of(txn: ReadTransaction, bucket: BucketRow) -> BucketProgres
     return BucketProgress(txn.epoch.id.hex(), is_copied=txn.epoch.id == FIRST_EPOCH)
 
 
+def uses_bucket(txn: ReadTransaction) -> bool:
+    """Return whether rows may name objects."""
+    bucket = bucket_of(txn)
+    return bucket is not None and bucket.is_used
+
+
 def removed_members_of(txn: ReadTransaction) -> frozenset[NodeId]:
     """Return the members that an operator has removed."""
     rows = islice(system_rows_under(txn, system_rows.REMOVED_PREFIX), REMOVED_MEMBERS_MAX)

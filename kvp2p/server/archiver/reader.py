@@ -37,6 +37,7 @@ from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePl
 from kvp2p.core.errors import ArchiveError, ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import LAST_POSITION, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
+from kvp2p.core.transaction.system_state import uses_bucket
 from kvp2p.server.bucket.object_store import (
     Bucket,
     has_other_key,
@@ -71,6 +72,7 @@ class RestoredState(NamedTuple):
     data_hash: str
     keys: int
     detours: tuple[str, ...]
+    uses_bucket: bool = False  # the archive lacks the values that are there
 
 
 class _Damage(Exception):
@@ -264,7 +266,7 @@ class ArchiveReader:
                             txn.tables.delete(META, _PARTS_DONE)
                             keys = sum(one.live for name, one in txn.all_totals() if any(name))
                             state = (txn.position, data_hash(txn), keys)
-                            return RestoredState(manifest.origin, *state, ())
+                            return RestoredState(manifest.origin, *state, (), uses_bucket(txn))
                     if on_progress is not None:
                         on_progress(min(done, total), total)
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import closing
 from functools import partial
 from random import SystemRandom
 from typing import Final, TypeVar
@@ -34,7 +33,7 @@ from kvp2p.core.bucket.keeper_state import (
     MoveValue,
     PutList,
 )
-from kvp2p.core.data.entry import chunk_id, decode_object, encode_chunk_list
+from kvp2p.core.data.entry import decode_object, encode_chunk_list
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import Now
@@ -147,15 +146,7 @@ class Housekeeping:
 
     async def _move_back(self, put: Put, row: bytes) -> Outcome:
         node, chunks = self._node, decode_object(put.value).chunks
-
-        def download() -> list[bytes]:
-            with closing(self._objects.download(row)) as arriving:
-                contents = list(arriving)
-            if tuple(map(chunk_id, contents)) != chunks.ids:
-                raise ObjectDamaged("was changed")
-            return contents
-
-        contents = await self._in_thread(download)
+        contents = await self._in_thread(partial(self._objects.checked_chunks, row))
         if chunks.value_bytes <= INLINE_VALUE_BYTES_MAX:
             return await node.submit([put._replace(value=b"".join(contents))], _MOVE_DEADLINE_MS)
         upload = node.open_upload()

@@ -122,6 +122,13 @@ class BucketObjects:
                 return
         raise ObjectDamaged(damage)
 
+    def checked_chunks(self, row: bytes) -> list[bytes]:
+        """Return all chunks of a row's object, after they have matched their hashes."""
+        contents = list(self.download(row))
+        if tuple(map(chunk_id, contents)) != decode_object(row[row_value_at(row) :]).chunks.ids:
+            raise ObjectDamaged("was changed")
+        return contents
+
 
 def _decrypted(cipher: ValueCipher, first: int, parts: Iterable[bytes]) -> Iterator[bytes]:
     arriving, buffer = iter(parts), bytearray()

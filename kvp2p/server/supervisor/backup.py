@@ -26,6 +26,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from typing import IO, Annotated, Any, Final
 
@@ -35,6 +36,9 @@ from msgspec import Meta, Struct
 import kvp2p
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError
+from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX
+from kvp2p.core.transaction.backlog import keep_seconds_of
+from kvp2p.core.transaction.system_state import bucket_of
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.supervisor.data_directory import NAME_FORM
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
@@ -84,6 +88,12 @@ class Manifest(_ManifestHead, frozen=True, kw_only=True):
     state_hash: _HexId
     other_members: _Count
     files: dict[str, StoredFile]
+    bucket_keep_s: Annotated[int, Meta(ge=0, le=BUCKET_KEEP_SECONDS_MAX)] = 0  # 0 without a bucket
+
+    @property
+    def values_kept_until_ms(self) -> int:
+        """The unix time until which the bucket has all values of this backup."""
+        return 1_000 * (int(datetime.fromisoformat(self.made_at).timestamp()) + self.bucket_keep_s)
 
     def document(self) -> dict[str, Any]:
         """Return the fields as JSON values."""
@@ -260,7 +270,7 @@ def describe_store(
 
     The state hash of an encrypted store is left out: one could use it to test a guess of a value.
     """
-    identity = txn.identity
+    identity, bucket = txn.identity, bucket_of(txn)
     state_hash = 0 if encryption_state(txn).is_encrypted else txn.state_hash
     return Manifest(
         backup_format=BACKUP_FORMAT,
@@ -272,6 +282,7 @@ def describe_store(
         state_hash=f"{state_hash:032x}",
         other_members=sum(member.node != identity.node for member in txn.members),
         files=files,
+        bucket_keep_s=keep_seconds_of(txn, bucket) if bucket and bucket.is_used else 0,
     )
 
 

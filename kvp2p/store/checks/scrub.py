@@ -54,6 +54,17 @@ class Finding(NamedTuple):
     damage: Damage
     title: str
 
+    def document(self) -> dict[str, str | None]:
+        """Return the fields that `kvp2p scrub --json` prints."""
+        what, namespace, key, message = self.damage
+        return {
+            "what": what,
+            "namespace": namespace.hex() if namespace is not None else None,
+            "title": self.title,
+            "key": key.decode("utf-8", "backslashreplace") if key is not None else None,
+            "message": message,
+        }
+
 
 class Summary(NamedTuple):
     """The result of a check.
@@ -125,7 +136,7 @@ class _Scrub:
         for one in damage:
             self.damaged += 1
             if self.damaged <= SCRUB_DAMAGE_MAX:
-                self.on_found(Finding(one, _title(reader, one.namespace)))
+                self.on_found(Finding(one, title_of(reader, one.namespace)))
         total = max(self.bytes_seen, bytes_in_use)
         self.on_progress(
             ScrubProgress(
@@ -140,7 +151,7 @@ class _Scrub:
             self.sleep(self.pause_s)
 
 
-def _title(reader: StoreReadTransaction, namespace: NamespaceId | None) -> str:
+def title_of(reader: StoreReadTransaction, namespace: NamespaceId | None) -> str:
     """Return the title of a namespace, or "" if its row cannot be read."""
     if namespace is None or len(namespace) != ID_BYTES:
         return ""
@@ -172,22 +183,10 @@ def main() -> int:
             reported_at = time.monotonic()
             report(progress=progress._asdict())
 
-    def on_found(found: Finding) -> None:
-        what, namespace, key, message = found.damage
-        report(
-            damage={
-                "what": what,
-                "namespace": namespace.hex() if namespace is not None else None,
-                "title": found.title,
-                "key": key.decode("utf-8", "backslashreplace") if key is not None else None,
-                "message": message,
-            }
-        )
-
     try:
         done = scrub(
             path,
-            on_found=on_found,
+            on_found=lambda found: report(damage=found.document()),
             on_progress=on_progress,
             bytes_per_second=bytes_per_second or None,
             is_consistent=mode == "consistent",

@@ -57,8 +57,9 @@ class Journal:
         with self.served.node.store.write() as txn:
             txn.put_journal_row(keyed_row)
 
-    def add_namespace(self, namespace: NamespaceId, title: str) -> None:
-        described = system_rows.StoredNamespace(namespace, self.served.identity.account, title, 1)
+    def add_namespace(self, namespace: NamespaceId, title: str, threshold: int = 0) -> None:
+        account = self.served.identity.account
+        described = system_rows.StoredNamespace(namespace, account, title, 1, "", "", threshold)
         self.add(SYSTEM_NAMESPACE, *system_rows.encode_namespace(described))
 
     def value(self, key: str, namespace: NamespaceId = NAMESPACE) -> bytes | None:
@@ -227,6 +228,15 @@ async def test_namespace_is_created_before_its_rows(
         journal.add_namespace(OTHER, title)  # it was renamed after these writes
         assert [result for _, result in await journal.merge()] == [*["merged"] * 10, "present"]
         assert (journal.titles(), journal.value("0", OTHER)) == ({"settings", made}, b"v")
+
+
+async def test_other_storage_is_reported_and_not_merged(opening: Opening) -> None:
+    async with opening as journal:
+        journal.add_namespace(NAMESPACE, "settings", 2_048)
+        journal.add_namespace(OTHER, "new", 2_048)
+        rows = (await journal.step())["rows"]
+        assert [one["result"] for one in rows] == ["not_merged", "merged"]
+        assert all("its storage was bucket above 2 KiB" in one["reason"] for one in rows)
 
 
 async def test_rename_is_merged(opening: Opening) -> None:

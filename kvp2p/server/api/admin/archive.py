@@ -37,7 +37,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.transaction.system_state import bucket_of, uses_bucket
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import json_response, read_object, require_acked
@@ -204,6 +204,7 @@ def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:
         stored_bytes=progress.stored_bytes,
         backlog_bytes=txn.backlog_bytes,
         problem=progress.problem,
+        uses_bucket=uses_bucket(txn),
     )
 
 

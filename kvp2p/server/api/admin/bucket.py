@@ -43,7 +43,7 @@ from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MAX,
     BUCKET_THRESHOLD_BYTES_MIN,
 )
-from kvp2p.core.transaction.backlog import archive_of
+from kvp2p.core.transaction.backlog import archive_of, keep_seconds_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
 from kvp2p.server.api.admin.archive import require_apart, run_probe, write_row
@@ -211,16 +211,15 @@ def bucket_status(replica: Replica) -> BucketStatus | None:
     """Return the status of the bucket as this member knows it, or None if there is none."""
     with replica.view() as view:
         txn = view.transaction
-        bucket, archive = bucket_of(txn), archive_of(txn)
-        cluster, epoch = txn.identity.cluster, txn.epoch
-        if bucket is None:
+        if (bucket := bucket_of(txn)) is None:
             return None
-        progress = bucket_progress_of(txn, bucket)
+        folder = epoch_folder(txn.identity.cluster, txn.epoch.id)
+        progress, keep_s = bucket_progress_of(txn, bucket), keep_seconds_of(txn, bucket)
     return BucketStatus(
         url=bucket.url,
-        folder=epoch_folder(cluster, epoch.id),
+        folder=folder,
         keep_s=bucket.keep_s,
-        effective_keep_s=max(bucket.keep_s, archive.retention_s if archive else 0),
+        effective_keep_s=keep_s,
         is_copying=bucket.is_used and not progress.is_copied,
         copied_objects=progress.copied_objects,
         moved_values=progress.moved_values,

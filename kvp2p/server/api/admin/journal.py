@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import StrEnum
-from functools import partial
-from typing import Final, NamedTuple
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 from starlette.requests import Request
@@ -20,18 +20,24 @@ from starlette.responses import Response
 from xxhash import xxh3_64_hexdigest
 
 from kvp2p.client.admin_documents import JournalRow, JournalStep
+from kvp2p.client.status.bucket import shown_storage
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.edges import SIGNING_KEY
 from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
+    ChunkId,
     Kind,
-    decode_chunk_list,
+    chunk_id,
+    decode_object,
     decode_row,
+    encode_chunk_list,
     is_chunked,
+    is_object,
     is_tombstone,
     row_chunks,
     row_expires_at,
     row_value_at,
+    row_value_bytes,
     row_version,
 )
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
@@ -46,11 +52,10 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     chunked_value_bytes,
     chunks_of,
-    is_large,
     refused,
 )
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
-from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.errors import BucketError, ObjectDamaged, RemoteProtocolError, RequestError
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_BYTES,
@@ -62,6 +67,7 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.limits import (
+    INLINE_VALUE_BYTES_MAX,
     JOURNAL_STEP_BYTES_MAX,
     JOURNAL_STEP_ROWS_MAX,
     NAMESPACE_TITLE_CHARS_MAX,
@@ -78,6 +84,9 @@ from kvp2p.server.unix_socket.messages import LocalForgetJournal
 from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
 from kvp2p.store.reads.replica import Replica
 
+if TYPE_CHECKING:
+    from kvp2p.server.bucket.objects import BucketObjects
+
 # The leader refuses a value that expires sooner than this after it was judged here.
 _LIFE_SECONDS_MIN: Final = TTL_SECONDS_MIN + WRITE_DEADLINE_MS // 1_000
 
@@ -92,7 +101,7 @@ class Result(StrEnum):
     LOST = "lost"  # the cluster has a newer write
     TOO_OLD = "too_old"  # a newer delete may have been purged
     EXPIRED = "expired"
-    INCOMPLETE = "incomplete"  # chunks of the value are missing
+    INCOMPLETE = "incomplete"  # chunks of the value are missing, or its object is
     NOT_MERGED = "not_merged"  # only an operator may repeat this change
 
 
@@ -129,6 +138,7 @@ class RowJudge:
       settings are never written. Otherwise a restored backup could bring a token, or a key that a
       removed member knows, into the cluster.
     * A namespace is never deleted. No condition could protect the writes that arrive meanwhile.
+    * The storage of a namespace is never changed, because that would move all its values.
     * A put or a delete has a condition, so a value that a client writes meanwhile stays.
     * A row that was merged has a newer stamp afterwards, so merging it again changes nothing.
     """
@@ -186,7 +196,7 @@ class RowJudge:
             delete = Delete(namespace, key, Condition.VERSION_IS, row_version(current))
             if not 0 < row_expires_at(current) <= self._now_s:
                 return Verdict(Result.WINS, "", delete) if self._includes_old else _PURGED
-        if current is not None and is_beaten and _checksum(current) == _checksum(row):
+        if current is not None and is_beaten and _has_same_content(current, row):
             return Verdict(Result.PRESENT)
         states = map(self._txn.chunk_state, row_chunks(row))
         if missing := sum(state is None or not state.is_stored for state in states):
@@ -205,7 +215,8 @@ class RowJudge:
         if entry.kind is Kind.TOMBSTONE:
             return Verdict(Result.WINS, "", Delete(namespace, key, condition, version))
         put = Put(namespace, key, entry.value, entry.metadata, entry.expires_at, condition, version)
-        return Verdict(Result.WINS, "", put._replace(is_chunked=entry.kind is Kind.CHUNKED))
+        put = put._replace(is_chunked=is_chunked(row), is_object=is_object(row))
+        return Verdict(Result.WINS, "", put)
 
     def _namespace_verdict(self, namespace: NamespaceId, row: bytes) -> Verdict:
         current = self._txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
@@ -222,13 +233,18 @@ class RowJudge:
         other_title = wanted.title[: NAMESPACE_TITLE_CHARS_MAX - len(suffix)] + suffix
         renamed = f"another namespace has its title, so it is called {other_title!r}"
         if present is not None and present.title in (wanted.title, other_title):
-            return Verdict(Result.PRESENT, "" if present.title == wanted.title else renamed)
+            if wanted.bucket_threshold == present.bucket_threshold:
+                return Verdict(Result.PRESENT, "" if present.title == wanted.title else renamed)
+            if stamp_of(row) > stamp_of(current or row):
+                return Verdict(Result.NOT_MERGED, _other_storage(wanted))
         # The id of a deleted namespace is never used again, whatever the stamps are [I7].
         if current is not None and (present is None or stamp_of(current) >= stamp_of(row)):
             return _lost_to(current, is_deleted=present is None)
         if current is None and stamp_of(row) <= self._horizon:
             return _TOO_OLD
         title, reason = (other_title, renamed) if self._is_taken(wanted) else (wanted.title, "")
+        if wanted.bucket_threshold != (present.bucket_threshold if present else 0):
+            reason = "; ".join(filter(None, (reason, _other_storage(wanted))))
         if present is not None:
             return Verdict(Result.WINS, reason, RenameNamespace(namespace, title))
         creation = CreateNamespace(
@@ -254,9 +270,23 @@ def _is_purged_delete(row: bytes, current: bytes) -> bool:
     return is_same_version and is_tombstone(row) and not is_tombstone(current)
 
 
-def _checksum(row: bytes) -> bytes:
-    """Return the checksum of a row. It covers everything but the version."""
-    return row[32:ROW_HEAD_BYTES]
+def _other_storage(wanted: StoredNamespace) -> str:
+    storage = shown_storage(wanted.bucket_threshold)
+    return f"its storage was {storage}; to choose that again, run `kvp2p namespace set-storage`"
+
+
+def _has_same_content(one: bytes, other: bytes) -> bool:
+    """Return whether two rows differ only in their versions, and in where their values are."""
+
+    def content(row: bytes) -> tuple[object, ...]:
+        at = row_value_at(row)
+        if is_object(row):
+            chunks = decode_object(row[at:]).chunks.ids
+        else:
+            chunks = row_chunks(row) or (chunk_id(row[at:]),)
+        return is_tombstone(row), row_expires_at(row), row[ROW_HEAD_BYTES:at], chunks
+
+    return content(one) == content(other)
 
 
 def _lost_to(current: bytes, *, is_deleted: bool) -> Verdict:
@@ -419,12 +449,6 @@ def stamp_of(row: bytes) -> Stamp:
     return version_stamp(row_version(row))
 
 
-def value_bytes_of(row: bytes) -> int:
-    """Return the length of the value of a row."""
-    body = row[row_value_at(row) :]
-    return decode_chunk_list(body).value_bytes if is_chunked(row) else len(body)
-
-
 def slice_after(txn: ReadTransaction, after: Version) -> list[KeyedRow]:
     """Return the next rows of the journal. The list is empty only at the end.
 
@@ -438,7 +462,7 @@ def slice_after(txn: ReadTransaction, after: Version) -> list[KeyedRow]:
         if is_full and version != last:
             break
         rows.append(keyed_row)
-        size, last = size + value_bytes_of(keyed_row[2]), version
+        size, last = size + row_value_bytes(keyed_row[2]), version
     return rows
 
 
@@ -513,6 +537,8 @@ class SliceMerge:
 
     * Rows are judged only after a linearizable read, so the store has every acknowledged write.
     * A namespace is created before its rows are written.
+    * The object of a row may be in the folder of the abandoned epoch, which this one does not
+      sweep. So its value is downloaded, and is written as a client would write it [B1, B4].
     * A slice is either settled completely, or the merge fails. It may then simply be repeated.
     """
 
@@ -538,7 +564,8 @@ class SliceMerge:
                 return barrier
             async with trio.open_nursery() as nursery:
                 for operation, keyed_row in self._judge():
-                    if is_large((operation,)):  # one at a time, to limit the chunks in memory
+                    # Write large values one at a time, to limit the chunks in memory.
+                    if keyed_row and row_value_bytes(keyed_row[2]) > INLINE_VALUE_BYTES_MAX:
                         await self._write(operation, keyed_row)
                     else:
                         nursery.start_soon(self._write, operation, keyed_row)
@@ -570,8 +597,15 @@ class SliceMerge:
     async def _write(self, operation: Operation, keyed_row: KeyedRow | None) -> None:
         if self._failure is not None:
             return
-        if isinstance(operation, Put) and operation.is_chunked:
-            outcome = await self._upload(operation)
+        if isinstance(operation, Put) and keyed_row is not None:
+            try:
+                outcome = await self._put(operation, keyed_row[2])
+            except ObjectDamaged as error:
+                self.verdicts[keyed_row] = Verdict(Result.INCOMPLETE, f"its object {error}")
+                self._open.remove(keyed_row)
+                return
+            except BucketError as error:
+                outcome = refused("bucket_unavailable", str(error))
         else:
             outcome = await self._node.submit([operation], WRITE_DEADLINE_MS)
         if outcome.ending is not Ending.ACKED:
@@ -580,13 +614,34 @@ class SliceMerge:
             self.verdicts[keyed_row] = Verdict(Result.MERGED, self.verdicts[keyed_row].reason)
             self._open.remove(keyed_row)
 
-    async def _upload(self, put: Put) -> Outcome:
-        """Write a large value. Its chunks are stored, but the node needs them in an upload."""
+    async def _put(self, put: Put, row: bytes) -> Outcome:
+        """Write the value of a row. Raises BucketError and ObjectDamaged."""
+        downloaded: dict[ChunkId, bytes] = {}
+        if put.is_object:
+            chunks, download = decode_object(put.value).chunks, self._objects.checked_chunks
+            contents = await trio.to_thread.run_sync(download, row, abandon_on_cancel=True)
+            downloaded = dict(zip(chunks.ids, contents, strict=True))
+            is_large = chunks.value_bytes > INLINE_VALUE_BYTES_MAX
+            value = encode_chunk_list(chunks) if is_large else b"".join(contents)
+            put = put._replace(value=value, is_chunked=is_large, is_object=False)
+        put = self._replica.placed(put, row_value_bytes(row))
+        if put.is_chunked:
+            return await self._upload(put, downloaded)
+        return await self._node.submit([put], WRITE_DEADLINE_MS)
+
+    @cached_property
+    def _objects(self) -> BucketObjects:
+        from kvp2p.server.bucket.objects import BucketObjects  # most merges need no bucket
+
+        return BucketObjects(self._replica.store)
+
+    async def _upload(self, put: Put, downloaded: dict[ChunkId, bytes]) -> Outcome:
+        """Write a large value. The node needs its chunks in an upload, even the stored ones."""
         node, upload = self._node, self._node.open_upload()
         try:
             for chunk in chunks_of((put,)):
                 with self._replica.view() as view:
-                    content = view.transaction.chunk(chunk)
+                    content = downloaded.get(chunk) or view.transaction.chunk(chunk)
                 if content is None:
                     return refused("unavailable", "the journal was discarded during the merge")
                 waiter = OutcomeWaiter()
