@@ -167,6 +167,18 @@ class BucketStatus(Struct, kw_only=True):
     namespaces: list[NamespaceStorage] = []
 
 
+class CacheStatus(Struct, kw_only=True):
+    """The cache of a node. Each field has the value of the metric `kvp2p_cache_` with its name."""
+
+    hits: int = 0
+    misses: int = 0
+    hit_bytes: int = 0
+    miss_bytes: int = 0
+    failed_reads: int = 0
+    bytes: int = 0
+    limit_bytes: int = 0
+
+
 class NodeStatus(Struct, kw_only=True):
     """The state of one node: `/admin/v1/status`. A text that names a problem is "" without one."""
 
@@ -225,6 +237,7 @@ class NodeStatus(Struct, kw_only=True):
     encryption: EncryptionStatus = field(default_factory=EncryptionStatus)
     archive: ArchiveStatus | None = None
     bucket: BucketStatus | None = None
+    cache: CacheStatus = field(default_factory=CacheStatus)
     # Other nodes
     peers: list[PeerStatus] = []
     members: list[LinkedMember] = []

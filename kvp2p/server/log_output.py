@@ -69,7 +69,7 @@ _NOT_REPEATED: Final = frozenset(
         *("certificate_unusable", "clock_skewed", "copied_node", "dial_failed", "disk_full"),
         *("diverged", "epoch_changed", "fallen_behind", "master_key_problem", "other_epoch"),
         *("plain_http_allowed", "removed", "two_members_with_one_name", "edge_refused"),
-        "archive_request_failed",
+        *("archive_request_failed", "bucket_work_delayed"),
         # Any program that reaches a port can cause these.
         *("edge_link_rejected", "handshake_refused", "join_refused", "library_message"),
         # These need no action, or only tests cause them.

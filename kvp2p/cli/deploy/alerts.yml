@@ -131,6 +131,16 @@ groups:
             `kvp2p archive status` shows the error and the next step. Snapshots or retention may
             have stopped, even if new writes are uploaded.
 
+      - alert: Kvp2pBucketWorkStuck
+        expr: max by (job) (kvp2p_bucket_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A sweep, a copy or a move in the bucket of {{ $labels.job }} is stuck"
+          description: >-
+            `kvp2p bucket status` shows the error and the next step. Until then, unused objects are
+            not removed, or values do not reach their new place.
+
       - alert: Kvp2pNotScraped
         expr: absent(up{job=~"kvp2p.*"})
         for: 5m
@@ -267,6 +277,36 @@ groups:
           description: >-
             Values may expire at the wrong time. Check the time service of all machines.
             `kvp2p status` says whether the nodes must then be restarted.
+
+      - alert: Kvp2pValuesUnavailable
+        expr: increase(kvp2p_cache_failed_reads_total[2m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot fetch values that are not in its cache"
+          description: >-
+            Such reads get 503. The log of the node gives the reason. If the bucket answers, run
+            `kvp2p scrub --bucket`: it lists the keys whose objects are missing or damaged.
+
+      - alert: Kvp2pUploadsFail
+        expr: increase(kvp2p_bucket_failed_uploads_total[2m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot store values in the bucket"
+          description: >-
+            Such writes get 503. The log of the node gives the reason: the bucket is gone, slow or
+            full, or the credentials of this member are wrong.
+
+      - alert: Kvp2pCacheDiskFails
+        expr: increase(kvp2p_cache_disk_errors_total[10m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to its cache"
+          description: >-
+            Reads still work, but more of them wait for a fetch. Check the disk, free some space,
+            or lower `cache_bytes_max`.
 
       - alert: Kvp2pAuditLogFails
         expr: |

@@ -64,7 +64,7 @@ from kvp2p.server.api import console_files
 from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
 from kvp2p.server.api.admin.archive import AdminArchive, archive_samples, archive_status
 from kvp2p.server.api.admin.authority import AdminAuthority
-from kvp2p.server.api.admin.bucket import AdminBucket, bucket_status
+from kvp2p.server.api.admin.bucket import AdminBucket, bucket_samples, bucket_status
 from kvp2p.server.api.admin.cluster import AdminCluster
 from kvp2p.server.api.admin.edges import AdminEdges, EdgeSurvey
 from kvp2p.server.api.admin.join_tokens import AdminJoinTokens
@@ -80,7 +80,7 @@ from kvp2p.server.api.cloudflare.route_table import cloudflare_routes
 from kvp2p.server.api.endpoints import Endpoints
 from kvp2p.server.api.guard import ApiGuard
 from kvp2p.server.api.json_responses import json_response
-from kvp2p.server.api.metrics import CERTIFICATE_EXPIRY, TrafficHistory, exposition
+from kvp2p.server.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, TrafficHistory, exposition
 from kvp2p.server.api.request_arrival import ArrivalMiddleware, IdleClock
 from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import SHOW_CLUSTER, AuditLog
@@ -93,6 +93,8 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 T = TypeVar("T")
+# The bucket process may not have started.
+_BUCKET_ZEROS = {one: 0 for one in METRIC_HELP if one.startswith(("kvp2p_cache_", "kvp2p_bucket_"))}
 
 
 class Api:
@@ -266,6 +268,8 @@ class Api:
         samples |= await self.edges.samples()
         with self._replica.view() as view:
             samples |= {} if view.is_edge else archive_samples(view.transaction)
+        if not self._replica.is_edge:
+            samples = _BUCKET_ZEROS | samples | bucket_samples(self._replica)
         samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
         try:
             return Response(exposition(samples), media_type=CONTENT_TYPE_LATEST)

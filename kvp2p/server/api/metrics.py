@@ -249,7 +249,7 @@ METRIC_HELP: Final = {
     "kvp2p_node_mesh_dropped_messages_total": (
         "Messages that were not sent because the link to the peer was full, by lane."
     ),
-    # --- the edges that a member serves
+    # --- the cache of values, and the bucket
     "kvp2p_cache_hits_total": "Reads of values that were in the cache.",
     "kvp2p_cache_misses_total": "Reads of values that had to be fetched first.",
     "kvp2p_cache_hit_bytes_total": "The size of the values that were in the cache when read.",
@@ -266,6 +266,16 @@ METRIC_HELP: Final = {
     "kvp2p_bucket_uploads_total": "Values that this member has uploaded to the bucket.",
     "kvp2p_bucket_failed_uploads_total": "Writes that were refused because an upload has failed.",
     "kvp2p_bucket_uploaded_bytes_total": "The size of the values that this member has uploaded.",
+    "kvp2p_bucket_enabled": "1 if the cluster has a bucket for values.",
+    "kvp2p_bucket_failing": "1 while a sweep, a copy or a move is stuck. `kvp2p status` says why.",
+    "kvp2p_bucket_copying": "1 until a new epoch has copied the objects that it has inherited.",
+    "kvp2p_bucket_moving_namespaces": "Namespaces whose values move to the bucket, or back.",
+    "kvp2p_bucket_last_sweep_timestamp_seconds": "When the last sweep of the bucket has ended.",
+    "kvp2p_bucket_objects": "Objects that the last sweep has found in the folder of this epoch.",
+    "kvp2p_bucket_stored_bytes": "The size of the objects that the last sweep has found.",
+    "kvp2p_bucket_unused_objects": "Objects that no key names. They wait for their removal.",
+    "kvp2p_bucket_unused_bytes": "The size of the objects that wait for their removal.",
+    # --- the edges that a member serves
     "kvp2p_publisher_links": "Open links of edges to this member. Most edges of a site need none.",
     "kvp2p_publisher_streams": "Different sets of namespaces that these edges hold.",
     "kvp2p_publisher_signed_deltas_total": "Deltas and heartbeats that this member has signed.",

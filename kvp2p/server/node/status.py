@@ -419,6 +419,9 @@ class ProcessFacts:
         status.certificate_expires_at = credentials.expires_at
         status.plain_http = config.answers_plain_http_to_others
         status.audit_log, status.logged_problems = audit_log_problem(sums), logged_problems(sums)
+        for name in status.cache.__struct_fields__:
+            metric = f"kvp2p_cache_{name}"
+            setattr(status.cache, name, int(sums.get(metric, sums.get(f"{metric}_total", 0))))
         status.encryption = self._encryption.status()
         status.store_bytes = self.store.used_bytes()
         status.disk_free_bytes = self.store.free_bytes()

@@ -86,6 +86,11 @@ CASES = {
         "NodeRefusesWrites NodeLags", NO_WRITES | {"kvp2p_archive_age_seconds": "0+60"}
     ),
     "archive fails": Case("ArchiveFails", {"kvp2p_archive_failing": 1}, NODES),
+    "sweep stuck": Case("BucketWorkStuck", {"kvp2p_bucket_failing": 1}, NODES),
+    "reads fail": Case("ValuesUnavailable", {"kvp2p_cache_failed_reads_total": "0+1"}),
+    "one failed read": Case("", {"kvp2p_cache_failed_reads_total": "0 1+0"}, minutes=7),
+    "uploads fail": Case("UploadsFail", {"kvp2p_bucket_failed_uploads_total": "0+1"}),
+    "cache disk": Case("CacheDiskFails", {"kvp2p_cache_disk_errors_total": "0+1"}),
     "two epochs": Case("EpochsDiffer", {"kvp2p_node_other_epoch_peers": 1}, NODES),
     "forced leader": Case("", {"kvp2p_node_other_epoch_peers": "0 1 0+0"}, NODES, 2),
     "journal": Case("JournalHasRows", {"kvp2p_node_journal_rows": 7}),

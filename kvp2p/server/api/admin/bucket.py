@@ -234,3 +234,19 @@ def bucket_status(replica: Replica) -> BucketStatus | None:
             _storage(one) for one in replica.namespaces() if one.bucket_threshold or one.is_moving
         ],
     )
+
+
+def bucket_samples(replica: Replica) -> dict[str, float]:
+    """Return the metrics of the row `bucket`. All are 0 without one."""
+    status = bucket_status(replica) or BucketStatus()
+    return {
+        "kvp2p_bucket_enabled": int(bool(status.url)),
+        "kvp2p_bucket_failing": int(bool(status.problem)),
+        "kvp2p_bucket_copying": int(status.is_copying),
+        "kvp2p_bucket_moving_namespaces": sum(one.is_moving for one in status.namespaces),
+        "kvp2p_bucket_last_sweep_timestamp_seconds": status.swept_ms / 1_000,
+        "kvp2p_bucket_objects": status.objects,
+        "kvp2p_bucket_stored_bytes": status.stored_bytes,
+        "kvp2p_bucket_unused_objects": status.unused_objects,
+        "kvp2p_bucket_unused_bytes": status.unused_bytes,
+    }

@@ -385,7 +385,9 @@ def describe_token(permissions: ClusterPermissions, request: Request) -> dict[st
         for one in permissions.namespaces(view, token) if may_read else ():
             totals = view.transaction.totals(one.namespace)
             keys = 0 if totals is None else totals.live
-            namespaces.append({"id": one.namespace.hex(), "title": one.title, "keys": keys})
+            storage = {"bucket_threshold": one.bucket_threshold, "is_moving": one.is_moving}
+            shown = {"id": one.namespace.hex(), "title": one.title, "keys": keys}
+            namespaces.append(shown | storage if any(storage.values()) else shown)
         own_account = view.transaction.identity.account
         account = find_account(view, token.account)
         info = None if account is None else account_info(view, account)

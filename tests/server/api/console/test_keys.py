@@ -432,3 +432,35 @@ def test_undo_offers_the_replaced_values_as_a_file_unless_the_history_has_them(
         finish_job(page, "Undo", "The history may lack the replaced values")
     saved = json.loads(download.value.path().read_bytes())
     assert saved == [{"key": "created", "value": "precious"}]
+
+
+def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_value(
+    page: Page, node: Node, namespace: str, tmp_path: Path
+) -> None:
+    bucket, file = tmp_path / "values", tmp_path / "keys.json"
+    node.admin("PUT", "bucket", {"url": bucket.as_uri()})
+    (own,) = (one for one in node.admin("GET", "self")["namespaces"] if one["title"] == namespace)
+    storage = {"storage": "bucket", "threshold_bytes": 1_024}
+    node.admin("PUT", f"namespaces/{own['id']}/storage", storage)
+    wait_until(lambda: not node.admin("GET", "bucket")["bucket"]["namespaces"][0]["is_moving"])
+    file.write_text(json.dumps([{"key": key, "value": key * 2_000} for key in "ab"]))
+    open_keys(page, node, namespace)
+    button(page, "Import").click()
+    page.get_by_label("JSON file").set_input_files(file)
+    finish_job(page, "Import", "2 of 2 keys written.")
+    statuses = [node.get(namespace, "a").headers["CF-Cache-Status"] for _ in range(2)]
+    assert statuses == ["MISS", "HIT"]
+
+    link(page, "Cluster").click()
+    expect(page.get_by_text(bucket.as_uri(), exact=True)).to_be_visible()
+    expect(page.get_by_role("table", name="Caches")).to_contain_text("50 %")
+    assert accessibility_faults(page) == []
+    link(page, "Keys").click()
+    expect(row_with(page, namespace)).to_contain_text("bucket above 1.0 KiB")
+
+    bucket.rename(tmp_path / "away")
+    page.goto(f"{page.url}/{namespace}?key=b")
+    expect(page.get_by_text("The value is unavailable")).to_be_visible()
+    (tmp_path / "away").rename(bucket)
+    button(page, "Try again").click()
+    expect(shown_value(page)).to_have_text("b" * 2_000)

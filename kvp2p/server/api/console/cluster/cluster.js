@@ -6,6 +6,7 @@ import { poll } from "../live.js";
 import { problemArea } from "../problems.js";
 import { admin } from "../session.js";
 import { badge, heading, note, table, withCode } from "../widgets.js";
+import { bucketSection } from "./bucket.js";
 import { trafficSection } from "./traffic.js";
 
 export const CLUSTER_POLL_MS = 2_000;
@@ -23,9 +24,10 @@ export function clusterPage(root, signal) {
   const problem = problemArea();
   const summary = el("section", { "aria-label": "State" });
   const nodes = el("div.stale-after-problem");
+  const bucket = el("section.stale-after-problem");
   const traffic = trafficSection(signal);
   let seenAt = null;
-  fill(root, heading(1, "Cluster"), problem.element, summary, nodes, traffic.element);
+  fill(root, heading(1, "Cluster"), problem.element, summary, nodes, bucket, traffic.element);
   poll(load, CLUSTER_POLL_MS, problem, signal);
 
   async function load() {
@@ -37,6 +39,7 @@ export function clusterPage(root, signal) {
     seenAt = Date.now();
     patch(summary, summaryOf(cluster));
     patch(nodes, nodeTable(cluster.members), note(LEGEND));
+    patch(bucket, bucketSection(cluster.members));
     traffic.setMembers(cluster.members);
   }
 }

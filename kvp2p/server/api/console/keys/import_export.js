@@ -88,7 +88,10 @@ export async function importKeys(namespace) {
   if (!parsed) return;
   await runJob("Import", "written", async (job) => {
     job.notes.push(...parsed.notes);
-    await job.each(batchesOf(parsed.puts, bytesInBatch), async (batch) => {
+    // The values of an atomic write never go to the bucket.
+    const own = (await client.namespaces()).find((one) => one.id === namespace.id);
+    const bytesMax = Math.min(BATCHED_BYTES_MAX, own?.bucket_threshold ?? Infinity);
+    await job.each(batchesOf(parsed.puts, (one) => bytesInBatch(one, bytesMax)), async (batch) => {
       const [first] = batch;
       if (batch.length > 1) await client.write(namespace.id, batch);
       else await client.put(namespace.id, first.key, first.value, first);
@@ -97,11 +100,11 @@ export async function importKeys(namespace) {
 }
 
 // Large values go alone. So do keys that expire soon, because the node may refuse them.
-function bytesInBatch({ key, value, metadata, expiresAt }) {
+function bytesInBatch({ key, value, metadata, expiresAt }, bytesMax) {
   const valueBytes = typeof value === "string" ? byteLength(value) : value.length;
   const bytes = valueBytes + byteLength(key + (JSON.stringify(metadata) ?? ""));
   const endsSoon = expiresAt && expiresAt < Date.now() / 1000 + 3_600;
-  return bytes > BATCHED_BYTES_MAX || endsSoon ? Infinity : bytes;
+  return bytes > bytesMax || endsSoon ? Infinity : bytes;
 }
 
 // If a key occurs twice, the last entry wins. Expired entries are skipped.

@@ -27,12 +27,22 @@ export function keyView(namespace, key, signal) {
 
   async function load() {
     const unlessVersion = value?.version;
-    const found = await client.get(namespace.id, key, { unlessVersion, signal });
+    const found = await client.get(namespace.id, key, { unlessVersion, signal }).catch(onFailure);
     if (found !== "unchanged") {
       value = found;
       draw();
     }
     await history.load(value);
+  }
+
+  // Do not keep showing an older value, or that the key does not exist.
+  function onFailure(error) {
+    if (error.code === "value_unavailable") {
+      value = undefined;
+      patch(actions, button("Try again", refresh));
+      fill(content, empty("The value is unavailable", "The key exists."));
+    }
+    throw error;
   }
 
   function draw() {

@@ -7,7 +7,7 @@ import { poll } from "../live.js";
 import { problemArea } from "../problems.js";
 import { admin, session } from "../session.js";
 import {
-  button, clamped, empty, field, heading, input, note, rowButton, table, toast,
+  badge, button, clamped, empty, field, heading, input, note, rowButton, table, toast,
 } from "../widgets.js";
 import { editKey } from "./key_editor.js";
 
@@ -46,6 +46,7 @@ export function namespacesPage(root, signal) {
     const columns = {
       Title: ({ title }) => el("a", { href: hrefOf(title) }, clamped(shown(title))),
       Keys: ({ keys }) => number(keys),
+      Storage: namespaces.some((one) => one.bucket_threshold || one.is_moving) && storageOf,
       ID: ({ id }) => el("span.id", {}, id),
       "": may.delete_namespaces && removeButton,
     };
@@ -130,6 +131,11 @@ export function namespacesPage(root, signal) {
     if (isBack) toast("Undeleted.");
     refresh();
   }
+}
+
+function storageOf({ bucket_threshold: threshold, is_moving: isMoving }) {
+  const storage = threshold ? `bucket above ${size(threshold)}` : "local";
+  return [storage, " ", isMoving && badge("moving", "accent")];
 }
 
 function hrefOf(title) {
