@@ -20,9 +20,11 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p import Replica
-from kvp2p.cli.commands import backups, namespaces
-from kvp2p.cli.failures import DAMAGED, REFUSED, USAGE, Failure
+from kvp2p.cli.commands import backups, bucket, namespaces
+from kvp2p.cli.failures import DAMAGED, NOT_WELL, REFUSED, USAGE, Failure
 from kvp2p.client import RequestFailed
+from kvp2p.client.admin_documents import BucketStatus, NamespaceStorage
+from kvp2p.client.status.wording import shown_time
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.data.entry import (
     Kind,
@@ -136,6 +138,48 @@ def test_refused_storage_leaves_no_namespace(kvp2p: Run, monkeypatch: pytest.Mon
     monkeypatch.setattr(namespaces, "_change_storage", Mock(side_effect=Failure(REFUSED, "", "")))
     assert kvp2p("namespace", "create", "left", "--storage", "bucket").status == REFUSED
     assert b"left" not in kvp2p("namespace", "list").out
+
+
+def test_set_storage_waits_until_the_values_have_moved(kvp2p: Run, bucketed: Bucketed) -> None:
+    assert kvp2p("namespace", "create", "media").status == 0
+    assert kvp2p("put", "media", "film", stdin=LARGE).status == 0
+    for storage in ("bucket", "local"):
+        moved = kvp2p("namespace", "set-storage", "media", storage)
+        assert "gets a new version.\nAll values have moved.\n" in moved.err
+        assert is_object(bucketed.row("media", "film")) == (storage == "bucket")
+    assert kvp2p("get", "media", "film").out == LARGE
+    assert b"media" not in kvp2p("bucket", "status").out
+
+
+@pytest.mark.parametrize("reason", ["interrupted", "the move: the bucket is full"])
+def test_wait_for_a_move_says_why_it_has_ended_early(
+    monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    moving = NamespaceStorage(id="1", title="media", storage="bucket", is_moving=True)
+    answers = [BucketStatus(namespaces=[moving], problem=reason, moved_values=n) for n in (1, 2, 2)]
+    asked = Mock(side_effect=[KeyboardInterrupt] if reason == "interrupted" else answers)
+    monkeypatch.setattr(bucket, "_status", asked)
+    monkeypatch.setattr(bucket, "_STUCK_SECONDS", 0)
+    with pytest.raises(Failure, match=f"not all values have moved: {reason}") as raised:
+        bucket.wait_for_move(Mock(), "1")
+    assert raised.value.status == NOT_WELL
+    assert asked.call_count == (1 if reason == "interrupted" else 3), "progress extends the wait"
+
+
+def test_status_and_metrics_report_a_stuck_move(kvp2p: Run, bucketed: Bucketed) -> None:
+    assert kvp2p("namespace", "create", "stuck", "--storage", "bucket").status == 0
+    assert kvp2p("put", "stuck", "k", stdin=MEDIUM).status == 0
+    (file,) = (bucketed.folder / "values").rglob(row_object_id(bucketed.row("stuck", "k")).hex())
+    file.unlink()
+    assert kvp2p("namespace", "set-storage", "stuck", "local", "--no-wait").status == 0
+    wait_until(lambda: bucketed.status()["problem"])
+    assert kvp2p("bucket", "status").status == NOT_WELL
+    said = kvp2p("status").err
+    assert "The work on the bucket is stuck" in said
+    assert "'stuck' are moving" in said
+    assert b"\nkvp2p_bucket_failing 1.0\n" in bucketed.node.ask("GET", "/metrics").body
+    assert kvp2p("delete", "stuck", "k").status == 0
+    wait_until(lambda: not bucketed.status()["problem"])
 
 
 def test_admin_of_an_account_cannot_choose_the_bucket(kvp2p: Run) -> None:
@@ -320,9 +364,9 @@ def test_import_undo_and_restore_key_keep_values_in_the_bucket(
     assert kvp2p("import", "copy", "-", stdin=exported).status == 0
     assert all(is_object(bucketed.row("copy", key)) for key in keys)
     versions = [row_version(bucketed.row("copy", key)).hex() for key in keys]
-    assert kvp2p("delete", "copy", "--prefix", "", "--yes").status == 0
+    assert kvp2p("import", "copy", "-", "--replace", "--yes", stdin=b"[]").status == 0
     assert str(len(LARGE)).encode() in kvp2p("history", "copy", "logo", "--json").out
-    assert kvp2p("restore-key", "copy", "icon", "--version", versions[0]).status == 0
+    assert kvp2p("restore-key", "copy", "icon", versions[0]).status == 0
     assert kvp2p("undo", "copy", "--to", max(versions), "--yes").status == 0
     assert all(is_object(bucketed.row("copy", key)) for key in keys)
     assert kvp2p("export", "copy").out == exported
@@ -337,8 +381,9 @@ def test_archive_lacks_the_values_but_its_export_downloads_them(
     assert b"90 days (the retention of the archive)" in kvp2p("bucket", "status").out
     assert "overlaps with" in kvp2p("bucket", "set", url).err
     assert "not in the archive" in kvp2p("archive", "verify").err
+    at = shown_time(bucketed.node.status()["archive"]["latest_ms"])
     assert kvp2p("archive", "stop", "--yes").status == 0
-    exported = kvp2p("export", "assets", "--from-archive", url, *key, "--at", "now")
+    exported = kvp2p("export", "assets", "--from-archive", url, *key, "--at", at)
     assert exported.out == kvp2p("export", "assets").out
     assert "The new epoch copies" in kvp2p("restore", url, f"{tmp_path}/new", *key).err
 

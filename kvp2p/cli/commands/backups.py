@@ -111,9 +111,10 @@ def backup(
         else:
             made = make_backup(directory, file, overwrites=overwrite, on_progress=on_progress)
     if made.manifest.bucket_keep_s:
+        until = shown_time(made.manifest.values_kept_until_ms)
         say(
             "The backup lacks the values that are in the bucket. It can be restored with them "
-            f"until {shown_time(made.manifest.values_kept_until_ms)}, unless you shorten the time to keep."
+            f"until {until}, unless you shorten the time to keep."
         )
     if as_json:
         print_json({"file": str(made.file), "bytes": made.file_bytes, **made.manifest.document()})

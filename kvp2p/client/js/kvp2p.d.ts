@@ -113,6 +113,8 @@ export interface PastVersion {
 export interface Namespace {
   id: string;
   title: string;
+  /** Only in the result of `namespaces`: values of more bytes are stored in the bucket. */
+  bucket_threshold?: number;
 }
 
 export interface WatchOptions {

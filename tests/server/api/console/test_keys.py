@@ -13,8 +13,16 @@ from playwright.sync_api import Page, Route, expect
 
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import HOSTILE, LOGO, USUAL, Node, many_keys
-from tests.server.api.console.person import confirm, dialog, finish_job, row_with, shown_value
+from tests.server.api.console.person import (
+    accessibility_faults,
+    confirm,
+    dialog,
+    finish_job,
+    row_with,
+    shown_value,
+)
 from tests.system.cluster.rig import Cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
