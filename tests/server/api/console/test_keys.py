@@ -470,5 +470,6 @@ def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_va
     page.goto(f"{page.url}/{namespace}?key=b")
     expect(page.get_by_text("The value is unavailable")).to_be_visible()
     (tmp_path / "away").rename(bucket)
-    button(page, "Try again").click()
+    # The page may have loaded the value by itself, and then has no such button.
+    button(page, "Try again").evaluate_all("buttons => buttons.forEach((one) => one.click())")
     expect(shown_value(page)).to_have_text("b" * 2_000)

@@ -21,10 +21,11 @@ export function bucketSection(members) {
       URL: el("span.mono.breaks", {}, bucket.url),
       State: stateOf(bucket),
       "Last sweep": bucket.swept_ms ? dateTime(bucket.swept_ms) : "none yet",
-      Stored: objects(bucket.objects, bucket.stored_bytes),
-      Unused: objects(bucket.unused_objects, bucket.unused_bytes),
+      "It has found": objects(bucket.objects, bucket.stored_bytes),
+      "Of these, unused": objects(bucket.unused_objects, bucket.unused_bytes),
       "Unused objects stay": duration(bucket.effective_keep_s * 1000),
     }),
+    heading(2, "Caches"),
     cacheTable(answered.map(({ name, status }) => ({ name, ...status.cache }))),
     note(LEGEND),
   ];
@@ -39,7 +40,7 @@ function stateOf({ problem, is_copying: isCopying, namespaces }) {
 function cacheTable(caches) {
   const ratio = ({ hits, misses }) =>
     hits + misses > 0 ? `${Math.floor((100 * hits) / (hits + misses))} %` : "-";
-  const withSize = (amount, bytes) => [number(amount), " ", el("span.note", {}, size(bytes))];
+  const withSize = (amount, bytes) => [number(amount), el("span.note", {}, ` (${size(bytes)})`)];
   return table("Caches", caches, {
     Node: ({ name }) => el("strong", {}, name),
     "Hit ratio": ratio,

@@ -40,7 +40,7 @@ export function keyView(namespace, key, signal) {
     if (error.code === "value_unavailable") {
       value = undefined;
       patch(actions, button("Try again", refresh));
-      fill(content, empty("The value is unavailable", "The key exists."));
+      fill(content, empty("The value is unavailable"));
     }
     throw error;
   }
