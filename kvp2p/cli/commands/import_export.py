@@ -55,10 +55,11 @@ from kvp2p.cli.session import (
 )
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
-from kvp2p.core.data.entry import Entry, decode_row, is_object, row_checksum_holds
+from kvp2p.core.data.entry import Entry, decode_row, row_checksum_holds
 from kvp2p.core.errors import ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
+from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
@@ -306,10 +307,15 @@ def _download(
     replica: Replica, objects: BucketObjects, namespace: NamespaceId, key: str
 ) -> Entry | None:
     """Return the entry of a key with its value, if that is in the bucket. No node can fetch it."""
+    from kvp2p.store.reads.cached_values import needs_cache
+
     with replica.view() as view:
-        row = view.stored_row(namespace, key.encode())
-    if row is None or not is_object(row) or not row_checksum_holds(row):
-        return None
+        row = shown_row(view.transaction, namespace, key.encode())
+        if row is None or not needs_cache(view.transaction, row) or not row_checksum_holds(row):
+            return None
+    if replica.is_edge:
+        message = f"this backup is from an edge, which only caches the value of {shown(key)}"
+        raise Failure(REFUSED, "value_unavailable", message, "Use the backup of a member.")
     try:
         value = b"".join(objects.checked_chunks(row))
     except ObjectDamaged as error:

@@ -12,6 +12,7 @@ import pytest
 
 from kvp2p import Replica
 from kvp2p.server.config import CONFIG_FILE
+from kvp2p.server.supervisor.backup import make_backup
 from kvp2p.server.supervisor.data_directory import create_cluster
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.disks.nodes import ROOT
@@ -95,6 +96,18 @@ def test_changed_key_is_fetched_again_before_a_client_asks(site: Site) -> None:
     value = put(site, "menu/changed", 30_000)
     wait_until(lambda: metric(site.second, "cache_fetched_bytes_total") == fetched + 30_000)
     assert get(site.second, "menu/changed") == (value, "HIT")
+
+
+def test_export_from_the_backup_of_an_edge_refuses_a_cached_value(
+    site: Site, tmp_path: Path
+) -> None:
+    put(site, "menu/exported", 20_000)
+    make_backup(site.first.directory, tmp_path / "backup")
+    export = ["export", "menu", "--from-backup", str(tmp_path / "backup")]
+    command = [sys.executable, "-m", "kvp2p", *export]
+    done = subprocess.run(command, capture_output=True, timeout=WAIT_S, check=False, cwd=ROOT)
+    assert done.returncode == 3
+    assert b"Use the backup of a member" in done.stderr
 
 
 def set_cached(edge: Served, old: str, new: str) -> None:
