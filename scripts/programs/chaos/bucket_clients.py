@@ -15,6 +15,7 @@ Keeps true: the journal gets an alarm unless
 from __future__ import annotations
 
 import random
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping
@@ -47,9 +48,12 @@ from scripts.programs.outcome_client import Acked, OutcomeClient, Refused, Unkno
 from scripts.simulator.history import Measured
 
 # The names of `Measured` records.
-BUCKET_FIGURES: Final = ("values written", "values read", "reads with 503", "objects at the end")
-WRITTEN, READ, UNAVAILABLE, FINAL_OBJECTS = BUCKET_FIGURES
+WRITTEN, READ, UNAVAILABLE = "values written", "values read", "reads with 503"
+REMOVED, FINAL_OBJECTS = "objects removed by sweeps", "objects in use at the end"
+BUCKET_FIGURES: Final = (WRITTEN, READ, UNAVAILABLE, REMOVED, FINAL_OBJECTS)
 CACHE_BYTES: Final = 3 * CHUNK_BYTES  # a fifth of the values, and less than the largest
+# The history holds objects, too. With a short one, sweeps remove the first objects after 4 minutes.
+BUCKET_SETTINGS: Final = {"store.cache_bytes_max": CACHE_BYTES, "replica.log_age_ms": 30_000}
 KEYS: Final = tuple(f"object/{number}" for number in range(24))
 WRITERS, READERS = 3, 4
 _SIZES: Final = (100, 2_000, 2_000, 30_000, 30_000, CHUNK_BYTES, 300_000, CACHE_BYTES + 1)
@@ -139,6 +143,8 @@ class BucketClients:
             journal.add_alarm(
                 "the cluster", "C2", "not every node returns all values of the bucket"
             )
+        logs = "".join(target.node(name).log.read_text(errors="replace") for name in target.names)
+        self._counts[REMOVED] = sum(map(int, re.findall(r"objects_removed.* count=(\d+)", logs)))
         for what in BUCKET_FIGURES:
             journal.add(Measured(journal.now_ns(), "", what, self._counts[what], 0))
         if not (self._counts[FINAL_OBJECTS] and self._counts[READ]):

@@ -13,7 +13,7 @@ from typing import Any
 import trio
 
 from kvp2p.client import RequestFailed
-from scripts.programs.chaos.bucket_clients import CACHE_BYTES, BucketClients
+from scripts.programs.chaos.bucket_clients import BUCKET_SETTINGS, BucketClients
 from scripts.programs.chaos.chaos_report import describe, show_counts
 from scripts.programs.chaos.client_sessions import CLIENT, Probes, Session
 from scripts.programs.chaos.contending_sessions import ContendingSession
@@ -78,7 +78,7 @@ async def _run(
     settings = {
         "replica.purge_after_ms": preset.purge_after_ms,
         "replica.purge_interval_ms": preset.purge_after_ms // 5,
-        **({"store.cache_bytes_max": CACHE_BYTES} if store else {}),
+        **(BUCKET_SETTINGS if store else {}),
     }
     start = partial(
         start_cluster, directory, preset.nodes, gateways=2, has_faults=True, settings=settings

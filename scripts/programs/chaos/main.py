@@ -70,7 +70,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--nodes", type=int, metavar="N", help="members of the cluster, 3 or more (default: 5)"
     )
     parser.add_argument(
-        "--edges", type=int, metavar="N", help="honest edges (default with mixed: 3)"
+        "--edges", type=int, metavar="N", help="honest edges (default: 3 with mixed, 2 with bucket)"
     )
     parser.add_argument(
         "--check",

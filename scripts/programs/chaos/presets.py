@@ -42,7 +42,16 @@ class Preset:
 
 # Nodes have 6 s to elect a leader, and the load is judged only afterwards.
 _KILL: Final = Kind(10, (2.0, 2.0), leader_or_any)
-_WITH_A_BUCKET: Final = ("kill", "kill_node", "kill_gateway", "lose", "restore", "move", "cut")
+_WITH_A_BUCKET: Final = (
+    "kill",
+    "kill_node",
+    "pause",
+    "lose",
+    "restore",
+    "full_disk",
+    "clock",
+    "cut",
+)
 
 PRESETS: Final[dict[str, Preset]] = {
     "mixed": Preset(
@@ -54,9 +63,10 @@ PRESETS: Final[dict[str, Preset]] = {
     ),
     "bucket": Preset(
         question="are values in a bucket right while the object store, caches and nodes fail?",
-        minutes=5,
+        minutes=6,
         kinds=BUCKET_KINDS | {name: KINDS[name] for name in _WITH_A_BUCKET},
         nodes=3,
+        edges=2,
         has_bucket=True,
     ),
     "kill-leader": Preset(
