@@ -31,3 +31,4 @@ def test_all_parts_are_measured() -> None:
     assert rows["miss, 25600 KiB"]["obstore_ms"] > 0
     assert 0 < rows["Zipf 0.99 with a scan"]["hit_percent"] < 100
     assert 200 < rows["for each of 5000 keys"]["rows_bytes"] < 600
+    assert rows["a sweep of 5000 rows"]["bucket_mb"] > 1

@@ -20,17 +20,23 @@ from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
+from msgspec.structs import replace
+
+from kvp2p import Replica
+from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketProgress, bucket_put
 from kvp2p.core.data.entry import (
     ChunkId,
     ChunkList,
     ValueObject,
     encode_object,
     make_object_id,
+    row_version,
 )
 from kvp2p.core.data.operations import Ending, Put
-from kvp2p.core.ids import NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CACHE_BYTES_DEFAULT, CHUNK_BYTES, VALUE_BYTES_MAX
 from kvp2p.core.transaction.apply import write_alone
+from kvp2p.core.transaction.system_state import bucket_of
 from kvp2p.store.lmdb_environment import bytes_of
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
@@ -53,13 +59,14 @@ from scripts.programs.cluster.seaweedfs import BUCKET, seaweedfs
 from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.start_nodes import add_node, restart_node
 from scripts.programs.cluster.state_file import read_state
-from scripts.programs.process_usage import anonymous_mb
+from scripts.programs.process_usage import anonymous_mb, cpu_seconds
 
 MB: Final = 1_000_000
 SIZES: Final = (20 * 1024, 100 * 1024, 1024 * 1024)
 CLIENTS, READERS = 6, 16  # that fill and check a namespace; that measure hits
 _SAMPLE_SECONDS: Final = 0.25
 _EQUAL_SECONDS_MAX: Final = 60.0
+_SWEEP_SECONDS_MAX: Final = 1_800.0
 _prefixes = (f"{BUCKET}/values-{number}" for number in itertools.count())
 
 Part = tuple[str, list[Row]]  # a method, and its results
@@ -150,9 +157,9 @@ def _cells(columns: Sequence[str], runs: Iterable[Sequence[float]]) -> dict[str,
 
 
 def _measure_capacity(effort: Effort) -> Part:
-    keys, cache_mb = effort.pick(30, 20_000), effort.pick(3, 500)
+    members, keys, cache_mb = effort.pick(1, 3), effort.pick(30, 20_000), effort.pick(3, 500)
     rows, written = [], 0
-    with _cluster_with_bucket(3, cache_mb * MB) as running:
+    with _cluster_with_bucket(members, cache_mb * MB) as running:
         namespace = _namespace(running, "bench")
         for count in (keys // 10, keys):
             effort.show(f"bucket: writing and reading {count} MB")
@@ -172,8 +179,8 @@ def _measure_capacity(effort: Effort) -> Part:
             rows.append(Row(f"{count} MB, read back equal", cells, budgets))
         rows.append(_measure_new_member(effort, running, keys))
     method = (
-        f"Capacity (one run): {CLIENTS} clients write {keys} values of 1 MB to three members with "
-        f"caches of {cache_mb} MB, and compare each, first for a tenth of the keys. `cache` and "
+        f"Capacity (one run): {CLIENTS} clients write {keys} values of 1 MB to a cluster of "
+        f"{members}, with caches of {cache_mb} MB, and read each; first a tenth. `cache` and "
         "`store` are the most disk of any member, and `node`, `gateway` and `bucket` the most "
         f"anonymous memory of such a process, in samples every {_SAMPLE_SECONDS:g} s. New member: "
         "`ready` is its join and start, and `copy` the transfer of the rows, against a cluster "
@@ -198,10 +205,10 @@ def _sample(running: Cluster, peaks: dict[str, float]) -> None:
 
 def _measure_new_member(effort: Effort, with_bucket: Cluster, keys: int) -> Row:
     effort.show("bucket: new members")
-    runs = []
-    with cluster(3) as local:
+    runs, members = [], len(with_bucket.nodes)
+    with cluster(members) as local:
         _namespace(local, "bench", "local").fill(keys)
-        for number in range(4, effort.repetitions + 4):
+        for number in range(members + 1, members + 1 + effort.repetitions):
             ours, theirs = (_join(running, f"n{number}") for running in (with_bucket, local))
             runs.append((ours[0] / theirs[0], *ours, *theirs))
     cells = _cells(("ready_ratio", "ready_s", "copy_s", "local_ready_s", "local_copy_s"), runs)
@@ -361,14 +368,36 @@ def _measure_keys(effort: Effort) -> Part:
                     for name in (ROWS, LOG)
                 }
         sizes["file_bytes"] = disk_bytes(node.directory / STORE_DIRECTORY)
+        effort.show("bucket: a sweep")
+        sweep = Row(f"a sweep of {keys} rows", _measure_sweep(running))
     cells = {name: Spread.of([size / keys]) for name, size in sizes.items()}
     method = (
         f"Keys (one run): {keys} rows of objects are written into the store of a stopped node, in "
         f"random order. Keys have {len(_random_key())} B, and no metadata. Values have one chunk; "
         f"each further {CHUNK_BYTES // 1024} KiB adds 32 B. `rows` and `log` are the pages "
-        "of these tables. `file` also has the free pages that the large transactions leave."
+        "of these tables. A running node trims its log to `log_positions_max`; this one has all "
+        "keys. `file` also has the free pages that the large transactions leave. "
+        "Sweep: the node is started, until it has committed the end of a sweep. The bucket is "
+        "empty, so this is only the scan of the rows. `bucket` is that process, with its start."
     )
-    return method, [Row(f"for each of {keys} keys", cells)]
+    return method, [Row(f"for each of {keys} keys", cells), sweep]
+
+
+def _measure_sweep(running: Cluster) -> dict[str, Spread]:
+    restart_node(running.directory, running.leader.name)
+    began, peaks = time.monotonic(), dict[str, float]()
+    with Replica(running.leader.directory) as replica:
+        while time.monotonic() < began + _SWEEP_SECONDS_MAX:
+            with replica.store.read() as txn:
+                is_swept = (bucket := bucket_of(txn)) is not None and bucket.progress.swept_ms
+            took_s = time.monotonic() - began
+            _sample(running, peaks)
+            if is_swept:
+                pids = read_pids(read_state(running.directory).nodes[0]) or {}
+                found = (took_s, cpu_seconds([pids["bucket"]]), peaks["bucket_mb"])
+                return _cells(("sweep_s", "bucket_processor_s", "bucket_mb"), [found])
+            time.sleep(_SAMPLE_SECONDS)
+    raise CannotMeasure(f"no sweep has ended within {_SWEEP_SECONDS_MAX:g} s")
 
 
 def _random_key() -> bytes:
@@ -390,6 +419,11 @@ def _fill_store(store: LmdbStore, namespace: NamespaceId, keys: int) -> None:
                     puts.append(Put(namespace, _random_key(), body, is_object=True))
                 outcome = write_alone(txn, puts, clock_ms=now_ms)
                 assert outcome.ending is Ending.ACKED, outcome
+    with store.write() as txn:  # without its progress, the next sweep is due at once
+        bucket, row = bucket_of(txn), txn.row(SYSTEM_NAMESPACE, BUCKET_KEY)
+        assert bucket is not None, "it was set"
+        reset = bucket_put(replace(bucket, progress=BucketProgress()), row_version(row or b""))
+        assert write_alone(txn, [reset], clock_ms=now_ms).ending is Ending.ACKED
 
 
 # Each part, and the MB of disk that it needs. SeaweedFS keeps all objects until the end.
