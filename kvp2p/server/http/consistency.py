@@ -6,7 +6,7 @@ from typing import Final
 
 from kvp2p.core.errors import RequestError
 
-_REFUSALS: Final = frozenset({"no_leader", "not_caught_up", "node_unavailable", "overloaded"})
+_REFUSALS: Final = frozenset({"no_leader", "not_caught_up", "node_unavailable"})
 
 
 def is_linearizable(value: bytes) -> bool:

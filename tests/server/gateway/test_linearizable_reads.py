@@ -135,6 +135,9 @@ async def test_read_is_503_without_a_leader_or_a_node(short_tmp_path: Path) -> N
         reply = await r.ask("GET", "/v1/words/k", headers=LINEARIZABLE)
         assert (reply.status, reply.code) == (503, "no_leader")
         assert "linearizable read" in reply.error["message"]
+        r.node.answer = lambda _: refused("overloaded", "the link to the leader is full")
+        reply = await r.ask("GET", "/v1/words/k", headers=LINEARIZABLE)
+        assert (reply.status, reply.code) == (503, "unavailable")
         r.node.answer = lambda _: r.node.stop()
         reply = await r.ask("GET", "/v1/words/k", headers=LINEARIZABLE)
         assert (reply.status, reply.code) == (503, "node_unavailable")
