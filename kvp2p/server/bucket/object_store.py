@@ -160,7 +160,9 @@ class ObjectStoreBucket:
         with self._store("copy in", request_seconds(VALUE_BYTES_MAX)) as store:
             for source in (name, *sources):
                 with suppress(FileNotFoundError):
-                    store.head(name) if source == name else store.copy(source, name)
+                    store.head(source)  # SeaweedFS answers the copy of a missing object with 400
+                    if source != name:
+                        store.copy(source, name)
                     self._sync(name)
                     return
         raise ObjectDamaged("is missing")

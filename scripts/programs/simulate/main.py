@@ -9,6 +9,7 @@
     scripts/simulate --edges              the figures of a mesh of 10 000 edges
 
 Every fifth seed (4, 9, 14 and so on) has edges, and relays that lie.
+Every tenth seed (8, 18, 28 and so on) has values in a bucket.
 
 A seed determines the whole run: at the same commit it gives the same events on every machine. After
 a violation the program prints the seed, the commit, the violated claim and the last events. With

@@ -16,6 +16,7 @@ import pytest
 from kvp2p import Replica
 from kvp2p.core.data.bucket_row import object_names
 from kvp2p.core.data.entry import decode_object, row_value_at
+from kvp2p.core.errors import ObjectDamaged
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.server.bucket.object_store import ObjectStoreBucket
 from kvp2p.store.reads.cached_values import ValueCipher
@@ -179,3 +180,14 @@ def test_killed_store_fails_only_misses_and_uploads(shop: Shop, s3_server: Seawe
         s3_server.start()
     assert shop.read(uncached) == (200, LARGE)
     assert shop.read(shop.store(SMALL)) == (200, SMALL)
+
+
+def test_server_copies_the_first_object_that_exists_and_keeps_an_earlier_copy() -> None:
+    bucket = ObjectStoreBucket(f"{BUCKET}/copies")
+    bucket.put("first epoch", SMALL)
+    bucket.copy(["second epoch", "first epoch"], "third epoch")
+    bucket.delete(["first epoch"])
+    bucket.copy(["second epoch", "first epoch"], "third epoch")
+    assert bucket.get("third epoch", len(SMALL)) == SMALL
+    with pytest.raises(ObjectDamaged, match="is missing"):
+        bucket.copy(["first epoch"], "second epoch")
