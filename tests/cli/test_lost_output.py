@@ -83,7 +83,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
         *("serve", "config", "scrub", "get", "list", "export", "status"),
         *(f"{group} list" for group in groups),
         *("watch", "history", "token url", "deploy"),
-        *("cluster ca", "archive status", "archive verify"),
+        *("cluster ca", "archive status", "archive verify", "bucket status"),
     }
 
 
