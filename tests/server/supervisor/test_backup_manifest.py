@@ -42,7 +42,13 @@ def test_manifest_is_decoded_as_it_was_encoded() -> None:
     assert json.loads(raw) == VALID.document()
 
 
-@pytest.mark.parametrize("name", FIELDS)
+def test_manifest_of_a_release_without_buckets_is_valid() -> None:
+    document = VALID.document()
+    del document["bucket_keep_s"]
+    assert decode_manifest(json.dumps(document).encode(), "FILE") == VALID
+
+
+@pytest.mark.parametrize("name", [name for name in FIELDS if name != "bucket_keep_s"])
 def test_error_names_a_missing_field(name: str) -> None:
     document = VALID.document()
     del document[name]
