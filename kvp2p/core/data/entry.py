@@ -222,6 +222,11 @@ def row_object_id(row: bytes) -> bytes:
     return row[-48:-32]
 
 
+def row_object_key(row: bytes) -> bytes:
+    """Return the key of the object that a row names, without decoding the row."""
+    return row[-32:]
+
+
 def make_object_id(uploaded_ms: int, random: bytes) -> bytes:
     """Return the id of a new object. `random` has 10 bytes."""
     return uploaded_ms.to_bytes(6, "big") + random

@@ -107,5 +107,5 @@ class BucketSource:
 
     def _download(self, fetch: Fetch) -> None:
         with closing(self._objects.download(fetch.row)) as chunks:
-            for content in chunks:
-                fetch.add(content)
+            for content, encrypted in chunks:
+                fetch.add(content, encrypted)

@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
-from kvp2p.core.limits import CHUNK_BYTES, URL_CHARS_MAX, VALUE_BYTES_MAX, WRITE_TIMEOUT_MS_MAX
+from kvp2p.core.limits import URL_CHARS_MAX, VALUE_BYTES_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.store.atomic_file import sync_directory
 
 # A request may take this long, and a second more for each _SLOWEST_BYTES_PER_SECOND. Guesses.
@@ -189,7 +189,7 @@ class ObjectStoreBucket:
             found = store.get(name, options=options)
             if found.meta["size"] < bytes_min:  # a reader can still get an error, and not a part
                 raise ObjectDamaged("is too short")
-            yield from found.stream(CHUNK_BYTES)
+            yield from found.stream(1)  # with a greater minimum, obstore would copy the parts
             return
         raise FileNotFoundError(name)
 

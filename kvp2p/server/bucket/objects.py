@@ -91,8 +91,8 @@ class BucketObjects:
             else:
                 return UploadedObject(bucket, name, stored)
 
-    def download(self, row: bytes) -> Generator[bytes]:
-        """Yield the chunks of a row's object while they arrive.
+    def download(self, row: bytes) -> Generator[tuple[bytes, bytes]]:
+        """Yield the chunks of a row's object while they arrive, each decrypted and encrypted.
 
         Raises BucketError and ObjectDamaged. The caller must compare the chunks with their hashes:
         edges know the key, too.
@@ -108,8 +108,8 @@ class BucketObjects:
             try:
                 offset = cipher.span(index)[1]
                 with closing(bucket.stream(names[0], offset, cipher.object_bytes)) as parts:
-                    for content in _decrypted(cipher, index, parts):
-                        yield content
+                    for chunk in _decrypted(cipher, index, parts):
+                        yield chunk
                         index += 1
             except FileNotFoundError:
                 del names[0]
@@ -124,26 +124,27 @@ class BucketObjects:
 
     def checked_chunks(self, row: bytes) -> list[bytes]:
         """Return all chunks of a row's object, after they have matched their hashes."""
-        contents = list(self.download(row))
+        contents = [content for content, _ in self.download(row)]
         if tuple(map(chunk_id, contents)) != decode_object(row[row_value_at(row) :]).chunks.ids:
             raise ObjectDamaged("was changed")
         return contents
 
 
-def _decrypted(cipher: ValueCipher, first: int, parts: Iterable[bytes]) -> Iterator[bytes]:
-    arriving, buffer = iter(parts), bytearray()
+def _decrypted(
+    cipher: ValueCipher, first: int, parts: Iterable[bytes]
+) -> Iterator[tuple[bytes, bytes]]:
+    arriving, rest = iter(parts), memoryview(b"")
     for index in range(first, len(cipher.chunks.ids)):
-        size = cipher.span(index)[0]
-        while len(buffer) < size:
+        pieces, missing = [], cipher.span(index)[0]
+        while len(rest) < missing:
             if (part := next(arriving, None)) is None:
                 raise ObjectDamaged("is too short")
-            buffer += part
-        with memoryview(buffer) as view, view[:size] as encrypted:
-            content = cipher.decrypt(index, encrypted)
-        if content is None:
+            pieces.append(rest)
+            missing, rest = missing - len(rest), memoryview(part)
+        encrypted, rest = b"".join([*pieces, rest[:missing]]), rest[missing:]
+        if (content := cipher.decrypt(index, encrypted)) is None:
             raise ObjectDamaged("was changed")
-        del buffer[:size]
-        yield content
+        yield content, encrypted
 
 
 def _pause_or_raise(error: ArchiveError, pauses: Iterator[float], deadline: float) -> None:

@@ -15,7 +15,12 @@ import trio
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import ValueUnavailable
 from kvp2p.server.tokens.shares import Shares
-from kvp2p.store.reads.cached_values import NO_ANSWER, READER_WAIT_SECONDS, CachedValue
+from kvp2p.store.reads.cached_values import (
+    NO_ANSWER,
+    READER_WAIT_SECONDS,
+    CachedValue,
+    read_small_hit,
+)
 
 
 class CacheReads:
@@ -33,6 +38,14 @@ class CacheReads:
         """
         value = CachedValue(self.directory, at, row, is_visit=is_first)
         return CacheRead(self, value, index, is_counted=not is_first)
+
+    def small_hit(self, at: RowKey, row: bytes) -> bytes | None:
+        """Return what `read_small_hit` returns, and count a hit."""
+        value = read_small_hit(self.directory, at, row)
+        if value is not None:
+            self.hits += 1
+            self.hit_bytes += len(value)
+        return value
 
     async def whole(self, at: RowKey, row: bytes) -> bytes:
         """Return a value. Raises ValueUnavailable and StoreCorrupt."""

@@ -102,12 +102,15 @@ class Fetch:
     def is_whole(self) -> bool:
         return self.added == len(self.cipher.chunks.ids)
 
-    def add(self, content: bytes) -> None:
-        """Add the next chunk. Raises ValueUnavailable, and OSError if the disk fails."""
+    def add(self, content: bytes, encrypted: bytes = b"") -> None:
+        """Add the next chunk. A source that has decrypted it also passes what it has received.
+
+        Raises ValueUnavailable, and OSError if the disk fails.
+        """
         index = self.added
         if chunk_id(content) != self.cipher.chunks.ids[index]:
             raise ValueUnavailable("a chunk of it does not match its hash")
-        encrypted = self.cipher.encrypt(index, content)
+        encrypted = encrypted or self.cipher.encrypt(index, content)
         with self._lock:
             if self.failure:
                 raise ValueUnavailable(self.failure)

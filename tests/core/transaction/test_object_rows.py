@@ -27,6 +27,7 @@ from kvp2p.core.data.entry import (
     is_object,
     make_object_id,
     row_object_id,
+    row_object_key,
     row_value_bytes,
     row_version,
 )
@@ -76,6 +77,7 @@ def test_row_of_an_object_is_visible_at_once_and_counts_with_its_whole_value() -
     check_row(b"key", row)
     assert is_object(row)
     assert decode_object(row[ROW_HEAD_BYTES:]) == value_object()
+    assert row_object_key(row) == value_object().key
     assert (row_object_id(row), row_value_bytes(row)) == (value_object().id, len(VALUE))
 
 

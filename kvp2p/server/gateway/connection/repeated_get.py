@@ -96,10 +96,8 @@ class RepeatedGet:
 
     def _hit(self, key: bytes, row: bytes) -> bytes | None:
         """Return the response if the cache has the value, and it needs no stream."""
-        read = self._view.cache.open((self._namespace, key), row)
-        content = read.next_chunk() if read.chunks == 1 and read.try_hit() else None
-        read.close()
-        return content and cached_head(self._format, row, is_hit=True) + content
+        value = self._view.cache.small_hit((self._namespace, key), row)
+        return value and cached_head(self._format, row, is_hit=True) + value
 
     def _has_same_known_headers(self, data: bytes, headers: bytes) -> bool:
         """Return whether `data` is one valid head, with these `headers`. Raises RequestError."""
