@@ -423,3 +423,26 @@ def test_first_node_works_as_getting_started_says(tmp_path: Path) -> None:
     with serving(serve, tmp_path, "http://127.0.0.1:8787"):
         commands += f"python -c {shlex.quote(program)}"
         assert run_shell(commands, tmp_path, shell_environment()).endswith("darkdarkb'dark'\n")
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_values_go_to_a_bucket_as_documented(short_tmp_path: Path) -> None:
+    folder, page = short_tmp_path, ROOT / "kvp2p/docs/bucket.md"
+    blocks = [
+        *code_blocks(ROOT / "README.md", "More data than fits on a node"),
+        *(
+            one
+            for at in ("Set it up", "Move a namespace", "Find damage")
+            for one in code_blocks(page, at)
+        ),
+    ]
+    commands = "\n".join(blocks).replace("s3://bucket/values", (folder / "bucket").as_uri())
+    data_port, mesh_port = choose_ports(2)
+    init = f"kvp2p init --dir ./n1 --data-port {data_port} --mesh-port {mesh_port}"
+    token = re.findall(r"kv_[\w-]+", run_shell(init, folder, shell_environment()))[0]
+    url = f"http://127.0.0.1:{data_port}"
+    with serving("kvp2p serve --dir ./n1", folder, url):
+        environment = shell_environment(KVP2P_URL=url, KVP2P_TOKEN=token)
+        run_shell(f"kvp2p namespace create settings\n{commands}", folder, environment)
+    assert len(list(folder.glob("bucket/*/objects/*/*"))) == 2
