@@ -539,8 +539,8 @@ CACHE_FETCHES_MAX: Final = 32  # at a time, each in a thread of a member; guess
 CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a node; guess
 CACHE_READ_ATTEMPTS_MAX: Final = 3  # rows that one read tries, if each is replaced meanwhile
 CACHE_WAIT_SECONDS: Final = 10.0  # a reader waits this long for each chunk; guess
-# Values of more than one chunk that a gateway sends while they are fetched. Each holds a chunk in
-# memory, and no transaction. Guess.
+# Values of more than one chunk that a process sends while they are fetched, and bulk gets that
+# need the cache. None keeps a transaction open. Guess.
 HTTP_MISS_STREAMS_MAX: Final = 512
 # Values that the bulk gets of one process have read from the cache. A token may have one half.
 HTTP_BULK_CACHED_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
@@ -563,10 +563,10 @@ DELTA_POSITIONS_MAX: Final = 8_192  # positions of the log that one delta covers
 EDGE_MESSAGE_BYTES_MAX: Final = 320 * 1024
 EDGE_QUEUE_BYTES_MAX: Final = 2 * 1024 * 1024  # unsent messages of a link; guess
 EDGE_PUSH_BYTES_MAX: Final = 1024 * 1024  # with more of them, a host drops deltas
-EDGE_SLICE_BYTES_MAX: Final = (
-    3 * CHUNK_BYTES
-)  # that an edge awaits on a link; so no delta is dropped
-EDGE_SLICES_MAX: Final = 32  # the same for their number; guess
+# An edge waits for at most so many slices on a link. They stay below EDGE_PUSH_BYTES_MAX, so they
+# cause no dropped delta. Their number is a guess.
+EDGE_SLICE_BYTES_MAX: Final = 3 * CHUNK_BYTES
+EDGE_SLICES_MAX: Final = 32
 SLICES_WAITING_MAX: Final = 512  # requests of edges that wait for the cache of one node; guess
 EDGE_KEPT_BYTES_MAX: Final = 4 * 1024 * 1024  # deltas that an edge keeps for its neighbours; guess
 EDGE_PARTS_BYTES_MAX: Final = 4 * 1024 * 1024  # parts of snapshots that it keeps for them; guess

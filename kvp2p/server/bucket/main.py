@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import gc
 import socket
-from contextlib import closing
+from functools import partial
 from typing import Final
 
 import trio
@@ -86,16 +86,16 @@ class BucketSource:
 
     def __init__(self, objects: BucketObjects) -> None:
         self._objects = objects
-        self._threads = trio.CapacityLimiter(CACHE_FETCHES_MAX)
+        self._fetching = trio.Semaphore(CACHE_FETCHES_MAX)
+        self._threads = trio.CapacityLimiter(2 * CACHE_FETCHES_MAX)  # some may be abandoned
         self._warnings = RateLimitedLog()
 
     async def fetch(self, fetch: Fetch) -> None:
         """This is a `ValueSource`."""
         assert is_object(fetch.row), "a member has the chunks of all other rows"
         try:
-            await trio.to_thread.run_sync(
-                self._download, fetch, abandon_on_cancel=True, limiter=self._threads
-            )
+            async with self._fetching:
+                await self._download(fetch)
         except ObjectDamaged as error:
             advice = "`kvp2p scrub --bucket` lists all such keys"
             raise ValueUnavailable(f"its object in the bucket {error}; {advice}") from error
@@ -105,7 +105,16 @@ class BucketSource:
             reason = "the bucket cannot be read; the log of the node says why"
             raise ValueUnavailable(reason) from error
 
-    def _download(self, fetch: Fetch) -> None:
-        with closing(self._objects.download(fetch.row)) as chunks:
-            for content, encrypted in chunks:
-                fetch.add(content, encrypted)
+    async def _download(self, fetch: Fetch) -> None:
+        chunks = self._objects.download(fetch.row)
+        in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._threads)
+        first = await in_thread(chunks.__next__)
+        await fetch.begin()
+        fetch.add(*first)
+
+        def add_the_rest() -> None:
+            for chunk in chunks:
+                fetch.add(*chunk)
+
+        if not fetch.is_whole:
+            await in_thread(add_the_rest)

@@ -179,16 +179,16 @@ class ObjectStoreBucket:
             return bytes(store.get(name).bytes())
         return None
 
-    def stream(self, name: str, offset: int, bytes_min: int = 0) -> Generator[bytes]:
+    def stream(self, name: str, offset: int, size: int) -> Generator[bytes]:
         """Yield the parts of an object from an offset on.
 
-        Also raises FileNotFoundError, and ObjectDamaged if it has fewer than `bytes_min` in all.
+        Also raises FileNotFoundError, and ObjectDamaged unless it has `size` bytes in all.
         """
         options: Any = {"range": {"offset": offset}} if offset else None
         with self._store("read from", None) as store, suppress(FileNotFoundError):
             found = store.get(name, options=options)
-            if found.meta["size"] < bytes_min:  # a reader can still get an error, and not a part
-                raise ObjectDamaged("is too short")
+            if found.meta["size"] != size:  # a reader can still get an error, and not a part
+                raise ObjectDamaged("is too short" if found.meta["size"] < size else "is too long")
             yield from found.stream(1)  # with a greater minimum, obstore would copy the parts
             return
         raise FileNotFoundError(name)

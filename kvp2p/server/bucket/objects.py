@@ -32,7 +32,7 @@ from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDa
 from kvp2p.core.ids import version_ms
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.transaction.system_state import bucket_of
-from kvp2p.server.bucket.object_store import ObjectStoreBucket
+from kvp2p.server.bucket.object_store import ObjectStoreBucket, directory_of
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
 from kvp2p.store.reads.large_values import read_chunk
@@ -82,6 +82,13 @@ class BucketObjects:
                 content += cipher.encrypt(index, chunk)
         stored = ValueObject(chunks, epoch, make_object_id(uploaded_ms, os.urandom(10)), key)
         bucket, name = self.bucket_at(row.url), object_name(cluster, epoch, stored.id)
+        directory = directory_of(row.url)
+        if directory is not None and not os.path.exists(directory / row.marker):  # noqa: PTH110
+            # It may be an empty mount point. No other member would find the object.
+            raise BucketRefused(
+                f"{directory} lacks the file {row.marker}. All members need the same directory: "
+                "mount it. If it is the right one, run `kvp2p bucket set` again"
+            )
         pauses = iter(_PAUSES_SECONDS)
         while True:
             try:
@@ -108,7 +115,7 @@ class BucketObjects:
             try:
                 offset = cipher.span(index)[1]
                 with closing(bucket.stream(names[0], offset, cipher.object_bytes)) as parts:
-                    for chunk in _decrypted(cipher, index, parts):
+                    for chunk in decrypted_chunks(cipher, index, parts):
                         yield chunk
                         index += 1
             except FileNotFoundError:
@@ -130,9 +137,10 @@ class BucketObjects:
         return contents
 
 
-def _decrypted(
+def decrypted_chunks(
     cipher: ValueCipher, first: int, parts: Iterable[bytes]
 ) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the chunks in the parts of an object, as `download` does. Raises ObjectDamaged."""
     arriving, rest = iter(parts), memoryview(b"")
     for index in range(first, len(cipher.chunks.ids)):
         pieces, missing = [], cipher.span(index)[0]

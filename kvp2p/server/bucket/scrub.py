@@ -37,10 +37,11 @@ from kvp2p.core.data.entry import (
     row_value_bytes,
 )
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.errors import BucketRefused
+from kvp2p.core.errors import BucketRefused, ObjectDamaged
 from kvp2p.core.limits import SCRUB_DAMAGE_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
 from kvp2p.server.bucket.object_store import ObjectStoreBucket, repeated
+from kvp2p.server.bucket.objects import decrypted_chunks
 from kvp2p.store.checks.consistency import Damage
 from kvp2p.store.checks.scrub import Finding, title_of
 from kvp2p.store.lmdb_store import LmdbStore
@@ -144,22 +145,15 @@ class BucketScrub:
         return f"the object {names[0]} {_MISSING}"
 
     def _damage_of(self, name: str, stored: ValueObject) -> str:
-        cipher, buffer = ValueCipher(stored.chunks, stored.key), bytearray()
+        cipher = ValueCipher(stored.chunks, stored.key)
         try:
-            with closing(self._bucket.stream(name, 0)) as parts:
-                for index, chunk in enumerate(stored.chunks.ids):
-                    size = cipher.span(index)[0]
-                    while len(buffer) < size:
-                        if (part := next(parts, None)) is None:
-                            return "is too short"
-                        buffer += part
-                    content = cipher.decrypt(index, bytes(buffer[:size]))
-                    if content is None or chunk_id(content) != chunk:
-                        return "was changed"
-                    del buffer[:size]
-                return "is too long" if buffer or any(parts) else ""
+            with closing(self._bucket.stream(name, 0, cipher.object_bytes)) as parts:
+                ids = [chunk_id(content) for content, _ in decrypted_chunks(cipher, 0, parts)]
         except FileNotFoundError:
             return _MISSING
+        except ObjectDamaged as error:
+            return str(error)
+        return "" if tuple(ids) == stored.chunks.ids else "was changed"
 
     def _find_orphans(self, named: sqlite3.Connection, objects: str) -> None:
         summary, folders = self._summary, [objects]

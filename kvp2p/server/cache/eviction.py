@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-_SMALL_PARTS: Final = 10  # the small queue has a tenth of the bytes, as in the paper
+SMALL_PARTS: Final = 10  # the small queue has a tenth of the bytes, as in the paper
 _STEPS_MAX: Final = 256  # each costs two system calls, together about 2 ms
 
 
@@ -60,7 +60,7 @@ class S3Fifo:
         """Remove one value, and return its name. The cache must not be empty."""
         steps = 0
         while True:
-            is_small = self._small_bytes * _SMALL_PARTS >= self.used_bytes
+            is_small = self._small_bytes * SMALL_PARTS >= self.used_bytes
             name = next(iter(self._small if is_small else self._main))
             size = self.remove(name)
             steps += 1

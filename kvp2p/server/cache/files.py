@@ -25,7 +25,7 @@ import structlog
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.ids import ID_BYTES, NamespaceId
 from kvp2p.core.limits import CACHE_FREE_BYTES_MIN, CACHE_VALUES_MAX, KEY_BYTES_MAX
-from kvp2p.server.cache.eviction import S3Fifo
+from kvp2p.server.cache.eviction import SMALL_PARTS, S3Fifo
 from kvp2p.store.reads.cached_values import VISITED, slot_of
 
 SLOT_CHARS: Final = 32
@@ -153,14 +153,17 @@ class CacheFiles:
         return at if slot_of(at) == slot else None
 
     def make_room(self, size: int = 0) -> bool:
-        """Evict values until `size` more bytes fit. Return False if they never would."""
+        """Evict values until `size` more bytes fit. Return False if they must not be cached."""
         limit = self.bytes_max
         with suppress(OSError):
             disk = os.statvfs(self._directory)
             free = disk.f_bavail * disk.f_frsize - CACHE_FREE_BYTES_MIN
             limit = min(limit, self.used_bytes + free)
-        limit -= size + sum(self._unfinished.values())
-        if size and limit < 0:
+        others = sum(self._unfinished.values())
+        # Many values that arrive together would otherwise push out the main queue.
+        is_crowded = others and (others + size) * SMALL_PARTS > limit
+        limit -= size + others
+        if size and limit < (self._queues.used_bytes if is_crowded else 0):
             return False
         while self.names and (
             self._queues.used_bytes > limit or len(self.names) >= CACHE_VALUES_MAX

@@ -14,6 +14,8 @@ import trio
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import ValueUnavailable
+from kvp2p.core.limits import HTTP_MISS_STREAMS_MAX
+from kvp2p.server.http.value_stream import ValueStreams
 from kvp2p.server.tokens.shares import Shares
 from kvp2p.store.reads.cached_values import (
     NO_ANSWER,
@@ -29,6 +31,8 @@ class CacheReads:
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self.hits = self.misses = self.hit_bytes = self.miss_bytes = self.failures = 0
+        # For responses that a slow source may delay. They must not use up the streams of hits.
+        self.streams = ValueStreams(HTTP_MISS_STREAMS_MAX)
         self.held_bytes = Shares()  # of whole values that callers keep in memory
 
     def open(self, at: RowKey, row: bytes, index: int = 0, *, is_first: bool = True) -> CacheRead:

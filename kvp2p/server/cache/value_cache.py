@@ -17,6 +17,7 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -25,8 +26,8 @@ import trio
 
 from kvp2p.core.data.entry import chunk_id, row_checksum_holds
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.errors import StoreCorrupt, ValueUnavailable
-from kvp2p.core.ids import Version
+from kvp2p.core.errors import StoreCorrupt, StoreError, ValueUnavailable
+from kvp2p.core.ids import EpochId, Version
 from kvp2p.core.limits import (
     CACHE_MEMORY_BYTES_MAX,
     CACHE_READERS_MAX,
@@ -56,6 +57,8 @@ _STEP_ITEMS: Final = 256  # positions or files, after which other tasks run
 _REFRESHES_MAX: Final = 4  # at a time
 _REFRESH_ATTEMPTS_MAX: Final = 30
 _REFRESH_PAUSE_SECONDS: Final = 2.0
+_NO_MEMORY: Final = "too many values pass through its memory, because the cache has no room"
+_Followed = tuple[EpochId, Version]
 
 
 class ByteBudget:
@@ -84,10 +87,17 @@ class ByteBudget:
 
 
 class Fetch:
-    """One value on its way into a file. A source calls `add` for each chunk, from any thread."""
+    """One value on its way into a file.
 
-    def __init__(self, at: RowKey, row: bytes) -> None:
+    A source awaits `begin()` when it has the first chunk. So a source that fails or hangs evicts
+    nothing. Then it calls `add` for each chunk, from any thread.
+    """
+
+    def __init__(self, at: RowKey, row: bytes, begin: Callable[[Fetch], Awaitable[None]]) -> None:
         self.at, self.row, self.cipher = at, row, ValueCipher.of(row)
+        self.name, self.begin = file_name(at, row), partial(begin, self)
+        self.memory_bytes = 0  # if its file is not on the disk
+        self.waits_for_memory = False
         self.added = 0  # chunks
         self.ready = 0  # chunks that readers may know of
         self.file = -1
@@ -138,7 +148,7 @@ class Fetch:
             await self.changed.wait()
 
 
-# It adds all chunks from `fetch.added` on, or raises ValueUnavailable. It may be cancelled.
+# It adds all chunks of a fetch, or raises ValueUnavailable. It may be cancelled.
 ValueSource = Callable[[Fetch], Awaitable[None]]
 
 
@@ -259,8 +269,8 @@ class ValueCache:
         """Join the fetch of a value, or start it. Its file stays open meanwhile."""
         name = file_name(at, row)
         if name not in self._fetches:
-            self._fetches[name] = Fetch(at, row)
-            self._nursery.start_soon(self._run_fetch, name, self._fetches[name])
+            self._fetches[name] = Fetch(at, row, self._open_file)
+            self._nursery.start_soon(self._run_fetch, self._fetches[name])
         fetch = self._fetches[name]
         fetch.readers += 1
         fetch.readers_total += 1
@@ -273,51 +283,57 @@ class ValueCache:
 
     # --- fetches
 
-    async def _run_fetch(self, name: str, fetch: Fetch) -> None:
-        size, memory_bytes = fetch.cipher.object_bytes, 0
+    async def _run_fetch(self, fetch: Fetch) -> None:
         self._fetch_count += 1
         try:
-            reason = "too many values pass through its memory, because the cache has no room"
-            try:
-                with fetch.scope:
-                    if (file := await self._create_file(name, fetch)) is None:
-                        await self._memory.take(size)
-                        memory_bytes, file = size, os.memfd_create("kvp2p value")
-                    fetch.file, reason = file, f"{self._source_name} does not answer"
-                    await self._source(fetch)
-            except ValueUnavailable as error:
-                reason = error.reason
-            except OSError as error:
-                reason = f"its cache cannot be written ({error.strerror})"
-                self.files.note_error(error)
-            if not fetch.is_whole:
+            if reason := await self._ask_source(fetch):
                 self._fail(fetch, reason)
             else:
-                self._finish(name, fetch, is_on_disk=not memory_bytes)
-                if memory_bytes:
+                self._finish(fetch)
+                if fetch.memory_bytes:
                     await self._linger(fetch)
-            del self._fetches[name]
-            self.files.abandon(name)
+            del self._fetches[fetch.name]
+            self.files.abandon(fetch.name)
             await fetch.wait_until_unread()
         finally:
             fetch.fail("the node is stopping")
-            self._memory.release(memory_bytes)
+            self._memory.release(fetch.memory_bytes)
             if fetch.file >= 0:
                 os.close(fetch.file)
 
-    async def _create_file(self, name: str, fetch: Fetch) -> int | None:
+    async def _ask_source(self, fetch: Fetch) -> str:
+        """Return why the value has not arrived, or ""."""
+        try:
+            with fetch.scope:
+                await self._source(fetch)
+        except ValueUnavailable as error:
+            return error.reason
+        except OSError as error:
+            self.files.note_error(error)
+            return f"its cache cannot be written ({error.strerror})"
+        if fetch.waits_for_memory:
+            return _NO_MEMORY
+        return "" if fetch.is_whole else f"{self._source_name} does not answer"
+
+    async def _open_file(self, fetch: Fetch) -> None:
+        size, file = fetch.cipher.object_bytes, None
         if not self.is_scanned:
             with trio.move_on_after(_SCAN_WAIT_SECONDS):
                 await self._is_scanned.wait()
         # A value of the history must not replace the file of the present one.
-        if not self.is_scanned or self._cacheable_row(fetch.at) != fetch.row:
-            return None
-        return self.files.create(name, fetch.at, fetch.cipher.object_bytes)
+        if self.is_scanned and self._cacheable_row(fetch.at) == fetch.row:
+            file = self.files.create(fetch.name, fetch.at, size)
+        if file is None:
+            fetch.waits_for_memory = True
+            await self._memory.take(size)
+            fetch.waits_for_memory, fetch.memory_bytes = False, size
+            file = os.memfd_create("kvp2p value")
+        fetch.file = file
 
-    def _finish(self, name: str, fetch: Fetch, *, is_on_disk: bool) -> None:
+    def _finish(self, fetch: Fetch) -> None:
         self._fetched_bytes += fetch.cipher.chunks.value_bytes
-        if is_on_disk:
-            self.files.finish(name)
+        if not fetch.memory_bytes:
+            self.files.finish(fetch.name)
             self._has_files.unpark()
             self._review(fetch.at)  # the log may have passed a change of the key meanwhile
         fetch.announce(fetch.added)
@@ -340,9 +356,10 @@ class ValueCache:
     # --- changes of cached keys
 
     def _cacheable_row(self, at: RowKey) -> bytes | None:
-        with self._store.read() as txn:
+        with suppress(StoreError), self._store.read() as txn:  # such as too many readers
             row = txn.row(*at)
             return row if row and row_checksum_holds(row) and needs_cache(txn, row) else None
+        return None
 
     def _review(self, at: RowKey) -> None:
         """If a key has a file with an earlier value, replace the file or remove it."""
@@ -361,23 +378,31 @@ class ValueCache:
             if count % _STEP_ITEMS == 0:
                 await trio.lowlevel.checkpoint()
         self._is_scanned.set()
-        followed: tuple[bytes, Version] | None = None  # an epoch and a position
+        followed: _Followed | None = None
         while True:
             if not self.files.names:
                 await self._has_files.park()
             self.files.make_room()  # the store may have grown
+            with suppress(StoreError):
+                followed = await self._follow_log(followed)
+            await trio.sleep(_FOLLOW_SECONDS)
+
+    async def _follow_log(self, followed: _Followed | None) -> _Followed:
+        """Review the keys that were written since. Without their log, review all files."""
+        while True:
             with self._store.read() as txn:
                 epoch, end = txn.epoch.id, txn.position
-                has_gap = followed is None or followed[0] != epoch or followed[1] < txn.log_start
-                log = txn.positions(end if followed is None or has_gap else followed[1])
-                written = list(islice(log, _STEP_ITEMS))
-            has_more = len(written) == _STEP_ITEMS
-            followed = epoch, written[-1][0] if has_more else end
+                if followed is None or followed[0] != epoch or followed[1] < txn.log_start:
+                    break
+                written = list(islice(txn.positions(followed[1]), _STEP_ITEMS))
             for _, at in written:
                 self._review(at)
-            if has_gap:
-                await self._review_all()
-            await trio.sleep(0 if has_more else _FOLLOW_SECONDS)
+            if len(written) < _STEP_ITEMS:
+                return epoch, end
+            followed = epoch, written[-1][0]
+            await trio.lowlevel.checkpoint()
+        await self._review_all()
+        return epoch, end
 
     async def _review_all(self) -> None:
         for count, slot in enumerate(list(self.files.names)):

@@ -114,8 +114,7 @@ def _log_namespace_ports(config: NodeConfig, replica: Replica) -> None:
 
 def _raise_descriptor_limit(wanted: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = 3 * wanted  # a read that misses the cache takes two more
-    limit = most if hard == resource.RLIM_INFINITY else min(most, hard)
+    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     if soft != resource.RLIM_INFINITY and soft < limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
     if limit < wanted:

@@ -41,7 +41,7 @@ class Submitter:
     batch: RequestBatch
     node: NodeClient
     pauses: PauseDetector
-    bucket_writes: LargeWriteQueue  # so a slow bucket delays no large value of a local namespace
+    bucket_writes: LargeWriteQueue
 
     def handler(self, operation_of: Callable[[Exchange], Operation]) -> Callable[[Exchange], None]:
         """Return a handler for requests that have one operation."""
@@ -54,7 +54,7 @@ class Submitter:
             if upload is not None:
                 exchange.operation_of = operation_of
                 if exchange.to_bucket and isinstance(upload, Upload):
-                    upload.large_writes = self.bucket_writes
+                    upload.send_to_bucket(self.bucket_writes)
                 upload.begin()
             elif exchange.to_bucket:
                 exchange.held_write = partial(self._submit_held, exchange, operation)

@@ -8,7 +8,8 @@ Keeps true:
 * I9. Responses with more than AT_ONCE_BYTES_MAX of values are streamed. Values are checked before
   the head is sent. Both happen in pieces of _PIECE_BYTES, and other tasks run in between.
 * Values that need the cache are read before the head is sent, so one that is missing gives 503.
-  They are held in memory, of which each token has a share.
+  Such a response holds all its values in memory, of which each token has a share. It waits
+  without a transaction.
 In and out: the body of the request in, bytes or a stream out. RequestError has Cloudflare's texts.
 
 A key without a value is null. Values are decoded like in JavaScript's `TextDecoder`: one byte order
@@ -26,7 +27,13 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.entry import is_value, row_expires_at, row_value_at, row_value_bytes
+from kvp2p.core.data.entry import (
+    is_chunked,
+    is_value,
+    row_expires_at,
+    row_value_at,
+    row_value_bytes,
+)
 from kvp2p.core.errors import KvError, RequestError, StoreError, ValueUnavailable
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
@@ -43,7 +50,7 @@ from kvp2p.server.http.json_text import JsonCheck, strict_json
 from kvp2p.server.http.value_stream import ValueStream
 from kvp2p.server.tokens.shares import Holder
 from kvp2p.store.reads.cached_values import needs_cache
-from kvp2p.store.reads.large_values import chunk_list_of, read_chunk
+from kvp2p.store.reads.large_values import chunk_list_of, read_chunk, read_whole_value
 from kvp2p.store.reads.listing import metadata_of
 from kvp2p.store.reads.replica import View
 
@@ -144,11 +151,11 @@ class BulkValues:
     def __init__(
         self, view: View, namespace: NamespaceId, request: BulkGet, *, is_framed: bool
     ) -> None:
-        self._view = view
+        self._view, self._has_view = view, True
         self._is_framed = is_framed
         self._request = request
         self._namespace = namespace
-        self._small_rows: list[tuple[str, bytes | None]] | None = None
+        self._held_rows: list[tuple[str, bytes | None]] | None = None
         # By their rows, the keys whose values need the cache, and then these values.
         self._cached_keys: dict[bytes, bytes] = {}
         self._fetched: dict[bytes, bytes] = {}
@@ -168,27 +175,50 @@ class BulkValues:
         self.value_bytes = total
         self.is_small = total <= AT_ONCE_BYTES_MAX and not self._cached_keys
         if self.is_small:
-            self._small_rows = list(self._rows())
+            self._held_rows = list(self._rows())
         self._parts = self._framed()
 
     def _rows(self) -> Iterator[tuple[str, bytes | None]]:
         """Yield each key with its row. Large rows are read one at a time, because a hundred of them
         may take 3 MiB [I9].
         """
-        if self._small_rows is not None:
-            yield from self._small_rows
+        if self._held_rows is not None:
+            yield from self._held_rows
             return
         for key, raw_key in zip(self._request.keys, self._request.raw_keys, strict=True):
             yield key, self._view.visible_row(self._namespace, raw_key)
 
+    @property
+    def is_cached(self) -> bool:
+        """Whether the response may have to wait for a fetch. Then it ends its view early."""
+        return bool(self._cached_keys)
+
     async def fetch(self, stream: ValueStream, cache: CacheReads, holder: Holder) -> None:
-        """Read the values that need the cache. If that fails, close the stream of this response.
+        """If the response `is_cached`, read all its values. If that fails, close its stream.
 
         Raises RequestError and StoreError.
         """
+        if not self.is_cached:
+            return
+        try:
+            if not cache.held_bytes.allows(holder, HTTP_BULK_CACHED_BYTES_MAX, self.value_bytes):
+                raise RequestError("overloaded", _TOO_MANY_BYTES)
+            cache.held_bytes.add(holder, self.value_bytes)
+            self._release = partial(cache.held_bytes.release, holder, self.value_bytes)
+            self._held_rows = list(self._rows())
+            for _, row in self._held_rows:
+                if row is not None and is_chunked(row) and row not in self._cached_keys:
+                    self._fetched[row] = read_whole_value(self._view.transaction, row)
+            self._end_view()
+            await self._read_cached(cache)
+        except BaseException:
+            stream.close()
+            raise
+
+    async def _read_cached(self, cache: CacheReads) -> None:
         waiting, failures = iter(self._cached_keys.items()), list[KvError]()
 
-        async def fetch_next() -> None:
+        async def read_next() -> None:
             for row, key in waiting:
                 try:
                     self._fetched[row] = await cache.whole((self._namespace, key), row)
@@ -197,23 +227,12 @@ class BulkValues:
                     nursery.cancel_scope.cancel()
                     return
 
-        size = sum(map(row_value_bytes, self._cached_keys))
-        if not size:
-            return
-        try:
-            if not cache.held_bytes.allows(holder, HTTP_BULK_CACHED_BYTES_MAX, size):
-                raise RequestError("overloaded", _TOO_MANY_BYTES)
-            cache.held_bytes.add(holder, size)
-            self._release = partial(cache.held_bytes.release, holder, size)
-            with trio.move_on_after(2 * CACHE_WAIT_SECONDS):
-                async with trio.open_nursery() as nursery:
-                    for _ in range(_FETCHES_MAX):
-                        nursery.start_soon(fetch_next)
-            if len(self._fetched) < len(self._cached_keys):
-                raise failures[0] if failures else ValueUnavailable("its source is too slow")
-        except BaseException:
-            stream.close()
-            raise
+        with trio.move_on_after(2 * CACHE_WAIT_SECONDS):
+            async with trio.open_nursery() as nursery:
+                for _ in range(_FETCHES_MAX):
+                    nursery.start_soon(read_next)
+        if not self._cached_keys.keys() <= self._fetched.keys():
+            raise failures[0] if failures else ValueUnavailable("its source is too slow")
 
     def require_json(self) -> Iterator[None]:
         """If the request is for JSON, check that each value is JSON. Raises RequestError.
@@ -259,7 +278,12 @@ class BulkValues:
         """End the view."""
         self._fetched.clear()
         self._release()
-        self._view.__exit__(None, None, None)
+        self._end_view()
+
+    def _end_view(self) -> None:
+        if self._has_view:
+            self._has_view = False
+            self._view.__exit__(None, None, None)
 
     def _framed(self) -> Iterator[bytes]:
         collected = bytearray()

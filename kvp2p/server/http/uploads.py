@@ -79,15 +79,16 @@ class Upload:
         self._holder = holder
         self._node = node
         self._memory = memory
-        self.large_writes = large_writes  # the owner may choose another queue before `begin`
+        self._large_writes = large_writes
+        self._uploads_max = memory.uploads_max
         self._on_change = on_change
         self._on_start = on_start
         self._buffer = bytearray()  # received bytes that are not in a chunk yet
         self._early_bytes = 0  # bytes of `_buffer` that arrived before there was a chunk buffer
         self._has_buffer = False  # whether a chunk buffer is reserved for `_buffer`
         self._is_waiting_for_buffer = False
-        self._is_queued = False  # whether it waits in `large_writes`
-        self._has_started = False  # whether its write is active in `large_writes`
+        self._is_queued = False  # whether it waits in `_large_writes`
+        self._has_started = False  # whether its write is active in `_large_writes`
         self._has_waited = False  # whether it ever waited for a buffer or for other writes
         # The error with which the upload fails instead of waiting for others. None: it may wait.
         self._wait_refusal: Outcome | None = None
@@ -149,12 +150,19 @@ class Upload:
 
     # --- to the node
 
+    def send_to_bucket(self, bucket_writes: LargeWriteQueue) -> None:
+        """Use another queue, and half of the uploads. So a slow bucket stops no local value.
+
+        Call this before `begin`.
+        """
+        self._large_writes, self._uploads_max = bucket_writes, self._uploads_max // 2
+
     def begin(self) -> None:
         """Begin the upload at the node. From now on chunks can be sent."""
         if self._is_closed:
             return
         assert self._number is None, "an upload begins once"
-        uploads, uploads_max, holder = self._memory.uploads, self._memory.uploads_max, self._holder
+        uploads, uploads_max, holder = self._memory.uploads, self._uploads_max, self._holder
         if holder is not None and not uploads.allows(holder, uploads_max):
             self.fail(refused("overloaded", uploads.why_not(holder, uploads_max, "large uploads")))
             return
@@ -190,12 +198,12 @@ class Upload:
         """Send chunks. After the last one, start the write or wait for other writes."""
         self._send_chunks()
         if self._is_stored and not (self._has_started or self._is_queued):
-            if self.large_writes.start(self.value_bytes):
+            if self._large_writes.start(self.value_bytes):
                 self._has_started = True
             elif self._may_wait():
                 self._is_queued = True
                 self.wait_deadline = monotonic() + HTTP_LARGE_WRITE_WAIT_SECONDS
-                self.large_writes.wait(self.value_bytes, self._start_write, self._holder)
+                self._large_writes.wait(self.value_bytes, self._start_write, self._holder)
 
     def _start_write(self) -> None:
         self._is_queued = False
@@ -320,10 +328,10 @@ class Upload:
             self._memory.return_buffer(self._holder)
         if self._is_queued:
             self._is_queued = False
-            self.large_writes.stop_waiting(self._start_write)
+            self._large_writes.stop_waiting(self._start_write)
         if self._has_started:
             self._has_started = False
-            self.large_writes.finish(self.value_bytes)
+            self._large_writes.finish(self.value_bytes)
 
 
 _MIB: Final = 1024 * 1024

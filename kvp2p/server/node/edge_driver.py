@@ -130,7 +130,7 @@ class EdgeDriver:
         """Bring a value from other nodes into the cache. This is a `ValueSource`."""
         async with self._fetching:
             number = next(self._numbers)
-            # It stays short, because this task runs between any two messages of a link.
+            # It holds one value at most, and one chunk unless `begin` has to wait.
             self._fetches[number], chunks = trio.open_memory_channel[Fetched](math.inf)
             try:
                 self.handle(FetchValue(number, fetch.at, fetch.row))
@@ -138,6 +138,8 @@ class EdgeDriver:
                     fetched = await chunks.receive()
                     if fetched.failure:
                         raise ValueUnavailable(fetched.failure)
+                    if not fetch.added:
+                        await fetch.begin()
                     fetch.add(fetched.content)
             finally:
                 self.handle(EndFetch(number))

@@ -33,6 +33,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.edges.events import Submit
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import (
+    BUCKET_THRESHOLD_BYTES_MIN,
     CHUNK_BYTES,
     PUBLISHER_CHUNKS_MAX,
     UPLOAD_BYTES_WAITING_MAX,
@@ -196,6 +197,12 @@ def _checked(operation: Operation) -> Operation:
     """Return an operation as a gateway would have made it. Raises RequestError."""
     assert isinstance(operation, Put | Delete), "the machine permits no others"
     require_key(operation.key)
+    if (
+        isinstance(operation, Put)
+        and not operation.is_chunked
+        and len(operation.value) <= BUCKET_THRESHOLD_BYTES_MIN
+    ):
+        operation = operation._replace(to_bucket=False)
     if isinstance(operation, Delete) or operation.metadata is None:
         return operation
     try:

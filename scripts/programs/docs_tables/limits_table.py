@@ -66,7 +66,7 @@ SECTIONS: Final = {
     },
     "At the same time, in one node": {
         "STORE_STREAMS_MAX": "downloads of large values, divided among the gateways",
-        "UPLOADS_MAX": "uploads of large values, divided among the gateways",
+        "UPLOADS_MAX": "uploads of large values, divided among the gateways; half for the bucket",
         "HTTP_LARGE_WRITE_BYTES_MAX": "large values that are being written",
         "BULK_BYTES_HELD_MAX": "bodies of bulk writes in memory",
         "BUCKET_WRITES_MAX": "writes that wait for the bucket",

@@ -12,12 +12,11 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-import trio.testing
 
 from kvp2p.core.data.entry import Kind, encode_row, row_version
 from kvp2p.core.data.log_entry import entry_of
 from kvp2p.core.data.operations import CreateNamespace, Delete
-from kvp2p.core.errors import ValueUnavailable
+from kvp2p.core.errors import StoreError, ValueUnavailable
 from kvp2p.core.ids import moved_version, version_stamp
 from kvp2p.core.limits import CACHE_FREE_BYTES_MIN, CHUNK_BYTES
 from kvp2p.core.transaction.batches import ApplyBatch
@@ -68,6 +67,8 @@ class Node:
             await until(lambda: self.is_down or fetch.added < self.chunks_allowed)
             if self.is_down:
                 raise ValueUnavailable("the source is down")
+            if not fetch.added:
+                await fetch.begin()
             fetch.add(content)
 
     @asynccontextmanager
@@ -192,6 +193,53 @@ async def test_files_stay_within_the_limit_and_a_restart_and_a_scan_keep_the_hot
         assert node.disk_bytes() <= 50_000
 
 
+@pytest.mark.parametrize(("chunks_allowed", "lost_max"), [(0, 0), (1, 30)])
+async def test_misses_that_hang_do_not_flush_the_cache(
+    node: Node, chunks_allowed: int, lost_max: int
+) -> None:
+    hot, missed = [b"hot %d" % one for one in range(60)], [b"%d" % one for one in range(10)]
+    for key in hot + missed:
+        node.put(key, LARGE if key in missed else SMALL)
+    async with node.running(1_300_000), trio.open_nursery() as nursery:
+        for key in hot + hot:
+            await node.read(key)
+        node.chunks_allowed = chunks_allowed
+        reads = [node.reads.open((SPACE, key), node.rows[key]) for key in missed]
+        for read in reads:
+            await read.wait() if chunks_allowed else nursery.start_soon(read.wait)
+        await until(lambda: len(node.fetched) == len(hot + missed))
+        nursery.cancel_scope.cancel()
+    for read in reads:
+        read.close()
+    assert sum(not node.file(key).exists() for key in hot) <= lost_max
+
+
+async def test_number_of_files_is_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.server.cache.files.CACHE_VALUES_MAX", 3)
+    async with node.running():
+        for key in (b"%d" % one for one in range(6)):
+            node.put(key)
+            await node.read(key)
+            assert len(list(node.directory.glob("cache/*"))) <= 3
+
+
+async def test_store_that_cannot_be_read_for_a_while_does_not_end_the_cache(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail() -> None:
+        raise StoreError("all reader slots are taken")
+
+    _, value = node.put(b"a"), node.put(b"b")
+    async with node.running():
+        await node.read(b"a")
+        with monkeypatch.context() as patch:
+            patch.setattr(type(node.store), "read", lambda _: fail())
+            assert await node.read(b"b") == value
+            await trio.sleep(0.1)
+        node.put(b"a")
+        await until(node.file(b"a").exists)
+
+
 async def test_value_that_is_larger_than_the_cache_is_served_and_evicts_nothing(node: Node) -> None:
     _, value = node.put(b"small"), node.put(b"large", LARGE)
     async with node.running(100_000):
@@ -213,8 +261,8 @@ async def test_values_without_a_file_take_turns_in_memory(
                 await first.wait()
                 nursery.start_soon(second.wait)
                 await until(lambda: node.cache.samples().fetches_total == 2)
-                await trio.testing.wait_all_tasks_blocked()
-                assert node.fetched == [b"a"]
+                await trio.sleep(0.05)
+                assert node.cache.samples().fetched_bytes_total == SMALL
                 first.close()
             assert second.next_chunk() == value
 

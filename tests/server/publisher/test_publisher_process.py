@@ -155,6 +155,8 @@ async def test_stolen_edge_cannot_write_what_a_gateway_would_refuse(member: Memb
         ):
             assert (await till.write(bad)).code == code
         assert (await till.write(good, seconds=-1)).code == "deadline_passed"
+        empty = Put(member.namespace, b"empty", b"", to_bucket=True)  # no object can be empty
+        assert (await till.write(empty)).code == ""
         till.token = member.create_token(addresses=["10.0.0.0/8"])
         assert (await till.write(good)).code == "address_not_allowed"
         till.token = member.create_token(bytes_per_second=100)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import signal
 import socket
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ import httpx
 import pytest
 
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_DEFAULT as THRESHOLD
-from kvp2p.core.limits import CHUNK_BYTES, HTTP_STREAMS_MAX, INLINE_VALUE_BYTES_MAX
+from kvp2p.core.limits import CHUNK_BYTES, HTTP_STREAMS_MAX, INLINE_VALUE_BYTES_MAX, UPLOADS_MAX
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import WAIT_S, wait_until
 
@@ -151,38 +152,70 @@ def test_object_that_is_missing_short_or_changed_is_never_served(node: Node) -> 
     assert node.http.get("/v1/menu/damaged").content == value
 
 
-def test_hits_and_local_writes_pass_misses_that_wait(node: Node) -> None:
-    value = os.urandom(2 * CHUNK_BYTES)
-    for key in ("waits/hit", "waits/miss"):
-        node.put(key, value)
-    node.http.get("/v1/menu/waits/hit")
-    path = "/v1/menu/waits/miss"
-    with ThreadPoolExecutor(20) as pool:
-        with node.paused_bucket_process():
-            misses = [pool.submit(node.http.get, path) for _ in range(20)]
-            assert node.http.get("/v1/menu/waits/hit").content == value
-            assert not node.put("waits", value, "secrets")
-            assert not any(one.done() for one in misses)
-        assert all(one.result().content == value for one in misses)
+def has_answer(connection: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(connection, select.POLLIN)
+    return bool(poll.poll(0))
 
 
-def test_misses_that_are_under_way_leave_the_streams_to_hits(node: Node) -> None:
-    value, member = os.urandom(20 * CHUNK_BYTES), node.cluster.member
-    node.put("streams/hit", value)
-    node.put("streams/miss", value)
-    node.http.get("/v1/menu/streams/hit")
-    request = b"GET /v1/menu/streams/miss HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer %b\r\n\r\n"
-    address, count = ("127.0.0.1", member.config.data_port), HTTP_STREAMS_MAX // 2 + 1
+@contextmanager
+def sent_on_many_connections(
+    node: Node, head: bytes, body: bytes, count: int
+) -> Iterator[list[socket.socket]]:
+    member = node.cluster.member
+    head += b"\r\nHost: a\r\nAuthorization: Bearer %b\r\n" % member.token.encode()
     with ExitStack() as stack:
-        readers = [
+        address = ("127.0.0.1", member.config.data_port)
+        clients = [
             stack.enter_context(socket.create_connection(address, WAIT_S)) for _ in range(count)
         ]
+        for one in clients:
+            one.sendall(head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body))
+        yield clients
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_misses_leave_the_streams_to_hits_and_local_values(node: Node, is_bulk: bool) -> None:
+    value, key, count = os.urandom(2 * CHUNK_BYTES), f"streams-{is_bulk}", HTTP_STREAMS_MAX // 2 + 1
+    node.put(key, bytes(20_000 if is_bulk else 20 * CHUNK_BYTES))
+    paths = ("/v1/menu/streams-hit", "/v1/secrets/streams-local")
+    for path in paths:
+        node.http.put(path, content=value)
+        node.http.get(path)
+    head, body = b"GET /v1/menu/%b HTTP/1.1" % key.encode(), b""
+    if is_bulk:
+        head, body = (
+            b"POST /bulk/get HTTP/1.1\r\nX-KV-Namespace: menu",
+            b'{"keys":["%b"]}' % key.encode(),
+        )
+    before = node.metric("kvp2p_cache_misses_total")
+    with ExitStack() as stack:
         with node.paused_bucket_process():
-            for one in readers:
-                one.sendall(request % member.token.encode())
-            node.http.get("/healthz")  # so the gateway has seen the misses
+            readers = stack.enter_context(sent_on_many_connections(node, head, body, count))
+            wait_until(lambda: node.metric("kvp2p_cache_misses_total") >= before + count)
+            assert all(node.http.get(path).content == value for path in paths)
         assert {one.recv(12) for one in readers} == {b"HTTP/1.1 200"}
-        assert node.http.get("/v1/menu/streams/hit").content == value
+        assert all(node.http.get(path).content == value for path in paths)
+
+
+def test_writes_that_wait_for_the_bucket_leave_uploads_to_local_values(node: Node) -> None:
+    head, value = b"PUT /v1/menu/crowd HTTP/1.1", bytes(40_000)
+    with ExitStack() as stack:
+        with node.paused_bucket_process():
+            writers = stack.enter_context(
+                sent_on_many_connections(node, head, value, UPLOADS_MAX // 2 + 1)
+            )
+            answered = wait_until(lambda: [one for one in writers if has_answer(one)])
+            assert answered[0].recv(12) == b"HTTP/1.1 429"
+            assert node.http.put("/v1/secrets/crowd", content=value).status_code == 200
+        assert all(one.recv(12) for one in writers)  # no upload goes on in the next test
+
+
+def test_empty_mount_point_gets_no_object(node: Node) -> None:
+    with node.without_bucket():
+        node.bucket.mkdir()
+        assert node.http.put("/v1/menu/unmounted", content=bytes(20_000)).status_code == 503
+        node.bucket.rmdir()
 
 
 def test_reader_gets_the_newer_value_if_the_one_that_it_waits_for_is_lost(node: Node) -> None:
@@ -213,12 +246,14 @@ def test_write_that_meets_a_change_to_local_storage_is_stored_locally(
     title, value = f"changes-{size}", os.urandom(size)
     namespace = node.cluster.admin.create_namespace(title).id
     node.set_storage(namespace, "bucket")
-    with ThreadPoolExecutor(1) as pool:
+    before, head = node.metric("kvp2p_bucket_uploads_total"), f"PUT /v1/{title}/key HTTP/1.1"
+    with ExitStack() as stack:
         with node.paused_bucket_process():
-            write = pool.submit(node.http.put, f"/v1/{title}/key", content=value)
-            node.put("other", b"small", title)
+            (writer,) = stack.enter_context(sent_on_many_connections(node, head.encode(), value, 1))
+            node.put("later", bytes(100_000), "secrets")
             node.set_storage(namespace, "local")
-        assert write.result().status_code == 200
+        assert writer.recv(12) == b"HTTP/1.1 200"
+    wait_until(lambda: node.metric("kvp2p_bucket_uploads_total") > before)
     with node.without_bucket():
         read = node.http.get(f"/v1/{title}/key")
     assert (read.content, read.headers.get(STATUS)) == (value, None)
@@ -248,6 +283,23 @@ def test_bulk_write_uploads_its_values_and_bulk_gets_return_them(node: Node) -> 
     assert (
         node.http.post(node.rest + "/bulk/get", json=asked).json()["result"]["values"] == expected
     )
+
+
+def test_bulk_get_returns_objects_and_local_chunks_together_during_a_move(node: Node) -> None:
+    namespace, binding = (
+        node.cluster.admin.create_namespace("mixed").id,
+        {"X-KV-Namespace": "mixed"},
+    )
+    values = {"object": "o" * 100_000, "chunks": "c" * 600_000}
+    node.set_storage(namespace, "bucket")
+    node.put("object", values["object"].encode(), "mixed")
+    node.http.get("/v1/mixed/object")
+    with node.paused_bucket_process():
+        node.set_storage(namespace, "local")
+        assert not node.put("chunks", values["chunks"].encode(), "mixed")
+        assert (
+            node.http.post("/bulk/get", json={"keys": [*values]}, headers=binding).json() == values
+        )
 
 
 def test_watch_with_values_and_the_history_return_the_values_of_objects(node: Node) -> None:

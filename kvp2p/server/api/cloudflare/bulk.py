@@ -168,7 +168,8 @@ class Bulk:
                 for _ in steps:
                     pass
                 return Response(before + values.whole() + after, media_type="application/json")
-            stream = self._streams.open(entry.holder, (namespace, b"many keys"), lambda: values)
+            streams = self._cache.streams if values.is_cached else self._streams
+            stream = streams.open(entry.holder, (namespace, b"many keys"), lambda: values)
             stack.pop_all()  # from now on, the stream closes the view
         # Count the values before other requests run, and their escapes while they are sent.
         stream.body_bytes = values.value_bytes

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from binascii import hexlify
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from io import BytesIO
 from typing import Final
 
@@ -26,7 +26,6 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import (
     CACHE_READ_ATTEMPTS_MAX,
     CHUNK_BYTES,
-    HTTP_MISS_STREAMS_MAX,
     HTTP_RESPONSE_BUFFER_BYTES_MAX,
 )
 from kvp2p.server.cache.reads import CacheRead
@@ -57,8 +56,6 @@ class ValueResponses:
     view: CurrentView
     streams: ValueStreams
     delayed: DelayedResponses
-    # A slow source must not use up the streams that hits need.
-    miss_streams: ValueStreams = field(default_factory=lambda: ValueStreams(HTTP_MISS_STREAMS_MAX))
 
     def get(
         self, exchange: Exchange, at: RowKey, value_format: ValueFormat, attempt: int = 1
@@ -146,7 +143,7 @@ class ValueResponses:
         head = cached_head(value_format, row, is_hit=read.is_hit)
         try:
             if read.chunks > 1:
-                streams = self.streams if read.is_hit else self.miss_streams
+                streams = self.streams if read.is_hit else self.view.cache.streams
                 stream = streams.open(self.view.holder(exchange.authorization), at, lambda: read)
                 stream.head, stream.body_bytes, stream.wait = head, row_value_bytes(row), read.wait
                 return stream

@@ -146,7 +146,8 @@ class BindingHandler:
         if values.is_small:
             return _small_response(values)
         holder = self.view.holder(exchange.authorization)
-        stream = self.values.streams.open(holder, (namespace, b"many keys"), lambda: values)
+        streams = self.view.cache.streams if values.is_cached else self.values.streams
+        stream = streams.open(holder, (namespace, b"many keys"), lambda: values)
         self.view.hand_over()
         await values.fetch(stream, self.view.cache, holder)
         await stream.check(values.require_json())
