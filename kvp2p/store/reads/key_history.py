@@ -17,9 +17,19 @@ from itertools import groupby, takewhile
 from operator import itemgetter
 from typing import NamedTuple
 
-from kvp2p.core.data.entry import row_chunks, row_version
+from kvp2p.core.data.entry import (
+    ROW_HEAD_BYTES,
+    ChunkId,
+    chunk_id,
+    is_object,
+    is_value,
+    listed_chunks,
+    row_chunks,
+    row_value_at,
+    row_version,
+)
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.core.ids import (
     ID_BYTES,
     LAST_POSITION,
@@ -82,9 +92,21 @@ class PastKey(NamedTuple):
 
     @property
     def is_changed(self) -> bool:
-        """Whether value, metadata or expiry differ. Versions do not count."""
-        then, now = (row and (row[:12], row[32:]) for row in (self.then, self.now))
-        return then != now
+        """Whether value, metadata or expiry differ. Versions and the storage do not count."""
+        then, now = self.then, self.now
+        if then is None or now is None or not (is_object(then) or is_object(now)):
+            return (then and (then[:12], then[32:])) != (now and (now[:12], now[32:]))
+        return _content_of(then) != _content_of(now)
+
+
+def _content_of(row: bytes) -> tuple[bytes, bytes, tuple[ChunkId, ...]]:
+    """Return the expiry and the metadata of a row, and the hashes of the chunks of its value."""
+    at = row_value_at(row)
+    try:
+        hashes = (chunk_id(row[at:]),) if is_value(row) else listed_chunks(row).ids
+    except RemoteProtocolError as error:
+        raise StoreCorrupt(f"the chunk list of a row is damaged: {error}") from error
+    return row[1:12], row[ROW_HEAD_BYTES:at], hashes
 
 
 def keys_at(

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from dataclasses import replace
 from random import Random
 
 import pytest
 
-from kvp2p.core.data.entry import encode_plain_row, is_tombstone, row_expires_at, row_version
+from kvp2p.core.data.entry import (
+    Kind,
+    encode_plain_row,
+    encode_row,
+    is_tombstone,
+    row_expires_at,
+    row_version,
+)
 from kvp2p.core.data.messages import PullResult
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.errors import RequestError, StoreCorrupt
@@ -28,7 +36,17 @@ from kvp2p.store.reads.key_history import PastKey, has_chunks, keys_at
 from kvp2p.store.tables import history
 from kvp2p.store.tables.layout import HISTORY, HISTORY_KEYS
 from scripts.simulator.memory_store import MemoryStore
-from tests.core.harness import SPACE, apply, chunks_in, new_store, put, version
+from tests.core.harness import (
+    SPACE,
+    apply,
+    chunk_list,
+    chunked_row,
+    chunks_in,
+    new_store,
+    put,
+    value_row,
+    version,
+)
 from tests.core.logs import Log, apply_all, atomic, pull, receive, snapshot, state
 
 KEYS = (b"a", b"b", b"c", b"d", b"l" * 500, b"l" * 500 + b"a", b"l" * 500 + b"b")
@@ -294,3 +312,19 @@ def test_row_from_a_clock_that_a_later_leader_has_ignored_has_no_known_time() ->
     log.term, log.clock_ms = 2, clock_ms
     with pytest.raises(StoreCorrupt, match="beyond the position"):
         past(log.store, log.put(b"other"))
+
+
+def test_value_that_has_only_moved_to_the_bucket_or_back_is_not_changed() -> None:
+    def in_object(value: bytes, metadata: bytes | None = None) -> bytes:
+        body = chunk_list(value) + os.urandom(52)
+        return encode_row(Kind.OBJECT, body, metadata, 0, version(9))
+
+    for value, row in (
+        (b"short", value_row(1, b"short")),
+        (bytes(300), chunked_row(1, bytes(300))),
+    ):
+        for local in (row, in_object(value)):
+            assert not PastKey(b"k", local, in_object(value)).is_changed
+            assert not PastKey(b"k", in_object(value), local).is_changed
+            assert PastKey(b"k", local, in_object(value + b"!")).is_changed
+            assert PastKey(b"k", local, in_object(value, b"1")).is_changed
