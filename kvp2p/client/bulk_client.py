@@ -13,6 +13,7 @@ import trio
 
 from kvp2p.client.client import AsyncClient
 from kvp2p.client.documents import Found, KeyInfo
+from kvp2p.client.errors import Unavailable
 from kvp2p.client.failover import target_of
 from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from kvp2p.client.steps import ConnectionLost, NotSent, Response, SendRequest, Unanswered
@@ -109,9 +110,14 @@ class BulkClient(AsyncClient):
                 # `find` knows what the failure means, and moves to the next node if it must.
                 # With the version, a node that lags does not report the key as deleted.
                 key = keys[done]
-                found = await self.find(
-                    namespace, key.name, version=version_of(key), min_version=key.version
-                )
+                try:
+                    found = await self.find(
+                        namespace, key.name, version=version_of(key), min_version=key.version
+                    )
+                except Unavailable as error:
+                    if error.code == "value_unavailable":
+                        error.message = f"{key.name!r}: {error.message}"
+                    raise
                 if found:
                     take(key.name, found)
                 done += 1

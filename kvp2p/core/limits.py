@@ -524,6 +524,7 @@ BUCKET_THRESHOLD_BYTES_MAX: Final = INLINE_VALUE_BYTES_MAX
 BUCKET_KEEP_SECONDS_DEFAULT: Final = ARCHIVE_RETENTION_SECONDS_DEFAULT
 BUCKET_KEEP_SECONDS_MIN: Final = 60  # as long as a response may take
 BUCKET_KEEP_SECONDS_MAX: Final = ARCHIVE_RETENTION_SECONDS_MAX
+BUCKET_PROBLEMS_MAX: Final = 8  # of moves, the copy and the sweep, that the status shows; guess
 BUCKET_UPLOADS_MAX: Final = 32  # requests of one member at a time, each in a thread; guess
 BUCKET_UPLOAD_BYTES_MAX: Final = 64 * 1024 * 1024  # their objects, which are in memory; guess
 BUCKET_WRITES_MAX: Final = 1_024  # writes that wait for their uploads; guess

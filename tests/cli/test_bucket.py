@@ -151,19 +151,20 @@ def test_set_storage_waits_until_the_values_have_moved(kvp2p: Run, bucketed: Buc
     assert b"media" not in kvp2p("bucket", "status").out
 
 
-@pytest.mark.parametrize("reason", ["interrupted", "the move: the bucket is full"])
+@pytest.mark.parametrize("reason", ["interrupted", "the move of 1: the bucket is full"])
 def test_wait_for_a_move_says_why_it_has_ended_early(
     monkeypatch: pytest.MonkeyPatch, reason: str
 ) -> None:
     moving = NamespaceStorage(id="1", title="media", storage="bucket", is_moving=True)
-    answers = [BucketStatus(namespaces=[moving], problem=reason, moved_values=n) for n in (1, 2, 2)]
+    steps = (("the move of 7: lost", 1), ("the move of 7: lost", 1), (reason, 2), (reason, 2))
+    answers = [BucketStatus(namespaces=[moving], problem=one, moved_values=n) for one, n in steps]
     asked = Mock(side_effect=[KeyboardInterrupt] if reason == "interrupted" else answers)
     monkeypatch.setattr(bucket, "_status", asked)
     monkeypatch.setattr(bucket, "_STUCK_SECONDS", 0)
     with pytest.raises(Failure, match=f"not all values have moved: {reason}") as raised:
         bucket.wait_for_move(Mock(), "1")
     assert raised.value.status == NOT_WELL
-    assert asked.call_count == (1 if reason == "interrupted" else 3), "progress extends the wait"
+    assert asked.call_count == (1 if reason == "interrupted" else 4), "only its own problem counts"
 
 
 def test_status_and_metrics_report_a_stuck_move(kvp2p: Run, bucketed: Bucketed) -> None:
@@ -171,6 +172,7 @@ def test_status_and_metrics_report_a_stuck_move(kvp2p: Run, bucketed: Bucketed) 
     assert kvp2p("put", "stuck", "k", stdin=MEDIUM).status == 0
     (file,) = (bucketed.folder / "values").rglob(row_object_id(bucketed.row("stuck", "k")).hex())
     file.unlink()
+    assert "'k': the key exists, but" in kvp2p("export", "stuck").err
     assert kvp2p("namespace", "set-storage", "stuck", "local", "--no-wait").status == 0
     wait_until(lambda: bucketed.status()["problem"])
     assert kvp2p("bucket", "status").status == NOT_WELL

@@ -128,11 +128,12 @@ def wait_for_move(session: Session, namespace_id: str) -> None:
                 found = require_bucket(session)
                 if not any(one.is_moving and one.id == namespace_id for one in found.namespaces):
                     return
-                if found.moved_values != moved or not found.problem:
+                problem = found.problem if namespace_id in found.problem else ""
+                if found.moved_values != moved or not problem:
                     moved, stuck_at = found.moved_values, time.monotonic() + _STUCK_SECONDS
                 elif time.monotonic() > stuck_at:
-                    raise Failure(NOT_WELL, "move_stuck", found.problem)
-                show(found.problem or f"moving: {shown_move(found)}")
+                    raise Failure(NOT_WELL, "move_stuck", problem)
+                show(problem or f"moving: {shown_move(found)}")
                 time.sleep(_POLL_SECONDS)
     except KeyboardInterrupt as error:
         raise Failure(NOT_WELL, "interrupted", _not_ended("interrupted"), _MOVE_GOES_ON) from error

@@ -26,7 +26,7 @@ from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Now
-from kvp2p.core.limits import ARCHIVE_PROBLEM_CHARS_MAX, WRITE_TIMEOUT_MS_MAX
+from kvp2p.core.limits import ARCHIVE_PROBLEM_CHARS_MAX, BUCKET_PROBLEMS_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.store_port import ReadTransaction
@@ -143,8 +143,9 @@ class KeeperState:
     # --- the row
 
     def reported(self) -> BucketProgress:
-        """Return the committed progress with the present counts and the first problem."""
-        problem = min(self.problems.values(), default="")[:ARCHIVE_PROBLEM_CHARS_MAX]
+        """Return the committed progress with the present counts and the first problems."""
+        first = sorted(self.problems.values())[:BUCKET_PROBLEMS_MAX]
+        problem = "; ".join(one[:ARCHIVE_PROBLEM_CHARS_MAX] for one in first)
         return replace(self.progress, **self.counts, problem=problem)
 
     def commit(
