@@ -536,7 +536,8 @@ CACHE_BYTES_DEFAULT: Final = 1024 * 1024 * 1024  # the default of `cache_bytes_m
 CACHE_VALUES_MAX: Final = 1_000_000  # each takes about 400 bytes of memory
 CACHE_FREE_BYTES_MIN: Final = 4 * STORE_RESERVE_BYTES  # of the disk, for the store; guess
 CACHE_MEMORY_BYTES_MAX: Final = 128 * 1024 * 1024  # values that pass without a file; guess
-CACHE_FETCHES_MAX: Final = 32  # at a time, each in a thread of a member; guess
+# Fetches at a time. A member has a thread for each. One namespace may have half of them. Guess.
+CACHE_FETCHES_MAX: Final = 64
 CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a node; guess
 CACHE_READ_ATTEMPTS_MAX: Final = 3  # rows that one read tries, if each is replaced meanwhile
 CACHE_WAIT_SECONDS: Final = 10.0  # a reader waits this long for each chunk; guess

@@ -86,7 +86,6 @@ class BucketSource:
 
     def __init__(self, objects: BucketObjects) -> None:
         self._objects = objects
-        self._fetching = trio.Semaphore(CACHE_FETCHES_MAX)
         self._threads = trio.CapacityLimiter(2 * CACHE_FETCHES_MAX)  # some may be abandoned
         self._warnings = RateLimitedLog()
 
@@ -94,8 +93,7 @@ class BucketSource:
         """This is a `ValueSource`."""
         assert is_object(fetch.row), "a member has the chunks of all other rows"
         try:
-            async with self._fetching:
-                await self._download(fetch)
+            await self._download(fetch)
         except ObjectDamaged as error:
             advice = "`kvp2p scrub --bucket` lists all such keys"
             raise ValueUnavailable(f"its object in the bucket {error}; {advice}") from error

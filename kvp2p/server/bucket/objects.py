@@ -3,7 +3,7 @@
 Decides: the id and the key of a new object, and which failed requests are repeated.
 Keeps true
 * B1: each upload has a new id and a new key. No object is ever replaced by other content.
-* B4: objects are written only to the folder of the store's epoch.
+* B4: objects are written only to the folder of the store's epoch, in a bucket with the marker.
 * B6: a chunk is passed on only after it is authenticated.
 In and out: all calls block, so an event loop makes them from threads.
 """
@@ -27,10 +27,12 @@ from kvp2p.core.data.entry import (
     make_object_id,
     row_value_at,
 )
-from kvp2p.core.data.operations import Put
+from kvp2p.core.data.log_entry import Tail
+from kvp2p.core.data.operations import Outcome, Put, Tokens
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
-from kvp2p.core.ids import version_ms
-from kvp2p.core.limits import CHUNK_BYTES
+from kvp2p.core.ids import VERSION_ZERO, version_ms, version_term
+from kvp2p.core.limits import CHUNK_BYTES, LEADER_SKEW_MS_MAX
+from kvp2p.core.transaction.judge import WriteGroup, judge
 from kvp2p.core.transaction.system_state import bucket_of
 from kvp2p.server.bucket.object_store import ObjectStoreBucket, directory_of
 from kvp2p.store.lmdb_store import LmdbStore
@@ -39,6 +41,7 @@ from kvp2p.store.reads.large_values import read_chunk
 
 # An object store may answer a few requests with 500 or 503, or close an idle connection. Guesses.
 _PAUSES_SECONDS: Final = (0.02, 0.2)
+_MARKER_SECONDS: Final = 10.0  # between two checks that an object store has the marker; guess
 _NO_BUCKET: Final = "the cluster has no bucket; run `kvp2p bucket set`"
 
 
@@ -62,6 +65,7 @@ class BucketObjects:
 
     def __init__(self, store: LmdbStore) -> None:
         self._store = store
+        self._marker = ("", 0.0)  # the one that was last found, and until when that counts
         self.bucket_at: Callable[[str], ObjectStoreBucket] = lru_cache(maxsize=1)(ObjectStoreBucket)
 
     def upload(self, put: Put, clock_ms: int, deadline: float) -> UploadedObject:
@@ -82,21 +86,47 @@ class BucketObjects:
                 content += cipher.encrypt(index, chunk)
         stored = ValueObject(chunks, epoch, make_object_id(uploaded_ms, os.urandom(10)), key)
         bucket, name = self.bucket_at(row.url), object_name(cluster, epoch, stored.id)
-        directory = directory_of(row.url)
-        if directory is not None and not os.path.exists(directory / row.marker):  # noqa: PTH110
-            # It may be an empty mount point. No other member would find the object.
-            raise BucketRefused(
-                f"{directory} lacks the file {row.marker}. All members need the same directory: "
-                "mount it. If it is the right one, run `kvp2p bucket set` again"
-            )
         pauses = iter(_PAUSES_SECONDS)
         while True:
             try:
+                self._require_marker(bucket, row.marker)
                 bucket.put(name, content, is_awaited=True)
             except BucketError as error:
                 _pause_or_raise(error, pauses, deadline)
             else:
                 return UploadedObject(bucket, name, stored)
+
+    def _require_marker(self, bucket: ObjectStoreBucket, marker: str) -> None:
+        """Raise BucketError unless this member sees the same bucket as the others.
+
+        It may have another endpoint, or an empty mount point. A directory is checked each time.
+        """
+        found, until = self._marker
+        if found == marker and time.monotonic() < until and directory_of(bucket.url) is None:
+            return
+        if bucket.get(marker, 0) is None:
+            raise BucketRefused(
+                f"{bucket.url} lacks the object {marker}, so this member may see another bucket "
+                "than the others. Check its mounts and AWS_ENDPOINT_URL. If the object was "
+                "deleted, create an empty one of that name"
+            )
+        self._marker = marker, time.monotonic() + _MARKER_SECONDS
+
+    def condition_refusal(self, put: Put, tokens: Tokens, clock_ms: int) -> Outcome | None:
+        """Return the refusal if the condition of a put fails in this store.
+
+        It must also fail a little later, because the leader's clock may be ahead.
+        """
+        small = put._replace(value=b"", is_chunked=False)
+        with self._store.read() as txn:
+            if not txn.bootstrapped or txn.uncovered != VERSION_ZERO:
+                return None
+            head = (version_term(txn.position), Tail(txn.position), ((small,),))
+            now, later = (
+                judge(txn, WriteGroup(*head, clock_ms + ahead_ms, tokens=(tokens,))).outcomes[0]
+                for ahead_ms in (0, LEADER_SKEW_MS_MAX)
+            )
+        return now if now == later and now.code == "precondition_failed" else None
 
     def download(self, row: bytes) -> Generator[tuple[bytes, bytes]]:
         """Yield the chunks of a row's object while they arrive, each decrypted and encrypted.

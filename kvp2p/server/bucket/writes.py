@@ -31,7 +31,7 @@ from kvp2p.core.data.operations import (
     not_applied,
     write_bytes,
 )
-from kvp2p.core.errors import BucketError, RemoteProtocolError, StoreCorrupt
+from kvp2p.core.errors import BucketError, RemoteProtocolError, StoreError
 from kvp2p.core.limits import (
     BUCKET_UPLOAD_BYTES_MAX,
     BUCKET_UPLOADS_MAX,
@@ -124,7 +124,9 @@ class BucketWrites:
         self.open_writes += 1
         self._open_bytes += size
         try:
-            outcome = await self._upload_all(operations, uploaded, deadline_ns / 1e9)
+            outcome = await self._condition_refusal(
+                operations, tokens, deadline_ns
+            ) or await self._upload_all(operations, uploaded, deadline_ns / 1e9)
             if outcome is None:
                 named = (_naming(one, uploaded.get(at)) for at, one in enumerate(operations))
                 outcome = await submit(tuple(named))
@@ -136,6 +138,25 @@ class BucketWrites:
             self.open_writes -= 1
             self._open_bytes -= size
         return outcome
+
+    async def _condition_refusal(
+        self, operations: tuple[Operation, ...], tokens: Tokens, deadline_ns: int
+    ) -> Outcome | None:
+        """Refuse a put before its upload, if its condition fails in a linearizable read."""
+        put = operations[0]
+        if len(operations) > 1 or not isinstance(put, Put) or not put.condition:
+            return None
+
+        def refusal() -> Outcome | None:
+            with suppress(StoreError):
+                return self._objects.condition_refusal(put, tokens, int(self._clock_s() * 1_000))
+            return None
+
+        if refusal() is None:
+            return None
+        left_ms = max(0, deadline_ns - time.monotonic_ns()) // 1_000_000
+        read = await self._node.read_index(left_ms)
+        return refusal() if read.ending is Ending.ACKED else not_applied(read.code, read.message)
 
     async def _upload_all(
         self,
@@ -187,7 +208,7 @@ class BucketWrites:
             except BucketError as error:
                 self._warnings.warn("value_not_uploaded", "request_failed", detail=str(error))
                 results.append(_FAILED)
-            except StoreCorrupt:
+            except StoreError:
                 results.append(_CHUNKS_LOST)
             finally:
                 self._memory.release(size)

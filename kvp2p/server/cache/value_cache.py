@@ -4,7 +4,8 @@ Decides: when a value is fetched, and whether it passes through a file or throug
 Keeps true
 * B6: a chunk is written only if it matches the hash in its row.
 * All readers of a value share one fetch. Each reads from the file at its own speed.
-* I9: the readers, and the bytes in memory, are limited. A fetch ends if a chunk takes too long.
+* I9: the readers, the fetches and the bytes in memory, are limited. A fetch ends if a chunk takes
+  too long.
 In and out: the requests of `store/reads/cached_values.py` in, file descriptors out. A `ValueSource`
 brings the chunks: the bucket on a member, and other nodes on an edge.
 """
@@ -21,14 +22,16 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 import trio
 
 from kvp2p.core.data.entry import chunk_id, row_checksum_holds
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import StoreCorrupt, StoreError, ValueUnavailable
-from kvp2p.core.ids import EpochId, Version
+from kvp2p.core.ids import EpochId, NamespaceId, Version
 from kvp2p.core.limits import (
+    CACHE_FETCHES_MAX,
     CACHE_MEMORY_BYTES_MAX,
     CACHE_READERS_MAX,
     CACHE_WAIT_SECONDS,
@@ -57,6 +60,7 @@ _STEP_ITEMS: Final = 256  # positions or files, after which other tasks run
 _REFRESHES_MAX: Final = 4  # at a time
 _REFRESH_ATTEMPTS_MAX: Final = 30
 _REFRESH_PAUSE_SECONDS: Final = 2.0
+_NO_SLOT: Final = "other fetches, which are slow, have taken all the time"
 _NO_MEMORY: Final = "too many values pass through its memory, because the cache has no room"
 _Followed = tuple[EpochId, Version]
 
@@ -97,7 +101,7 @@ class Fetch:
         self.at, self.row, self.cipher = at, row, ValueCipher.of(row)
         self.name, self.begin = file_name(at, row), partial(begin, self)
         self.memory_bytes = 0  # if its file is not on the disk
-        self.waits_for_memory = False
+        self.obstacle = ""  # why it waits, unless it waits for its source
         self.added = 0  # chunks
         self.ready = 0  # chunks that readers may know of
         self.file = -1
@@ -182,6 +186,8 @@ class ValueCache:
         self.files = CacheFiles(directory / CACHE_DIRECTORY, bytes_max)
         self._store, self._source, self._source_name = store, source, source_name
         self._fetches: dict[str, Fetch] = {}  # by the name of the file
+        self._fetching = trio.Semaphore(CACHE_FETCHES_MAX)
+        self._namespaces = WeakValueDictionary[NamespaceId, trio.Semaphore]()
         self._memory = ByteBudget(CACHE_MEMORY_BYTES_MAX)
         self._readers = trio.Semaphore(CACHE_READERS_MAX)
         self._is_scanned = trio.Event()
@@ -305,15 +311,20 @@ class ValueCache:
         """Return why the value has not arrived, or ""."""
         try:
             with fetch.scope:
-                await self._source(fetch)
+                # So the slow values of one namespace leave room for the others.
+                own = self._namespaces.setdefault(
+                    fetch.at[0], trio.Semaphore(CACHE_FETCHES_MAX // 2)
+                )
+                fetch.obstacle = _NO_SLOT
+                async with own, self._fetching:
+                    fetch.obstacle = ""
+                    await self._source(fetch)
         except ValueUnavailable as error:
             return error.reason
         except OSError as error:
             self.files.note_error(error)
             return f"its cache cannot be written ({error.strerror})"
-        if fetch.waits_for_memory:
-            return _NO_MEMORY
-        return "" if fetch.is_whole else f"{self._source_name} does not answer"
+        return "" if fetch.is_whole else fetch.obstacle or f"{self._source_name} does not answer"
 
     async def _open_file(self, fetch: Fetch) -> None:
         size, file = fetch.cipher.object_bytes, None
@@ -324,9 +335,9 @@ class ValueCache:
         if self.is_scanned and self._cacheable_row(fetch.at) == fetch.row:
             file = self.files.create(fetch.name, fetch.at, size)
         if file is None:
-            fetch.waits_for_memory = True
+            fetch.obstacle = _NO_MEMORY
             await self._memory.take(size)
-            fetch.waits_for_memory, fetch.memory_bytes = False, size
+            fetch.obstacle, fetch.memory_bytes = "", size
             file = os.memfd_create("kvp2p value")
         fetch.file = file
 

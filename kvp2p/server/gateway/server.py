@@ -28,7 +28,7 @@ import structlog
 import trio
 
 from kvp2p.core.errors import StoreError
-from kvp2p.core.limits import HTTP_ACCEPTS_MAX, UPLOADS_MAX
+from kvp2p.core.limits import EDGE_UPLOADS_MAX, HTTP_ACCEPTS_MAX, UPLOADS_MAX
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.audit.audit_log import AuditLog
@@ -126,7 +126,11 @@ class Gateway:
         self._history = HistoryHandler(view, values, audit.file_with_writes)
         bucket_writes = LargeWriteQueue(active_bytes_max(config.gateways))
         wait_ms = settings.min_version_wait_ms
-        submitter = Submitter(batch, node, pauses, bucket_writes)
+        # A token gets half of these. So it cannot take all uploads that an edge has at its member.
+        bucket_uploads = EDGE_UPLOADS_MAX if replica.is_edge else UPLOADS_MAX // 2
+        submitter = Submitter(
+            batch, node, pauses, bucket_writes, max(2, bucket_uploads // config.gateways)
+        )
         router = Router(
             config,
             DataPortGuard(view, RequestPolicy(self._rules, audit)),

@@ -42,6 +42,7 @@ class Submitter:
     node: NodeClient
     pauses: PauseDetector
     bucket_writes: LargeWriteQueue
+    bucket_uploads_max: int
 
     def handler(self, operation_of: Callable[[Exchange], Operation]) -> Callable[[Exchange], None]:
         """Return a handler for requests that have one operation."""
@@ -54,7 +55,7 @@ class Submitter:
             if upload is not None:
                 exchange.operation_of = operation_of
                 if exchange.to_bucket and isinstance(upload, Upload):
-                    upload.send_to_bucket(self.bucket_writes)
+                    upload.send_to_bucket(self.bucket_writes, self.bucket_uploads_max)
                 upload.begin()
             elif exchange.to_bucket:
                 exchange.held_write = partial(self._submit_held, exchange, operation)

@@ -150,12 +150,12 @@ class Upload:
 
     # --- to the node
 
-    def send_to_bucket(self, bucket_writes: LargeWriteQueue) -> None:
-        """Use another queue, and half of the uploads. So a slow bucket stops no local value.
+    def send_to_bucket(self, bucket_writes: LargeWriteQueue, uploads_max: int) -> None:
+        """Use another queue, and fewer uploads. So a slow bucket stops no local value.
 
         Call this before `begin`.
         """
-        self._large_writes, self._uploads_max = bucket_writes, self._uploads_max // 2
+        self._large_writes, self._uploads_max = bucket_writes, uploads_max
 
     def begin(self) -> None:
         """Begin the upload at the node. From now on chunks can be sent."""

@@ -41,7 +41,6 @@ from kvp2p.core.edges.events import (
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import StoreFull, ValueUnavailable
 from kvp2p.core.ids import Now, Version
-from kvp2p.core.limits import CACHE_FETCHES_MAX
 from kvp2p.core.machine.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
 from kvp2p.net.clocks import MONOTONIC_CLOCK, WallClock
 from kvp2p.net.edge_links import EdgeLinks
@@ -78,7 +77,6 @@ class EdgeDriver:
         self._inbox: deque[EdgeEvent] = deque()
         self._callbacks: dict[int, OutcomeCallback] = {}
         self._fetches: dict[int, trio.MemorySendChannel[Fetched]] = {}
-        self._fetching = trio.Semaphore(CACHE_FETCHES_MAX)
         self._numbers = count(1)  # of requests, uploads and fetches
         self._alarm = trio.CancelScope()  # its deadline wakes `run`
         self._failure: Exception | None = None
@@ -128,22 +126,21 @@ class EdgeDriver:
 
     async def fetch(self, fetch: Fetch) -> None:
         """Bring a value from other nodes into the cache. This is a `ValueSource`."""
-        async with self._fetching:
-            number = next(self._numbers)
-            # It holds one value at most, and one chunk unless `begin` has to wait.
-            self._fetches[number], chunks = trio.open_memory_channel[Fetched](math.inf)
-            try:
-                self.handle(FetchValue(number, fetch.at, fetch.row))
-                while not fetch.is_whole:
-                    fetched = await chunks.receive()
-                    if fetched.failure:
-                        raise ValueUnavailable(fetched.failure)
-                    if not fetch.added:
-                        await fetch.begin()
-                    fetch.add(fetched.content)
-            finally:
-                self.handle(EndFetch(number))
-                del self._fetches[number]
+        number = next(self._numbers)
+        # It holds one value at most, and one chunk unless `begin` has to wait.
+        self._fetches[number], chunks = trio.open_memory_channel[Fetched](math.inf)
+        try:
+            self.handle(FetchValue(number, fetch.at, fetch.row))
+            while not fetch.is_whole:
+                fetched = await chunks.receive()
+                if fetched.failure:
+                    raise ValueUnavailable(fetched.failure)
+                if not fetch.added:
+                    await fetch.begin()
+                fetch.add(fetched.content)
+        finally:
+            self.handle(EndFetch(number))
+            del self._fetches[number]
 
     def _register(self, callback: OutcomeCallback) -> int:
         request = next(self._numbers)

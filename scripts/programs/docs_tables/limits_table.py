@@ -70,6 +70,7 @@ SECTIONS: Final = {
         "HTTP_LARGE_WRITE_BYTES_MAX": "large values that are being written",
         "BULK_BYTES_HELD_MAX": "bodies of bulk writes in memory",
         "BUCKET_WRITES_MAX": "writes that wait for the bucket",
+        "CACHE_FETCHES_MAX": "fetches of values that are not cached; half for one namespace",
         "CACHE_VALUES_MAX": "values in the cache",
         "CACHE_MEMORY_BYTES_MAX": "values that are being read, and have no room in the cache",
         "WRITE_QUEUE_MAX": "writes that wait at the leader",

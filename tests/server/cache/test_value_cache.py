@@ -18,7 +18,7 @@ from kvp2p.core.data.log_entry import entry_of
 from kvp2p.core.data.operations import CreateNamespace, Delete
 from kvp2p.core.errors import StoreError, ValueUnavailable
 from kvp2p.core.ids import moved_version, version_stamp
-from kvp2p.core.limits import CACHE_FREE_BYTES_MIN, CHUNK_BYTES
+from kvp2p.core.limits import CACHE_FETCHES_MAX, CACHE_FREE_BYTES_MIN, CHUNK_BYTES
 from kvp2p.core.transaction.batches import ApplyBatch
 from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.cache.value_cache import Fetch, ValueCache
@@ -212,6 +212,19 @@ async def test_misses_that_hang_do_not_flush_the_cache(
     for read in reads:
         read.close()
     assert sum(not node.file(key).exists() for key in hot) <= lost_max
+
+
+async def test_slow_fetches_of_one_namespace_leave_room_for_another(node: Node) -> None:
+    value, slow = node.put(b"small"), [b"%d" % one for one in range(CACHE_FETCHES_MAX)]
+    node.put(b"large", LARGE)
+    node.chunks_allowed = 1
+    async with node.running(), trio.open_nursery() as nursery:
+        for key in slow:
+            nursery.start_soon(node.reads.whole, (NAMESPACES[1], key), node.rows[b"large"])
+        await until(lambda: node.cache.samples().fetches_total == len(slow))
+        assert await node.read(b"small") == value
+        assert len(node.fetched) == len(slow) // 2 + 1
+        nursery.cancel_scope.cancel()
 
 
 async def test_number_of_files_is_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -40,7 +40,7 @@ def progress_in(directory: Path) -> BucketProgress:
 
 
 def files_in(folder: Path) -> dict[Path, bytes]:
-    return {one: one.read_bytes() for one in folder.rglob("*") if one.is_file()}
+    return {one: one.read_bytes() for one in folder.rglob("*/*") if one.is_file()}
 
 
 def values_at(client: Client) -> dict[str, bytes | None]:
@@ -105,8 +105,9 @@ def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_f
     (bucket := directory / "bucket").mkdir()
     with edge_cluster(directory) as cluster:
         member, admin = cluster.member, cluster.admin
-        row = bucket_put(BucketRow(bucket.as_uri(), keep_s=1), None)  # no route allows so little
-        submit(member.directory, row)
+        (bucket / "marker").touch()
+        row = BucketRow(bucket.as_uri(), keep_s=1, marker="marker")  # no route allows so little
+        submit(member.directory, bucket_put(row, None))
         admin.admin("PUT", f"/namespaces/{cluster.menu}/storage", {"storage": "bucket"})
         admin.put("menu", "inline", bytes(20_000))
         (replaced,) = files_in(bucket)
@@ -123,7 +124,7 @@ def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_f
         backup, restored = str(directory / "backup"), directory / "copy"
         assert member.command("backup", str(member.directory), backup).returncode == 0
     assert member.command("restore", "--lead-alone", backup, str(restored)).returncode == 0
-    (original,) = bucket.iterdir()
+    (original,) = bucket.glob("*-*")
     copy = Served(restored, member.token)
     copy.start()
     try:

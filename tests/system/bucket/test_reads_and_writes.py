@@ -112,6 +112,8 @@ def test_only_a_miss_and_a_write_of_an_object_need_the_bucket(node: Node) -> Non
         same = {"If-None-Match": head.headers["ETag"]}
         assert http.get("/v1/menu/down/miss", headers=same).status_code == 304
         assert http.get("/v1/menu/down/absent").status_code == 404
+        taken = http.put("/v1/menu/down/miss", content=value, headers={"If-None-Match": "*"})
+        assert (taken.status_code, taken.headers["ETag"]) == (412, head.headers["ETag"])
         assert len(http.get("/v1/menu?prefix=down/").json()["keys"]) == 2
         assert http.get("/v1/menu/down/hit").content == value
         with http.stream("GET", "/v1/menu?watch&prefix=down/miss&values") as events:
@@ -231,12 +233,18 @@ def test_reader_gets_the_newer_value_if_the_one_that_it_waits_for_is_lost(node: 
 
 
 def test_refused_write_leaves_no_object(node: Node) -> None:
-    node.put("taken", b"small")
+    before, too_soon = node.objects(), {"KV-Expires-At": "1"}
+    refused = node.http.put("/v1/menu/refused", content=bytes(50_000), headers=too_soon)
+    assert refused.json()["error"]["code"] == "bad_expiry"
+    wait_until(lambda: node.objects() <= before)
+
+
+def test_put_whose_condition_is_met_is_uploaded(node: Node) -> None:
     before, condition = node.objects(), {"If-None-Match": "*"}
-    assert (
-        node.http.put("/v1/menu/taken", content=bytes(50_000), headers=condition).status_code == 412
-    )
-    wait_until(lambda: node.objects() == before)
+    for _ in range(2):
+        stored = node.http.put("/v1/menu/conditional", content=bytes(20_000), headers=condition)
+        condition = {"If-Match": stored.raise_for_status().headers["ETag"]}
+    assert len(node.objects() - before) == 2
 
 
 @pytest.mark.parametrize("size", [20_000, 100_000])

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,15 +15,20 @@ import httpx
 import pytest
 
 from kvp2p import Replica
-from kvp2p.core.data.bucket_row import object_names
+from kvp2p.core.data.bucket_row import BucketRow, bucket_put, object_names
 from kvp2p.core.data.entry import decode_object, row_value_at
-from kvp2p.core.errors import ObjectDamaged
+from kvp2p.core.data.operations import Put
+from kvp2p.core.errors import BucketRefused, ObjectDamaged
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.server.bucket.object_store import ObjectStoreBucket
+from kvp2p.server.bucket.objects import BucketObjects
+from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
 from scripts.programs.cluster.bucket import object_rows, set_storage
 from scripts.programs.cluster.seaweedfs import BUCKET, READER, SeaweedFs
 from scripts.programs.cluster.signals import stop_cluster
+from tests.core.harness import SPACE
+from tests.store.batches import IDENTITY, write
 from tests.system.cluster.rig import Cluster
 from tests.waiting import WAIT_S, wait_until
 
@@ -180,6 +186,18 @@ def test_killed_store_fails_only_misses_and_uploads(shop: Shop, s3_server: Seawe
         s3_server.start()
     assert shop.read(uncached) == (200, LARGE)
     assert shop.read(shop.store(SMALL)) == (200, SMALL)
+
+
+@pytest.mark.usefixtures("s3_server")
+def test_bucket_without_the_marker_gets_no_object(tmp_path: Path) -> None:
+    with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
+        url = f"{BUCKET}/seen-by-another-member"
+        write(store, bucket_put(BucketRow(url, marker="marker"), None))
+        upload = partial(BucketObjects(store).upload, Put(SPACE, b"key", b"value"), 0, 0)
+        with pytest.raises(BucketRefused, match="may see another bucket"):
+            upload()
+        ObjectStoreBucket(url).put("marker", b"")
+        assert upload().name
 
 
 def test_server_copies_the_first_object_that_exists_and_keeps_an_earlier_copy() -> None:
