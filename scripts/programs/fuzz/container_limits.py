@@ -103,6 +103,7 @@ LIMITS: Final[dict[str, int]] = {
     "Log._voters": _TAIL_MAX,
     "Follower._early": _TAIL_MAX,
     "Election._votes": PEERS_MAX + 1,
+    "_Fetch.asked": PEERS_MAX,
     "Replication.progress": ROSTER_ROWS_MAX,
     "Replication._sent_early": TAIL_ENTRIES_MAX,
     "Replication._unpushed": _TAIL_MAX,

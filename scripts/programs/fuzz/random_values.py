@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from random import Random
-from typing import Final, TypeVar
+from typing import Final, TypeGuard, TypeVar
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
@@ -234,7 +234,7 @@ class ValueGenerator:
         operations = [self._operation() for _ in range(self.one_of(0, 1, 1, 1, 2, 3))]
         share = self.one_of(0.0, 0.0, 0.5, 1.0)  # only a write that is all atomic is valid
         return tuple(
-            one._replace(is_atomic=self.chance(share)) if isinstance(one, Put | Delete) else one
+            one._replace(is_atomic=self.chance(share)) if _may_be_atomic(one) else one
             for one in operations
         )
 
@@ -285,3 +285,10 @@ class ValueGenerator:
             is_chunked=kind is Kind.CHUNKED,
             is_object=kind is Kind.OBJECT,
         )
+
+
+def _may_be_atomic(operation: Operation) -> TypeGuard[Put | Delete]:
+    """No message can carry an atomic put of chunks or of an object."""
+    if isinstance(operation, Put):
+        return not (operation.is_chunked or operation.is_object)
+    return isinstance(operation, Delete)
