@@ -286,7 +286,7 @@ groups:
           summary: "{{ $labels.instance }} cannot fetch values that are not in its cache"
           description: >-
             Such reads get 503. The log of the node gives the reason. If the bucket answers, run
-            `kvp2p scrub --bucket`: it lists the keys whose objects are missing or damaged.
+            `kvp2p scrub DIR --bucket`: it lists the keys whose objects are missing or damaged.
 
       - alert: Kvp2pUploadsFail
         expr: increase(kvp2p_bucket_failed_uploads_total[2m]) > 0

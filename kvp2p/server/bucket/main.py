@@ -10,6 +10,7 @@ both listeners open, so requests wait there during a start. `run` returns after 
 from __future__ import annotations
 
 import gc
+import importlib
 import socket
 from functools import partial
 from typing import Final
@@ -44,6 +45,7 @@ def run(
     """Serve both listeners. The working directory must be the node's data directory."""
     with Replica(config.directory) as replica:
         process.show_in_ps(replica.node_name)
+        importlib.import_module("obstore.store")  # now, and not while the first client waits
         gc.freeze()
         trio.run(_serve, config, process, replica, writes, reads)
 

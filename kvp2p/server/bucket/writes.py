@@ -143,8 +143,8 @@ class BucketWrites:
         self, operations: tuple[Operation, ...], tokens: Tokens, deadline_ns: int
     ) -> Outcome | None:
         """Refuse a put before its upload, if its condition fails in a linearizable read."""
-        put = operations[0]
-        if len(operations) > 1 or not isinstance(put, Put) or not put.condition:
+        put = operations[0] if len(operations) == 1 else None
+        if not isinstance(put, Put) or not put.condition:
             return None
 
         def refusal() -> Outcome | None:

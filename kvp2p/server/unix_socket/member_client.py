@@ -10,6 +10,7 @@ In and out: as for `NodeClient`.
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 import trio
 
@@ -17,6 +18,8 @@ from kvp2p.core.data.operations import goes_to_bucket
 from kvp2p.server.config import BUCKET_SOCKET_FILE
 from kvp2p.server.unix_socket.messages import SubmitWrite
 from kvp2p.server.unix_socket.node_client import NodeClient, PendingRequest
+
+_START_MS_MAX: Final = 15_000  # guess: for a machine that is very busy
 
 
 def client_for_writes(path: str, role: str, *, is_edge: bool) -> NodeClient:
@@ -43,6 +46,10 @@ class MemberClient(NodeClient):
         async with trio.open_nursery() as nursery:
             await nursery.start(self._bucket.run)
             await super().run(task_status)
+
+    async def wait_for_bucket_process(self) -> None:
+        """Wait until the bucket process answers, for a limited time. It may be starting."""
+        await self._bucket.read_index(_START_MS_MAX)
 
     def _enqueue(self, request: PendingRequest) -> None:
         message = request.message

@@ -29,6 +29,7 @@ class Node:
         self.cluster, self.bucket, self.http = cluster, bucket, http
         self.rest = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{cluster.menu}"
         cluster.admin.admin("PUT", "/bucket", {"url": bucket.as_uri()})
+        assert cluster.member.pids()["bucket"], "the route waits for this process"
         self.set_storage(cluster.menu, "bucket")
 
     def set_storage(self, namespace: str, storage: str) -> None:

@@ -51,6 +51,7 @@ from kvp2p.server.api.admin.cluster import parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded
 from kvp2p.server.api.json_responses import json_response, read_object
+from kvp2p.server.unix_socket.member_client import MemberClient
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
@@ -114,6 +115,8 @@ class AdminBucket:
             await write_row(request, self._replica, self._node, changed)
         except ArchiveError as error:
             raise RequestError("bad_bucket", str(error)) from error
+        if isinstance(self._node, MemberClient):  # or its start would use up a write's deadline
+            await self._node.wait_for_bucket_process()
         return json_response({"bucket": bucket_status(self._replica)})
 
     async def change_storage(self, request: Request) -> Response:
