@@ -12,6 +12,7 @@ import random
 import shutil
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -21,7 +22,6 @@ from scripts.programs.chaos.fault_plan import Strike
 from scripts.programs.chaos.target_cluster import (
     OBJECTS,
     READY_SECONDS,
-    SPAWN_SECONDS,
     Effect,
     TargetCluster,
     in_thread,
@@ -70,8 +70,13 @@ async def _hold(target: TargetCluster, strike: Strike) -> Effect:
 async def damage_cache(target: TargetCluster, strike: Strike) -> Effect:
     """Change, cut, swap or delete each file of a cache. Sometimes delete its directory, too."""
     node, draw = target.node(strike.nodes[0]), random.Random(strike.at_s)
-    await target.until(lambda: bool(cache_files(node)), SPAWN_SECONDS)
-    paths = cache_files(node)
+    paths: list[Path] = []
+
+    def finds_files() -> bool:
+        paths[:] = cache_files(node)  # a second listing could be empty again
+        return bool(paths)
+
+    await target.until(finds_files, READY_SECONDS)  # the object store may be starting
     for path in paths:
         with suppress(FileNotFoundError), path.open("r+b") as file:  # it may have been evicted
             at = draw.randrange(1 + file.seek(0, os.SEEK_END))
