@@ -86,7 +86,7 @@ def change(
 def status(session: Session) -> None:
     """Show the bucket, what the last sweep has found in it, and the namespaces that use it.
 
-    Exit codes: 0 it works; 1 there is none, or a sweep, a copy or a move is stuck.
+    Exit codes: 0 it works; 1 no bucket is set, or a sweep, a copy or a move is stuck.
 
     Example:
       kvp2p bucket status

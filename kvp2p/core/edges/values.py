@@ -1,6 +1,6 @@
 """Fetches the values that the cache of an edge misses.
 
-Decides: whom the edge asks, for how long, and how many slices may be on their way.
+Decides: which source the edge asks, for how long, and how many slices may be on their way.
 1. It asks its upstream, which fetches the value itself if necessary. So a value crosses the uplink
    of a site once.
 2. Then it asks its other neighbours, which answer only from what they have. So requests form no

@@ -23,7 +23,7 @@ from kvp2p.core.errors import ValueUnavailable
 from kvp2p.core.limits import EDGE_SLICES_MAX, SLICES_WAITING_MAX
 from kvp2p.server.cache.reads import CacheRead, CacheReads
 
-_WAIT_SECONDS: Final = 0.25  # then the edge is told to ask again, and the fetch goes on; guess
+_WAIT_SECONDS: Final = 0.25  # then the edge gets an empty slice, and asks again; guess
 
 
 class SliceServer:
