@@ -100,6 +100,7 @@ AUDIT_SEARCHES_MAX: Final = 8  # that wait in one gateway; each takes up to 0.2 
 # --- Limits of tokens
 
 TOKEN_ADDRESSES_MAX: Final = 100  # address ranges of a token; guess
+TOKEN_PREFIXES_MAX: Final = 16  # key prefixes of a token; guess
 TOKEN_ANCESTORS_MAX: Final = 32  # the parent of a token, its parent, and so on; guess
 # The greatest limits that a token can have. They are far above what a node can do.
 TOKEN_REQUESTS_PER_SECOND_MAX: Final = 1_000_000

@@ -46,11 +46,14 @@ def create(
     session: Session,
     name: Annotated[str, typer.Argument(help="Name of the token.")],
     permission: Annotated[
-        list[str], typer.Option("--permission", "-p", help="read, write or admin. Repeatable.")
+        list[str], typer.Option("--permission", "-p", help="One of those above. Repeatable.")
     ],
     namespace: Annotated[
         list[str] | None,
         typer.Option("--namespace", "-n", help="Limit the token to this namespace. Repeatable."),
+    ] = None,
+    prefix: Annotated[
+        list[str] | None, typer.Option(help="Limit the token to keys with this prefix. Repeatable.")
     ] = None,
     account: Annotated[str | None, typer.Option(help="Account id. [default: your own]")] = None,
     expires_in: Annotated[
@@ -83,9 +86,10 @@ def create(
 ) -> None:
     """Create a token and print it. It cannot be shown again.
 
-    read   get and list keys, read metrics
-    write  put and delete keys; does not include read
-    admin  all of this, and namespaces, tokens and status
+    read      get and list keys, read metrics
+    write     put and delete keys; does not include read
+    metrics   read /metrics, and no key
+    admin     all of this, and namespaces, tokens and status
 
     A token that is limited to namespaces cannot administer the cluster.
 
@@ -95,13 +99,15 @@ def create(
     Examples:
       kvp2p token create web -p read -n settings
       kvp2p token create worker -p read -p write --expires-in 86400
-      kvp2p token create prometheus -p read
+      kvp2p token create prometheus -p metrics
+      kvp2p token create till-7 -p read -p write -n orders --prefix till-7/
       kvp2p token create shop -p read --requests-per-second 100 --address 10.0.0.0/8
     """
     document = {
         "name": name,
         "permissions": sorted(set(permission)),
         "namespaces": namespace or None,
+        "prefixes": prefix or None,
         "account": account,
         "expires_at": None if expires_in is None else int(time.time()) + expires_in,
         "requests_per_second": requests_per_second,
@@ -294,9 +300,10 @@ def _parent(token: TokenInfo, *, is_brief: bool) -> str:
 
 
 def _limits(token: TokenInfo) -> str:
-    """Return the limits and address ranges of a token, or "none"."""
+    """Return the limits, prefixes and address ranges of a token, or "none"."""
     rates = {"requests": token.requests_per_second, "bytes": token.bytes_per_second}
     texts = [f"{rate} {unit}/s" for unit, rate in rates.items() if rate]
+    texts += [f"prefix {one!r}" for one in token.prefixes]
     return ",".join(texts + token.addresses) or "none"
 
 

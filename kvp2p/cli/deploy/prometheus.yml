@@ -1,7 +1,7 @@
 # Lets Prometheus scrape a cluster of three nodes, and evaluate the alerts. Put beside this file:
 #
 #     kvp2p deploy alerts.yml > alerts.yml
-#     (umask 077; kvp2p token create prometheus --permission read > kvp2p.token)
+#     (umask 077; kvp2p token create prometheus --permission metrics > kvp2p.token)
 #     kvp2p cluster ca > kvp2p-ca.pem
 
 global:

@@ -14,7 +14,8 @@ In and out: converts typed values to (key, compact JSON), and back.
                          If the row has an expiry, the namespace is hidden.
     token/{64 hex}       {"id", "name", "account", "permissions", "namespaces", "expires_at",
                           "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?,
-                          "ancestors"?: [[id, requests a second, bytes a second], ...]}
+                          "ancestors"?: [[id, requests a second, bytes a second], ...],
+                          "prefixes"?: [base64, ...]}
                          The 64 digits are the SHA-256 hash of the token.
     account/{32 hex}     {"name", "quota"?: {"bytes"?, "keys"?, "tokens"?, "namespaces"?}}
     leader               {"node", "term"}
@@ -71,6 +72,7 @@ TOKEN_HASH_BYTES = 32
 SETTINGS_KEY = b"settings"
 LEADER_KEY = b"leader"
 VOTERS_KEY = b"voters"
+ALL_KEYS: Final = (b"",)  # as prefixes
 _T = TypeVar("_T")
 _HexId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _HexVoterId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}(/[0-9a-f]{16})?\Z")]
@@ -83,6 +85,7 @@ class Permission(StrEnum):
     READ = "read"
     WRITE = "write"
     ADMIN = "admin"
+    METRICS = "metrics"
 
     __hash__ = str.__hash__  # faster than the hash of Enum; every write computes this hash
 
@@ -169,6 +172,7 @@ class Token:
     bytes_per_second: int = 0
     addresses: tuple[str, ...] = ()
     ancestors: tuple[Ancestor, ...] = ()  # the last one is its parent
+    prefixes: tuple[bytes, ...] = ()  # it may use only keys with one of these. Empty: all keys
 
     def descends_from(self, token_id: str) -> bool:
         """Return whether the token with this id has created this one, or one of its ancestors."""
@@ -179,15 +183,26 @@ class Token:
         """Return whether each request with this token must be checked for limits or addresses."""
         return bool(self.requests_per_second or self.bytes_per_second or self.addresses)
 
+    def allows_key(self, key: bytes) -> bool:
+        """Return whether the token's prefixes cover a key, and so all keys that begin with it."""
+        return not self.prefixes or key.startswith(self.prefixes)
+
     def allows(
-        self, permission: Permission, namespace: NamespaceId | None, account: AccountId | None
+        self,
+        permission: Permission,
+        namespace: NamespaceId | None,
+        account: AccountId | None,
+        keys: Iterable[bytes] = ALL_KEYS,
     ) -> bool:
         """Return whether the token grants a permission on a namespace of an account.
 
         A request about a whole account has no `namespace`. For a request about the whole cluster,
         pass the cluster's first account. Without an `account`, only the permission and the
-        namespace are checked.
+        namespace are checked. `keys` are the keys or prefixes of the request. So a token with
+        prefixes is refused unless the caller names them.
         """
+        if self.prefixes and not all(map(self.allows_key, keys)):
+            return False
         if permission not in self.permissions and Permission.ADMIN not in self.permissions:
             return False
         if account is not None and account != self.account:
@@ -233,6 +248,7 @@ class _TokenValue(Struct, omit_defaults=True):
     bytes_per_second: int = 0
     addresses: tuple[str, ...] = ()
     ancestors: tuple[Ancestor, ...] = ()
+    prefixes: tuple[bytes, ...] = ()
 
 
 class _AccountValue(Struct, omit_defaults=True):
@@ -360,6 +376,7 @@ def encode_token(token: Token) -> tuple[bytes, bytes]:
         token.bytes_per_second,
         token.addresses,
         token.ancestors,
+        token.prefixes,
     )
     return token_key(token.token_hash), encode_value(value)
 
@@ -384,6 +401,7 @@ def decode_token(key: bytes, value: bytes) -> Token:
         row.bytes_per_second,
         row.addresses,
         row.ancestors,
+        row.prefixes,
     )
 
 

@@ -189,7 +189,8 @@ def _check(
     holding: Holding,
     writer: LinkWrites,
 ) -> None:
-    if not all(isinstance(one, Put | Delete) for one in operations):
+    keys = [one.key for one in operations if isinstance(one, Put | Delete)]
+    if len(keys) < len(operations):
         raise RequestError("forbidden", "through an edge, clients can only put and delete keys")
     if any(isinstance(one, Put) and one.is_object for one in operations):
         raise RequestError("forbidden", "only a member can store an object")
@@ -197,7 +198,7 @@ def _check(
         owner = namespace_owner_in(txn.row(SYSTEM_NAMESPACE, namespace_key(namespace)))
         if namespace not in holding.namespaces or owner is None:
             raise RequestError("forbidden", "this edge does not hold the namespace")
-        if not token.allows(Permission.WRITE, namespace, owner):
+        if not token.allows(Permission.WRITE, namespace, owner, keys):
             raise RequestError("forbidden", f"the token {token.name!r} may not write here")
     uploaded = {chunk for _, chunks in writer.uploads.values() for chunk in chunks}
     if not uploaded.issuperset(chunks_of(operations)):

@@ -9,7 +9,7 @@ reads the store.
     path                                      permission  response
     GET    /, /console/...                    none        the console; see `console_files.py`
     GET    /kvp2p.js                          none        the client for browsers
-    GET    /metrics                           read        the metrics of all processes of this node
+    GET    /metrics                           metrics     the metrics of all processes of this node
     GET    /admin/v1/status                   admin       the node's status, and all namespaces
     GET    /admin/v1/cluster                  admin       the status of all nodes, also in words
     GET    /admin/v1/traffic                  admin       reads and writes of the last hour
@@ -263,7 +263,7 @@ class Api:
         # Import prometheus_client only here, because many nodes never get a request for metrics.
         from prometheus_client import CONTENT_TYPE_LATEST
 
-        self._permissions.require_for_node(request, Permission.READ)
+        self._permissions.require_for_node(request, Permission.METRICS)
         samples = await self._query_node("metrics", dict[str, Any])
         samples |= await self.edges.samples()
         with self._replica.view() as view:

@@ -10,15 +10,16 @@ longer (`hand_over`).
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from time import monotonic
 
-from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.data.system_rows import ALL_KEYS, Permission, Token
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.core.transaction.apply import current_ms_of
 from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
-from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.tokens.token_check import TokenChecker, require_keys
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica, View
 
@@ -57,12 +58,21 @@ class CurrentView:
         return self.token_checker.holder(self.view or self.open(), authorization)
 
     def authorize(
-        self, authorization: bytes | None, segment: bytes, permission: Permission
+        self,
+        authorization: bytes | None,
+        segment: bytes,
+        permission: Permission,
+        keys: Iterable[bytes] = ALL_KEYS,
     ) -> NamespaceId:
         """Return the namespace of a request, as `TokenChecker.authorize` does."""
         return self.token_checker.authorize(
-            self.view or self.open(), authorization, segment, permission
+            self.view or self.open(), authorization, segment, permission, keys
         )
+
+    def require_keys(self, authorization: bytes | None, keys: Iterable[bytes]) -> None:
+        """Raise RequestError unless the token of a request may use these keys or prefixes."""
+        if authorization not in self.token_checker.unlimited:
+            require_keys(self.token(authorization), keys)
 
     def hand_over(self) -> None:
         """Give the open view to a stream, which ends it. The next request gets a new view."""

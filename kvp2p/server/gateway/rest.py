@@ -9,9 +9,11 @@ Keeps true:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
@@ -34,6 +36,7 @@ from kvp2p.server.http.cloudflare_rules import (
 from kvp2p.server.http.consistency import require_local
 from kvp2p.server.http.path_decoding import decode_key
 from kvp2p.server.tokens.cloudflare_credentials import namespace_of, require_account, token_of
+from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.store.reads.listing import Page, metadata_of
 
 _LIST_KEYS_MIN: Final = 10
@@ -47,7 +50,9 @@ class RestHandler:
     values: ValueResponses
     delayed: DelayedResponses
 
-    def _namespace(self, exchange: Exchange, permission: Permission) -> NamespaceId:
+    def _namespace(
+        self, exchange: Exchange, permission: Permission, keys: Iterable[bytes]
+    ) -> NamespaceId:
         view, checker = self.view.view or self.view.open(), self.view.token_checker
         fields = exchange.fields
         if fields.has_options:
@@ -57,33 +62,40 @@ class RestHandler:
         if namespace is None:
             token = token_of(checker, view, fields.values)
             require_account(token, exchange.account, exchange.head.split(None, 2)[1])
-            namespace = namespace_of(checker, view, token, exchange.namespace, permission).namespace
-            checker.remember(access, namespace)
+            found = namespace_of(checker, view, token, exchange.namespace, permission, keys)
+            namespace = found.namespace
+            checker.remember(token, access, namespace)
         return namespace
+
+    def _row_key(self, exchange: Exchange, permission: Permission) -> RowKey:
+        namespace, key = self._namespace(exchange, permission, KEYS_LATER), decode_key(exchange.key)
+        self.view.require_keys(exchange.authorization, (key,))
+        return namespace, key
 
     def get(self, exchange: Exchange) -> Response | None:
         """Return a value, without a JSON envelope."""
-        at = self._namespace(exchange, READ), decode_key(exchange.key)
+        at = self._row_key(exchange, READ)
         return self.values.get(exchange, at, _FORMAT)
 
     def metadata(self, exchange: Exchange) -> bytes:
         """Return the metadata of a key, or null if it has none."""
-        namespace, key = self._namespace(exchange, READ), decode_key(exchange.key)
+        namespace, key = self._row_key(exchange, READ)
         row = self.view.open().visible_row(namespace, key)
         return _missing(exchange) if row is None else rest_response(metadata_of(row) or b"null")
 
     def put(self, exchange: Exchange) -> Put:
-        namespace, key = self._namespace(exchange, WRITE), decode_key(exchange.key)
+        namespace, key = self._row_key(exchange, WRITE)
         expires_at, expires_in = expiry_of(read_query(exchange.query), self.view.replica.now)
         metadata = metadata_of_field(exchange.form_metadata)
         return Put(namespace, key, exchange.value(), metadata, expires_at, expires_in=expires_in)
 
     def delete(self, exchange: Exchange) -> Delete:
-        return Delete(self._namespace(exchange, WRITE), decode_key(exchange.key))
+        return Delete(*self._row_key(exchange, WRITE))
 
     def keys(self, exchange: Exchange) -> Response | None:
         """Return a page of keys. The cursor of the last page is "", so clients stop there."""
-        namespace, query = self._namespace(exchange, READ), read_query(exchange.query)
+        namespace, query = self._namespace(exchange, READ, KEYS_LATER), read_query(exchange.query)
+        self.view.require_keys(exchange.authorization, [query.get(b"prefix", b"")])
         limit = whole_number(query, b"limit", LIST_KEYS_MAX) or 0
         if not _LIST_KEYS_MIN <= limit <= LIST_KEYS_MAX:
             bound = f"least {_LIST_KEYS_MIN}" if limit < _LIST_KEYS_MIN else f"most {LIST_KEYS_MAX}"

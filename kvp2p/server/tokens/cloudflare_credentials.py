@@ -8,10 +8,10 @@ RequestError of the `TokenChecker`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from urllib.parse import unquote
 
-from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
+from kvp2p.core.data.system_rows import ALL_KEYS, Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.server.http import cloudflare_errors as errors
 from kvp2p.server.http.cloudflare_errors import CloudflareError
@@ -66,7 +66,12 @@ def logged_namespace(raw_id: bytes) -> str:
 
 
 def namespace_of(
-    checker: TokenChecker, view: View, token: Token, raw_id: bytes, permission: Permission
+    checker: TokenChecker,
+    view: View,
+    token: Token,
+    raw_id: bytes,
+    permission: Permission,
+    keys: Iterable[bytes] = ALL_KEYS,
 ) -> StoredNamespace:
     """Return the namespace with this id, which may contain dashes, if the token may use it."""
     digits = raw_id.replace(b"-", b"")
@@ -78,4 +83,4 @@ def namespace_of(
             "could not parse UUID from request's namespace_id: "
             f"'uuid: incorrect UUID length: {shown}'",
         )
-    return checker.namespace(view, token, digits, permission)
+    return checker.namespace(view, token, digits, permission, keys)

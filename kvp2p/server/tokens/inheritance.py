@@ -2,8 +2,8 @@
 
 Decides: the lifetime, rates, addresses and ancestors of a new token.
 Keeps true: a child never has more than its parent. A limit that the request leaves out is that of
-the parent, and a wider limit is rejected. Permissions and namespaces need no rule here: only a
-token that may do everything in an account can create tokens for it.
+the parent, and a wider limit is rejected. Permissions, namespaces and prefixes need no rule here:
+only a token that may do everything in an account can create tokens for it.
 In and out: the requested token in; the token to store, or RequestError, out.
 
 A token lists all its ancestors, and not only its parent. So it still shares their rates, and is

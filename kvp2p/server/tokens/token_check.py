@@ -4,6 +4,8 @@ Decides: which token a request has, which namespace it means, and whether the to
 Keeps true:
 * A revoked token and a deleted namespace stop working at once. The caches are cleared when the
   state hash of the system namespace changes, which each request checks in its own transaction.
+* A token with prefixes is refused, unless the caller names the `keys` of the request. So a new
+  route is closed for such tokens. Their permissions are not cached.
 * I9. The caches are limited.
 * Until this node has received the tokens of the cluster, every request gets 503 and not 401.
 
@@ -16,7 +18,7 @@ permission for the request, the error is `forbidden`. An edge says `namespace_no
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from typing import Final
 from urllib.parse import unquote
 
@@ -25,6 +27,7 @@ import structlog
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Tokens
 from kvp2p.core.data.system_rows import (
+    ALL_KEYS,
     NAMESPACE_PREFIX,
     TOKEN_PREFIX,
     Permission,
@@ -50,6 +53,8 @@ from kvp2p.store.reads.replica import View
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 
+# In place of the keys of a request: the caller passes them to `require_keys` before it uses them.
+KEYS_LATER: Final = ()
 _NONE_LEFT = "all tokens of this cluster are revoked, so no client can use it or create a token"
 _UNKNOWN: Final = "unknown or revoked token"
 _UNKNOWN_AT_EDGE: Final = f"{_UNKNOWN}. This edge knows only the tokens for its own namespaces"
@@ -82,7 +87,7 @@ class TokenChecker:
         # namespace in the URL, the permission, and for the REST API the account. Requests to a port
         # that was started with --bind-namespace need no header; they have None in its place.
         self.permitted: dict[Hashable, NamespaceId] = {}
-        # The Authorization headers of cached tokens that have no limits, ranges or prefix.
+        # The Authorization headers of cached tokens that have no limits, ranges or prefixes.
         self.unlimited: set[bytes | None] = {None}
 
     def refresh(self, view: View) -> None:
@@ -124,7 +129,7 @@ class TokenChecker:
             if len(self._tokens) >= ACCESS_CACHED_MAX:
                 self._clear()
             self._tokens[authorization] = token
-            if not (token.is_restricted or authorization.startswith(IN_URL)):
+            if not (token.is_restricted or token.prefixes or authorization.startswith(IN_URL)):
                 self.unlimited.add(authorization)
             if token.expires_at:
                 self._first_expiry = min(self._first_expiry or token.expires_at, token.expires_at)
@@ -210,7 +215,12 @@ class TokenChecker:
         return [one for one in table.values() if _sees(token, one)]
 
     def namespace(
-        self, view: View, token: Token, segment: bytes, permission: Permission
+        self,
+        view: View,
+        token: Token,
+        segment: bytes,
+        permission: Permission,
+        keys: Iterable[bytes] = ALL_KEYS,
     ) -> StoredNamespace:
         """Return the namespace that a raw path segment names by its id, or else by its title.
 
@@ -231,12 +241,13 @@ class TokenChecker:
             raise RequestError(
                 "namespace_not_found", f"there is no namespace with the id or title {text[:80]!r}"
             )
-        if not token.allows(permission, found.namespace, found.account):
+        if not token.allows(permission, found.namespace, found.account, KEYS_LATER):
             raise RequestError(
                 "forbidden",
                 f"the token {token.name!r} does not have the permission {permission} "
                 "on this namespace",
             )
+        require_keys(token, keys)
         if self.is_edge and found.namespace in view.transaction.edge_progress.loading:
             raise still_loading(text)
         return found
@@ -261,7 +272,12 @@ class TokenChecker:
         return text if found is None else found.namespace.hex()
 
     def authorize(
-        self, view: View, authorization: bytes | None, segment: bytes, permission: Permission
+        self,
+        view: View,
+        authorization: bytes | None,
+        segment: bytes,
+        permission: Permission,
+        keys: Iterable[bytes] = ALL_KEYS,
     ) -> NamespaceId:
         """Return the namespace of a request after checking the permission, and cache the result.
 
@@ -277,12 +293,14 @@ class TokenChecker:
                 if authorization is None
                 else self.token(view, authorization)
             )
-            found = self.namespace(view, token, segment, permission).namespace
-            self.remember((authorization, segment, permission), found)
+            found = self.namespace(view, token, segment, permission, keys).namespace
+            self.remember(token, (authorization, segment, permission), found)
         return found
 
-    def remember(self, access: Hashable, namespace: NamespaceId) -> None:
+    def remember(self, token: Token, access: Hashable, namespace: NamespaceId) -> None:
         """Cache a granted permission. Its token must have passed `token` in this view."""
+        if token.prefixes:
+            return
         if len(self.permitted) >= ACCESS_CACHED_MAX:
             self.permitted.clear()
         self.permitted[access] = namespace
@@ -329,6 +347,17 @@ class TokenChecker:
                 self._titles[namespace.account, namespace.title] = namespace.namespace
             self._namespaces = table
         return self._namespaces
+
+
+def require_keys(token: Token, keys: Iterable[bytes]) -> None:
+    """Raise RequestError `forbidden` unless a token may use all these keys or prefixes."""
+    if token.prefixes and not all(map(token.allows_key, keys)):
+        shown = " or ".join(repr(one.decode("utf-8", "replace")) for one in token.prefixes)
+        raise RequestError(
+            "forbidden",
+            f"this token is only for keys that begin with {shown[:400]}; "
+            "name such a key or prefix, or use another token",
+        )
 
 
 def member_required(view: View) -> RequestError:

@@ -28,7 +28,7 @@ from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.reads.replica import View
 
 # The start of the `authorization` of a request that has a URL token. No header can contain a line
-# break. So a URL token works only in the URL, where the gateway also checks its prefix.
+# break. So a URL token works only in the URL, where the gateway also checks the route.
 IN_URL: Final = b"\n"
 _START: Final = b"kvu_"
 _SIGNATURE_BYTES: Final = 64  # Ed25519
@@ -73,12 +73,13 @@ class UrlTokenClaims(NamedTuple):
         covered = context(Purpose.URL_TOKEN, txn.identity.cluster, parent.token_hash)
         if not is_signed(key.public_key, covered, self.signature + self._signed_bytes()):
             return None
-        if not parent.allows(Permission.READ, self.namespace, None):
+        if not parent.allows(Permission.READ, self.namespace, None, [self.prefix]):
             return None
         return replace(
             parent,
             permissions=frozenset({Permission.READ}),
             namespaces=frozenset({self.namespace}),
+            prefixes=(self.prefix,) if self.prefix else (),
             expires_at=min(self.expires_at, parent.expires_at or self.expires_at),
         )
 

@@ -26,6 +26,7 @@ SECTIONS: Final = {
         "TOKENS_RESERVED": "of these, tokens that only an admin of the cluster may create",
         "TOKEN_ANCESTORS_MAX": "ancestors of a token",
         "TOKEN_NAME_CHARS_MAX": "the name of a token",
+        "TOKEN_PREFIXES_MAX": "key prefixes of a token",
         "TOKEN_ADDRESSES_MAX": "address ranges of a token",
         "TOKEN_REQUESTS_PER_SECOND_MAX": "`requests_per_second` of a token",
         "TOKEN_BYTES_PER_SECOND_MAX": "`bytes_per_second` of a token",

@@ -211,7 +211,7 @@ def scraping(cluster: Cluster, folder: Path) -> Iterator[httpx.Client]:
     """Run Prometheus as prometheus.yml says, with the cluster's addresses and shorter times."""
     rules = cluster.printed_by("deploy", "alerts.yml")
     (folder / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 1s", rules))
-    token = cluster.printed_by("token", "create", "prometheus", "--permission", "read")
+    token = cluster.printed_by("token", "create", "prometheus", "--permission", "metrics")
     (folder / "kvp2p.token").write_text(token)
     (folder / "kvp2p-ca.pem").write_text(cluster.printed_by("cluster", "ca"))
     targets = {

@@ -4,7 +4,7 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.entry import chunk_id
-from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Put
+from kvp2p.core.data.operations import Delete, DeleteNamespace, Ending, Operation, Put
 from kvp2p.core.data.system_rows import Permission, hash_token
 from kvp2p.core.edges import events
 from kvp2p.core.edges.messages import (
@@ -115,6 +115,15 @@ def test_member_refuses_what_token_or_edge_does_not_permit(
     world.add_token("reader", permissions=frozenset({Permission.READ}))
     assert edge.outcome(edge.write(operation, token=token)).code == code
     assert not world.member.submitted
+
+
+def test_member_checks_each_key_against_the_prefixes_of_the_token() -> None:
+    world, edge = writable()
+    world.add_token("limited", prefixes=(b"k",))
+    for other in (Put(MENU, b"other", b"v"), Delete(MENU, b"other")):
+        assert edge.outcome(edge.write(PUT, other, token=b"limited")).code == "forbidden"
+    assert not world.member.submitted
+    assert edge.outcome(edge.write(PUT, token=b"limited")).ending is Ending.ACKED
 
 
 def test_edge_that_is_not_writable_cannot_write_even_if_it_lies() -> None:

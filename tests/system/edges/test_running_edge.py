@@ -205,6 +205,28 @@ def test_status_and_metrics_show_the_edge(edge: Served, reader: Served) -> None:
     assert not edge.pids().get("publisher")
 
 
+def test_tokens_for_a_prefix_and_for_metrics_have_their_limits_at_an_edge(
+    cluster: EdgeCluster, edge: Served
+) -> None:
+    options = ("-p", "read", "-p", "write", "--prefix", "own/")
+    limited = cluster.member.command("token", "create", "till", *options).stdout.strip()
+    assert "prefix 'own/'" in cluster.member.command("token", "list").stdout
+    metrics = cluster.new_token("metrics")
+    wait_until(lambda: request("GET", edge.url + "/metrics", metrics).status == 200)
+    for method, path, statuses in (
+        ("PUT", "/v1/menu/own/k", [200, 403]),
+        ("GET", "/v1/menu?prefix=own/", [200, 403]),
+        ("PUT", "/v1/menu/early", [403, 403]),
+        ("GET", "/v1/menu/early", [403, 403]),
+        ("GET", "/admin/v1/status", [403, 403]),
+        ("GET", "/metrics", [403, 200]),
+    ):
+        found = [request(method, edge.url + path, one).status for one in (limited, metrics)]
+        assert found == statuses, path
+    with Client(edge.url, limited) as client:
+        assert next(iter(client.watch("menu", "own/"))).key == "own/k"
+
+
 def test_disk_of_a_stolen_edge_has_nothing_but_its_own_namespaces(
     cluster: EdgeCluster, edge: Served
 ) -> None:

@@ -19,9 +19,9 @@ from contextlib import contextmanager
 
 from starlette.requests import Request
 
-from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
+from kvp2p.core.data.system_rows import ALL_KEYS, Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
-from kvp2p.server.tokens.token_check import TokenChecker
+from kvp2p.server.tokens.token_check import TokenChecker, require_keys
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica, View
 
@@ -64,13 +64,17 @@ class ClusterPermissions:
 
         An edge accepts each token that may read, because it must not be shown a mightier one.
         """
+        with self.view_for_any_token(request) as (_, token):
+            if permission is Permission.METRICS and Permission.READ in token.permissions:
+                permission = Permission.READ  # it includes the metrics
         if not self.replica.is_edge:
             return self.require(request, permission)
-        with self.view_for_any_token(request) as (_, token):
-            if token.permissions.isdisjoint({Permission.READ, Permission.ADMIN}):
-                message = f"the token {token.name!r} needs the permission read"
-                raise RequestError("forbidden", message)
-            return token
+        if token.permissions.isdisjoint({permission, Permission.READ, Permission.ADMIN}):
+            needed = Permission.READ if permission is Permission.ADMIN else permission
+            message = f"the token {token.name!r} needs the permission {needed}"
+            raise RequestError("forbidden", message)
+        require_keys(token, ALL_KEYS)
+        return token
 
     def require(self, request: Request, permission: Permission) -> Token:
         """Return the token of a request. Raises RequestError unless it has `permission` on the

@@ -16,6 +16,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Final
 
 from starlette.requests import Request
@@ -38,10 +39,12 @@ from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, parse_id
 from kvp2p.core.limits import (
+    KEY_BYTES_MAX,
     NAMESPACES_PER_ACCOUNT_MAX,
     TOKEN_ANCESTORS_MAX,
     TOKEN_BYTES_PER_SECOND_MAX,
     TOKEN_NAME_CHARS_MAX,
+    TOKEN_PREFIXES_MAX,
     TOKEN_REQUESTS_PER_SECOND_MAX,
     WRITE_DEADLINE_MS,
 )
@@ -65,6 +68,7 @@ _FIELDS: Final = frozenset(
         "requests_per_second",
         "bytes_per_second",
         "addresses",
+        "prefixes",
     }
 )
 # The limit for `expires_at`, in unix seconds. Up to this limit, clients that parse JSON numbers as
@@ -126,11 +130,12 @@ def new_token(
     requests_per_second: int = 0,
     bytes_per_second: int = 0,
     addresses: tuple[str, ...] = (),
+    prefixes: object = None,
 ) -> tuple[str, Token]:
     """Return the secret text of a new token, and the record that the caller must store.
 
-    `system_rows.Token` explains the parameters. Raises RequestError if the name is invalid, or the
-    token would have more than `parent`. The leader checks the number of tokens.
+    `system_rows.Token` explains the parameters. Raises RequestError if the name or the prefixes are
+    invalid, or the token would have more than `parent`. The leader checks the number of tokens.
     """
     text = f"kv_{secrets.token_urlsafe(32)}"
     token_hash = system_rows.hash_token(text)
@@ -147,6 +152,7 @@ def new_token(
         requests_per_second,
         bytes_per_second,
         addresses,
+        prefixes=_parse_prefixes(prefixes, permissions),
     )
     return text, child_of(view.transaction, parent, wanted)
 
@@ -274,6 +280,7 @@ def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
         requests_per_second=token.requests_per_second,
         bytes_per_second=token.bytes_per_second,
         addresses=list(token.addresses),
+        prefixes=[one.decode("utf-8", "replace") for one in token.prefixes],
         ancestors=[one.token_id for one in token.ancestors],
         token=text,
         version=version,
@@ -302,6 +309,7 @@ def _parse_token(
         _parse_rate(fields, "requests_per_second", TOKEN_REQUESTS_PER_SECOND_MAX),
         _parse_rate(fields, "bytes_per_second", TOKEN_BYTES_PER_SECOND_MAX),
         parse_addresses(fields.get("addresses")),
+        fields.get("prefixes"),
     )
 
 
@@ -312,6 +320,26 @@ def _parse_permissions(value: object) -> frozenset[Permission]:
             "bad_request", f"permissions must be a list with at least one of {', '.join(known)}"
         )
     return frozenset(map(Permission, value))
+
+
+def _parse_prefixes(value: object, permissions: frozenset[Permission]) -> tuple[bytes, ...]:
+    if value is None:
+        return ()
+    if permissions & {Permission.ADMIN, Permission.METRICS}:
+        raise RequestError(
+            "bad_request",
+            "the permissions admin and metrics cannot be limited to prefixes; create two tokens",
+        )
+    if isinstance(value, list) and 1 <= len(value) <= TOKEN_PREFIXES_MAX:
+        with suppress(UnicodeEncodeError):
+            prefixes = {one.encode() if isinstance(one, str) else b"" for one in value}
+            if all(1 <= len(one) <= KEY_BYTES_MAX for one in prefixes):
+                return tuple(sorted(prefixes))
+    raise RequestError(
+        "bad_request",
+        f"prefixes must be null for all keys, or a list of 1 to {TOKEN_PREFIXES_MAX} strings, "
+        f"each with 1 to {KEY_BYTES_MAX} bytes of UTF-8",
+    )
 
 
 def _parse_account(value: object, creator: Token, view: View) -> AccountId:

@@ -67,6 +67,7 @@ from kvp2p.server.http.cloudflare_rules import (
 from kvp2p.server.http.json_text import JSON_STRING, encode_metadata, strict_json
 from kvp2p.server.http.path_decoding import require_key
 from kvp2p.server.http.value_stream import ValueStreams
+from kvp2p.server.tokens.token_check import KEYS_LATER
 
 _TIME_SLICE_SECONDS: Final = 0.003
 # How many strings, brackets and commas one item of a request may contain in total.
@@ -97,24 +98,26 @@ class Bulk:
 
     async def put(self, call: Call) -> Response:
         """Store an array of keys with their values."""
-        namespace, now = self._credentials.writable(call), self._credentials.replica.now()
+        namespace = self._credentials.writable(call, KEYS_LATER)
+        now = self._credentials.replica.now()
         return await self._write(call, "put", partial(_put_of, namespace, now))
 
     async def delete(self, call: Call) -> Response:
         """Delete an array of keys."""
-        namespace = self._credentials.writable(call)
+        namespace = self._credentials.writable(call, KEYS_LATER)
         return await self._write(call, "remove key", lambda item: Delete(namespace, _key_of(item)))
 
     async def _write(self, call: Call, operation: str, parse_item: ParseItem) -> Response:
         with self._body_memory.reserving(guarded(call.request).holder) as reserve:
 
             def accept(count: int) -> None:
-                self._credentials.writable(call)  # a revoked token must not keep its memory
+                # A revoked token must not keep its memory.
+                self._credentials.writable(call, KEYS_LATER)
                 reserve(count)
 
             body = await call.body.read(BULK_BODY_BYTES_MAX, accept)
-            operations = await _checked_unless_gone(call, body, parse_item, reserve)
-            self._credentials.writable(call)  # check again: the token may have been revoked
+            keys, operations = await _checked_unless_gone(call, body, parse_item, reserve)
+            self._credentials.writable(call, keys)  # the token may also have been revoked
             begin_write(call.request)
             client = RequestClient(call.request)
             client.on_outcome = partial(self._guard.log_keys, call.request)
@@ -143,7 +146,7 @@ class Bulk:
     async def get(self, call: Call) -> Response:
         """Return the values of up to a hundred keys."""
         with self._credentials.replica.view() as view:
-            self._credentials.namespace(view, call, Permission.READ)
+            self._credentials.namespace(view, call, Permission.READ, KEYS_LATER)
         body = await call.body.read(BULK_GET_BODY_BYTES_MAX, lambda _: None)
         try:
             return await self._find(call, bytes(body))
@@ -160,7 +163,8 @@ class Bulk:
         entry.keys = request.raw_keys
         with ExitStack() as stack:
             view = stack.enter_context(self._credentials.replica.view())
-            namespace = self._credentials.namespace(view, call, Permission.READ).namespace
+            found = self._credentials.namespace(view, call, Permission.READ, request.raw_keys)
+            namespace = found.namespace
             values = BulkValues(view, namespace, request, is_framed=False)
             steps = values.require_json() if request.is_json else values.require_text()
             self._guard.require_bytes(call.request)
@@ -190,7 +194,7 @@ class _ItemRun(NamedTuple):
 
 async def _checked_unless_gone(
     call: Call, body: bytearray, parse_item: ParseItem, reserve: Callable[[int], None]
-) -> Iterable[Put | Delete]:
+) -> tuple[Iterable[bytes], Iterable[Put | Delete]]:
     """Run `checked_operations`, which may take long. Raises ClientDisconnect if the client goes."""
     failure: Exception = ClientDisconnect()
     operations = None
@@ -207,8 +211,8 @@ async def _checked_unless_gone(
 
 async def checked_operations(
     body: bytearray, parse_item: ParseItem, reserve: Callable[[int], None]
-) -> Iterable[Put | Delete]:
-    """Check all items, and return the operation of the last item for each key.
+) -> tuple[Iterable[bytes], Iterable[Put | Delete]]:
+    """Check all items. Return the keys, and the operation of the last item for each key.
 
     Raises RequestError if an item is invalid.
     """
@@ -236,8 +240,8 @@ async def checked_operations(
         raise RequestError("bad_request", "The body must be a JSON array") from error
     operations = kept or chain.from_iterable(_parse_again(body, one, parse_item) for one in places)
     if len(last_numbers) == count:
-        return operations
-    return (one for at, one in enumerate(operations) if last_numbers[one.key] == at)
+        return last_numbers, operations
+    return last_numbers, (one for at, one in enumerate(operations) if last_numbers[one.key] == at)
 
 
 def _runs(body: bytearray, parse_item: ParseItem) -> Iterator[_ItemRun | None]:

@@ -6,7 +6,7 @@ Decides: the size of a page, and how slowly a client may send.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
@@ -16,7 +16,7 @@ from starlette.responses import Response
 from starlette.types import Receive
 
 from kvp2p.core.data.operations import Ending, Operation, Outcome
-from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
+from kvp2p.core.data.system_rows import ALL_KEYS, Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
@@ -132,15 +132,17 @@ class Authorizer:
         require_account(token, call.path_parameters["account"], path, permission)
         return token
 
-    def namespace(self, view: View, call: Call, permission: Permission) -> StoredNamespace:
+    def namespace(
+        self, view: View, call: Call, permission: Permission, keys: Iterable[bytes] = ALL_KEYS
+    ) -> StoredNamespace:
         """Return the namespace in the path. The token must have `permission` on it."""
         token, raw_id = self.account(view, call), call.path_parameters["namespace"]
-        return namespace_of(self._token_checker, view, token, raw_id, permission)
+        return namespace_of(self._token_checker, view, token, raw_id, permission, keys)
 
-    def writable(self, call: Call) -> NamespaceId:
-        """Return the namespace in the path. The token must permit writing to it."""
+    def writable(self, call: Call, keys: Iterable[bytes]) -> NamespaceId:
+        """Return the namespace in the path. The token must permit writing these keys."""
         with self.replica.view() as view:
-            return self.namespace(view, call, Permission.WRITE).namespace
+            return self.namespace(view, call, Permission.WRITE, keys).namespace
 
     def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
         """Return the namespaces that a token sees, ordered by id."""

@@ -53,7 +53,7 @@ class Namespaces:
     async def get(self, call: Call) -> Response:  # async is required by Handler
         with self._credentials.replica.view() as view:
             return result_response(
-                _as_json(self._credentials.namespace(view, call, Permission.READ))
+                _as_json(self._credentials.namespace(view, call, Permission.READ, keys=()))
             )
 
     async def create(self, call: Call) -> Response:

@@ -3,7 +3,7 @@
 Decides: what a policy means in kvp2p. The permission groups of Workers KV have Cloudflare's ids, so
 existing scripts work. As at Cloudflare, the group for writing includes reading. A resource is an
 account or one namespace. Cloudflare has no name for a namespace as a resource, so kvp2p uses its
-own: `kvp2p.namespace.{id}`.
+own: `kvp2p.namespace.{id}`. The field `prefixes` of a token is also an extension.
 Keeps true:
 * A token never permits more than its policies. Policies that kvp2p cannot enforce are rejected:
   denials, different resources in one token, and conditions other than `request_ip`.
@@ -44,6 +44,7 @@ NAMESPACE_RESOURCE: Final = "kvp2p.namespace."
 READ_GROUP: Final = "8b47d2786a534c08a1f94ee8f9f599ef"
 WRITE_GROUP: Final = "f7f0eda5697f475c90846e879bab8666"
 ADMIN_GROUP: Final = b"kvp2p admin".hex().ljust(32, "0")  # Cloudflare has no such group
+METRICS_GROUP: Final = b"kvp2p metrics".hex().ljust(32, "0")
 _LAST_SECOND: Final = 253_402_300_799  # the end of 9999, datetime's last year
 # Fields that would restrict a token, each with the value that restricts nothing.
 _UNSUPPORTED: Final = {
@@ -56,6 +57,7 @@ _GROUPS: Final = {
     READ_GROUP: ("Workers KV Storage Read", frozenset({Permission.READ})),
     WRITE_GROUP: ("Workers KV Storage Write", frozenset({Permission.READ, Permission.WRITE})),
     ADMIN_GROUP: ("kvp2p Admin", frozenset({Permission.ADMIN})),
+    METRICS_GROUP: ("kvp2p Metrics", frozenset({Permission.METRICS})),
 }
 
 
@@ -142,6 +144,7 @@ class Tokens:
                 namespaces,
                 expires_at,
                 addresses=_parse_condition(fields.get("condition")),
+                prefixes=fields.get("prefixes"),
             )
         guarded(call.request).subject = token.token_id
         await call.write(self._node, [token_creation(token)])
@@ -315,10 +318,12 @@ def _as_json(token: Token) -> dict[str, object]:
     Cloudflare has no permission group for writing alone. So a token that may write but not read is
     shown with the group that permits both.
     """
+    groups = [one for one, (_, granted) in _GROUPS.items() if granted <= token.permissions]
     if Permission.ADMIN in token.permissions:
-        group = ADMIN_GROUP
-    else:
-        group = WRITE_GROUP if Permission.WRITE in token.permissions else READ_GROUP
+        groups = [ADMIN_GROUP]
+    elif Permission.WRITE in token.permissions:
+        groups = [WRITE_GROUP, *(one for one in groups if one not in {READ_GROUP, WRITE_GROUP})]
+    prefixes = [one.decode("utf-8", "replace") for one in token.prefixes]
     if token.namespaces is None:
         resources = [ACCOUNT_RESOURCE + token.account.hex()]
     else:
@@ -331,11 +336,12 @@ def _as_json(token: Token) -> dict[str, object]:
         **_expiry_as_json(token),
         **_condition_as_json(token),
         **({"parent": token.ancestors[-1].token_id} if token.ancestors else {}),  # only in kvp2p
+        **({"prefixes": prefixes} if prefixes else {}),
         "policies": [
             {
                 "id": token.token_id,
                 "effect": "allow",
-                "permission_groups": [{"id": group, "name": _GROUPS[group][0]}],
+                "permission_groups": [{"id": one, "name": _GROUPS[one][0]} for one in groups],
                 "resources": dict.fromkeys(resources, "*"),
             }
         ],

@@ -17,6 +17,7 @@ const NAMED_MAX = 20;
 const PERMISSIONS = {
   read: "get and list keys, read metrics",
   write: "put and delete keys; does not include read",
+  metrics: "read /metrics, and no key",
   admin: "all of this, and namespaces, tokens and status",
 };
 
@@ -54,6 +55,8 @@ export function tokensPage(root, signal) {
       Account: accounts.length > 1 && (({ account }) => clamped(names.get(account) ?? account)),
       Permissions: ({ permissions }) => permissions.join(", "),
       Namespaces: (token) => clamped(token.namespaces?.map(titleOf).join(", ") ?? "all"),
+      Prefixes: tokens.some((one) => one.prefixes) &&
+        (({ prefixes }) => clamped(prefixes?.map((one) => shown(one)).join(", ") ?? "all keys")),
       Expires: expiry,
       Parent: ({ ancestors }) => parentOf(ancestors?.at(-1)),
       Limits: limits,
@@ -111,6 +114,11 @@ async function create(accounts, namespaces) {
         boxes,
         note("Choose none for all. A token for some namespaces cannot administer the cluster."),
       ),
+      field(
+        "Prefixes",
+        el("textarea", { name: "prefixes", rows: 2 }),
+        "One in each line. The token may use only keys that begin so. Leave it empty for all keys.",
+      ),
       expiryField(),
       note("The token inherits the expiry, rates and addresses of your own, or has less."),
       el(
@@ -141,6 +149,7 @@ function fieldsOf(form) {
     permissions: form.getAll("permission"),
     account: form.get("account"),
     namespaces: form.has("in") ? form.getAll("in") : null,
+    prefixes: form.get("prefixes").match(/[^\r\n]+/g),
     expires_at: seconds && Math.floor(Date.now() / 1000) + seconds,
     requests_per_second: Number(form.get("requests")) || null,
     bytes_per_second: Number(form.get("bytes")) || null,

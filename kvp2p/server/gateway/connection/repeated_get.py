@@ -35,7 +35,7 @@ def repeated_get_of(view: CurrentView, exchange: Exchange) -> RepeatedGet | None
     after_key = (b"?" + exchange.query if exchange.query else b"") + b" HTTP/1.1\r"
     if (
         exchange.method != b"GET"
-        or exchange.observer is not None  # it is logged, or its token has limits
+        or exchange.observer is not None  # it is logged, or its token has limits or prefixes
         or not fields.is_usual
         or fields.has_body
         or len(exchange.head) > HTTP_URL_BYTES_MAX

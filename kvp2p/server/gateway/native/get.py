@@ -35,6 +35,7 @@ from kvp2p.server.gateway.response.responses import (
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
+from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.store.reads.listing import page_of
 
 _LIST_PARAMETERS: Final = frozenset({b"prefix", b"limit", b"cursor", b"delimiter"})
@@ -54,7 +55,7 @@ def row_key(view: CurrentView, exchange: Exchange, permission: Permission) -> Ro
     except RequestError:
         view.token(exchange.authorization)  # an invalid token is reported before other errors
         raise
-    return view.authorize(exchange.authorization, exchange.namespace, permission), key
+    return view.authorize(exchange.authorization, exchange.namespace, permission, (key,)), key
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,9 +71,12 @@ class GetHandler:
 
     def keys(self, exchange: Exchange) -> Response:
         """Answer GET of a namespace: a page of its keys in byte order."""
-        namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, READ, KEYS_LATER
+        )
         query, replica = parse_query(exchange.query, _LIST_PARAMETERS), self.view.replica
         prefix, delimiter = prefix_of(query), query.get(b"delimiter", b"")
+        self.view.require_keys(exchange.authorization, [prefix])
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
         limit = limit_of(query, LIST_KEYS_MAX)
         if exchange.fields.is_linearizable():
@@ -116,7 +120,9 @@ class GetHandler:
             return "it is still receiving a large value of this key" if is_pending else ""
         if exchange.route is not Route.NAMESPACE:
             return ""
-        namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, READ, KEYS_LATER
+        )
         prefix = prefix_of(parse_query(exchange.query, _LIST_PARAMETERS))
         for count, row in enumerate(transaction.pending_rows()):
             is_listed = row.namespace == namespace and row.key.startswith(prefix)

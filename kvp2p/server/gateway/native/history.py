@@ -55,6 +55,7 @@ from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
 from kvp2p.server.tokens.shares import Shares
+from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.store.reads.key_history import (
     KeyVersion,
     PastKey,
@@ -91,8 +92,10 @@ class HistoryHandler:
     def check(self, exchange: Exchange) -> tuple[RowKey, bool]:
         """Return the key of a request, and whether its token may also write the key."""
         token, key = self.view.token(exchange.authorization), decode_key(exchange.key)
-        found = self.view.token_checker.namespace(self.view.open(), token, exchange.namespace, READ)
-        may_write = token.allows(Permission.WRITE, found.namespace, found.account)
+        found = self.view.token_checker.namespace(
+            self.view.open(), token, exchange.namespace, READ, [key]
+        )
+        may_write = token.allows(Permission.WRITE, found.namespace, found.account, [key])
         return (found.namespace, key), may_write
 
     async def versions(self, exchange: Exchange) -> Response:
@@ -150,8 +153,11 @@ class HistoryHandler:
 
     def keys_at(self, exchange: Exchange) -> Response:
         """Answer `?at=`: a page of the keys as they were at a time, and as they are now."""
-        namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, READ, KEYS_LATER
+        )
         query, txn = parse_query(exchange.query, _PAST_PARAMETERS), self.view.open().transaction
+        self.view.require_keys(exchange.authorization, [prefix_of(query)])
         limit, only_changed = limit_of(query, LIST_KEYS_MAX), flag_of(query, b"changed")
         now_s = self.view.replica.now()
         stamp, after = _stamp_of(txn, query[b"at"], int(now_s * 1_000)), None

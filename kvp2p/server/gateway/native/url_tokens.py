@@ -23,17 +23,19 @@ from kvp2p.server.gateway.request.query import (
 )
 from kvp2p.server.gateway.response.responses import NO_STORE, json_response
 from kvp2p.server.http.json_text import ascii_json
-from kvp2p.server.http.path_decoding import percent_decode
-from kvp2p.server.tokens.url_tokens import IN_URL, UrlTokenClaims, parse_url_token
+from kvp2p.server.tokens.token_check import KEYS_LATER
+from kvp2p.server.tokens.url_tokens import UrlTokenClaims
 
 _PARAMETERS: Final = frozenset({b"url_token", b"prefix", b"expires_in"})
+_ROUTES: Final = frozenset({Route.KEY, Route.NAMESPACE, Route.WATCH})
 
 
 def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
     """Answer `POST /v1/{namespace}?url_token`."""
     parent = view.token(exchange.authorization)
-    namespace = view.authorize(exchange.authorization, exchange.namespace, READ)
+    namespace = view.authorize(exchange.authorization, exchange.namespace, READ, KEYS_LATER)
     query = parse_query(exchange.query, _PARAMETERS)
+    view.require_keys(exchange.authorization, [prefix_of(query)])
     text = query.get(b"expires_in", b"%d" % URL_TOKEN_SECONDS_DEFAULT)
     seconds = int(text) if text.isdigit() and len(text) <= 9 else 0
     if not URL_TOKEN_SECONDS_MIN <= seconds <= URL_TOKEN_SECONDS_MAX:
@@ -49,19 +51,7 @@ def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
     return json_response(ascii_json(document), lines=NO_STORE)
 
 
-def require_allowed_by_url_token(exchange: Exchange, authorization: bytes) -> None:
-    """Raise RequestError if a request reads more than the keys with the prefix of its URL token.
-
-    The handler of the request checks the signature, the expiry and the namespace.
-    """
-    prefix = parse_url_token(authorization.removeprefix(IN_URL)).prefix
-    is_read = exchange.method in {b"GET", b"HEAD"}
-    if is_read and exchange.route is Route.KEY:
-        wanted = percent_decode(exchange.key, "bad_key", "key")
-    elif is_read and exchange.route in {Route.NAMESPACE, Route.WATCH}:
-        wanted = prefix_of(parse_query(exchange.query))
-    else:
+def require_allowed_by_url_token(exchange: Exchange) -> None:
+    """Raise RequestError if a route is not for URL tokens. Its handler checks the token itself."""
+    if exchange.method not in {b"GET", b"HEAD"} or exchange.route not in _ROUTES:
         raise RequestError("forbidden", "a URL token may only get, list and watch keys")
-    if not wanted.startswith(prefix):
-        shown = prefix.decode("utf-8", "replace")
-        raise RequestError("forbidden", f"this URL token is only for the prefix {shown!r}")

@@ -27,7 +27,7 @@ import structlog
 import trio
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
@@ -55,6 +55,7 @@ from kvp2p.server.gateway.response.event_stream import (
 )
 from kvp2p.server.gateway.response.responses import row_members
 from kvp2p.server.tokens.shares import NO_TOKEN
+from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.tokens.token_limits import TokenRules
 from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import (
@@ -200,8 +201,9 @@ class Watchers:
         fields, authorization = exchange.fields, exchange.authorization or b""
         fields.require_local("a watch")
         token = self._view.token(authorization)
-        namespace = self._view.authorize(authorization, exchange.namespace, READ)
+        namespace = self._view.authorize(authorization, exchange.namespace, READ, KEYS_LATER)
         query = parse_query(exchange.query, _PARAMETERS)
+        self._view.require_keys(authorization, [prefix_of(query)])
         # An EventSource reconnects with its first URL and the header, and its polyfills add
         # `lastEventId` instead. So these are newer than `after`.
         newest = fields.values.get(b"last-event-id") or query.get(b"lastEventId")
@@ -311,7 +313,7 @@ class Watchers:
         checker, namespace = self._token_checker, watcher.watch.namespace.hex().encode()
         try:
             checker.token(view, watcher.authorization)
-            checker.authorize(view, watcher.authorization, namespace, Permission.READ)
+            checker.authorize(view, watcher.authorization, namespace, READ, [watcher.watch.prefix])
         except RequestError as error:
             watcher.end(error)
 

@@ -42,7 +42,7 @@ from kvp2p.server.http.json_text import (
     strict_json,
 )
 from kvp2p.server.http.path_decoding import decode_title, require_key
-from kvp2p.server.tokens.token_check import member_required
+from kvp2p.server.tokens.token_check import KEYS_LATER, member_required
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
@@ -81,13 +81,17 @@ class WriteHandler:
         """Return the operations of POST of a namespace."""
         self.view.token(exchange.authorization)
         reject_query(exchange.query)
-        namespace = self.view.authorize(exchange.authorization, exchange.namespace, WRITE)
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, WRITE, KEYS_LATER
+        )
         exchange.fields.reject_conditions(
             (*_CONDITIONS, *_HEADERS_OF_PUT), "has no effect here; each operation has its own"
         )
         if exchange.body_bytes > ATOMIC_BODY_BYTES_MAX:
             raise _too_large(f"the body is {exchange.body_bytes} bytes")
-        return _atomic_operations(namespace, exchange.value())
+        operations = _atomic_operations(namespace, exchange.value())
+        self.view.require_keys(exchange.authorization, (one.key for one in operations))
+        return operations
 
     def _token_for_namespace(self, exchange: Exchange) -> Token:
         if self.view.replica.is_edge:

@@ -52,6 +52,7 @@ from kvp2p.server.http.cloudflare_rules import (
     read_query,
 )
 from kvp2p.server.http.path_decoding import decode_key, require_key
+from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.unix_socket.node_client import NodeClient
 
 _DEFAULT_CACHE_TTL_S: Final = 60  # the default of Cloudflare
@@ -70,8 +71,12 @@ class BindingHandler:
     delayed: DelayedResponses
 
     def _row_key(self, exchange: Exchange, permission: Permission) -> RowKey:
-        namespace = self.view.authorize(exchange.authorization, exchange.namespace, permission)
-        return namespace, (decode_key if is_encoded(exchange.query) else require_key)(exchange.key)
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, permission, KEYS_LATER
+        )
+        key = (decode_key if is_encoded(exchange.query) else require_key)(exchange.key)
+        self.view.require_keys(exchange.authorization, (key,))
+        return namespace, key
 
     def put(self, exchange: Exchange) -> Put:
         """The order of the checks is Miniflare's: key, TTL or expiration, metadata, value."""
@@ -112,16 +117,22 @@ class BindingHandler:
 
     def keys(self, exchange: Exchange) -> Response:
         status, query = self._cache_status(exchange, None), read_query(exchange.query)
-        namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, READ, KEYS_LATER
+        )
+        self.view.require_keys(exchange.authorization, [query.get(b"prefix", b"")])
         limit = _limit(query.get(b"key_count_limit"))
         page = list_page(self.view.replica, namespace, query, limit)
         body = page_json(page, keys_json(page, quotes_metadata=True))
         return self.values.document(exchange, json_response(body, lines=status))
 
     def bulk(self, exchange: Exchange) -> Response | None:
-        namespace = self.view.authorize(exchange.authorization, exchange.namespace, READ)
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, READ, KEYS_LATER
+        )
         request = parse_bulk_get(exchange.body or b"")
         exchange.keys = request.raw_keys
+        self.view.require_keys(exchange.authorization, request.raw_keys)
         status = self._cache_status(exchange, request.cache_ttl)
         asks_leader = request.cache_ttl is not None and self._must_ask_leader(exchange, status)
         if not asks_leader:

@@ -409,7 +409,7 @@ async def test_items_that_are_parsed_in_runs_equal_those_that_are_parsed_alone()
         expected = {one.key: one for one in (PARSE_PUT(json.loads(item)) for item in items)}
         for reserve in (lambda _: None, no_memory):
             body = bytearray(b" [%b] " % comma.join(items))
-            assert sorted(await checked_operations(body, PARSE_PUT, reserve)) == sorted(
+            assert sorted((await checked_operations(body, PARSE_PUT, reserve))[1]) == sorted(
                 expected.values()
             )
 
@@ -438,9 +438,9 @@ async def test_items_are_parsed_once_only_if_there_is_memory_for_their_operation
         parsed.append(item)
         return PARSE_PUT(item)
 
-    list(await checked_operations(body, parse, reserved.append))
+    list((await checked_operations(body, parse, reserved.append))[1])
     assert (reserved, len(parsed)) == ([len(body)], 1)
-    list(await checked_operations(body, parse, no_memory))
+    list((await checked_operations(body, parse, no_memory))[1])
     assert len(parsed) == 3
 
 

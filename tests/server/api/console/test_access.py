@@ -115,6 +115,25 @@ def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: N
     assert node.http.get("/v1", headers={"Authorization": f"Bearer {secret}"}).status_code == 401
 
 
+def test_token_for_prefixes_is_created_and_opens_its_keys(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "app/theme", "dark")
+    sign_in(page, node.data_url, node.token, "tokens")
+    button(page, "Create token").click()
+    page.get_by_label("Name", exact=True).fill("app")
+    page.get_by_label("Prefixes").fill("app/\nshared/\n")
+    button(dialog(page), "Create").click()
+    secret = dialog(page).get_by_label("Token", exact=True).input_value()
+    confirm(page, "Close")
+    expect(row_with(page, "app")).to_contain_text("app/, shared/")
+    other = page.context.new_page()
+    sign_in(other, node.data_url, secret)
+    link(other, namespace).click()
+    other.get_by_role("link", name="theme").click()
+    expect(shown_value(other)).to_have_text("dark")
+
+
 def test_revocation_names_the_children_and_takes_them_along(page: Page, node: Node) -> None:
     headers = {"Authorization": f"Bearer {node.create_token('deployer', 'admin')}"}
     fields = {"name": "offspring", "permissions": ["read"]}

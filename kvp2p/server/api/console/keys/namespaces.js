@@ -139,7 +139,9 @@ function storageOf({ bucket_threshold: threshold, is_moving: isMoving }) {
 }
 
 function hrefOf(title) {
-  return `#/keys/${encodeURIComponent(title)}`;
+  const prefix = session.token.prefixes?.[0]; // such a token may not list the whole namespace
+  const query = prefix ? `?${new URLSearchParams({ prefix })}` : "";
+  return `#/keys/${encodeURIComponent(title)}${query}`;
 }
 
 function writeOnlyPage(root) {
