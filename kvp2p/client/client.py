@@ -25,7 +25,14 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    suppress,
+)
+from pathlib import Path
 from typing import (
     Any,
     Concatenate,
@@ -45,6 +52,7 @@ import httpx
 from kvp2p.client import steps
 from kvp2p.client.calls import Acknowledge, Calls
 from kvp2p.client.failover import Nodes
+from kvp2p.client.mirror import MIRROR_BYTES_MAX, Mirror, MirrorSource, ThreadMirror
 from kvp2p.client.steps import ConnectionLost, FileBody, Plan, Response, SendRequest, Series
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import URL_DEFAULT, connection_failure, parse_data_url
@@ -121,6 +129,7 @@ class _Base(Generic[Http]):
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._trust = client_context(self._ca_file)
         self._pools: dict[_Owner, Http] = {}
+        self._mirrors: dict[int, ThreadMirror] = {}  # the open ones, by id
 
     @property
     def url(self) -> str:
@@ -396,8 +405,37 @@ class Client(_Base[httpx.Client]):
         write = self._last_write
         return write.is_complete if isinstance(write, FileBody) else write
 
+    def mirror(
+        self,
+        namespace: str,
+        prefix: str = "",
+        *,
+        file: str | os.PathLike[str] | None = None,
+        bytes_max: int = MIRROR_BYTES_MAX,
+    ) -> ThreadMirror:
+        """Return a mapping with the keys that have a prefix. A thread keeps it current.
+
+        This waits until the mirror has all keys. It keeps a copy in `file`, and starts from that if
+        no node answers within 2 seconds. Raises RequestFailed, also if the keys and values need
+        more than `bytes_max`.
+        """
+        path = None if file is None else Path(file).absolute()
+        source = MirrorSource(self._nodes, namespace, prefix, path, bytes_max)
+        inner = AsyncClient(self._nodes.urls, self._token or "", ca_file=self._ca_file or "")
+
+        @asynccontextmanager
+        async def feeding(mirror: Mirror) -> AsyncIterator[None]:
+            async with inner, source.feeding(mirror, lambda one: _AsyncRun(inner).items(one)):
+                yield
+
+        mirror = ThreadMirror(feeding, lambda closed: self._mirrors.pop(id(closed), None))
+        self._mirrors[id(mirror)] = mirror
+        return mirror
+
     def close(self) -> None:
-        """Close all connections."""
+        """Close all mirrors and connections."""
+        for mirror in tuple(self._mirrors.values()):
+            mirror.close()
         self._http.close()
 
     def __enter__(self) -> Self:
@@ -443,6 +481,19 @@ class AsyncClient(_Base[httpx.AsyncClient]):
     rewind_edges = _awaited(Calls.rewind_edges)
     adopt_edges = _awaited(Calls.adopt_edges)
     admin = _awaited(Calls.admin)
+
+    def mirror(
+        self,
+        namespace: str,
+        prefix: str = "",
+        *,
+        file: str | os.PathLike[str] | None = None,
+        bytes_max: int = MIRROR_BYTES_MAX,
+    ) -> AbstractAsyncContextManager[Mirror]:
+        """The same as `Client.mirror`, for `async with`. A task keeps the mirror current."""
+        path = None if file is None else Path(file).absolute()
+        source = MirrorSource(self._nodes, namespace, prefix, path, bytes_max)
+        return source.feeding(Mirror(), lambda one: _AsyncRun(self).items(one))
 
     async def _exchange(self, step: SendRequest) -> Response | ConnectionLost:
         return _response(response := await self._http.send(self._request(step)), response.content)

@@ -41,8 +41,10 @@ def watch_events(
     target_after: Callable[[str | None], str],
     position: str | None,
     on_break: Callable[[Unavailable], object] | None,
+    on_lag: Callable[[float], object] = lambda _: None,
 ) -> Series[Change]:
     """Deliver events without an end. `target_after` returns the target for a position.
+    `on_lag` gets the lag of the node at the start of each connection, and with each heartbeat.
 
     Until the first event has arrived, failures count as for any other read. So a wrong address
     raises Unavailable. After that, only a refusal ends the watch, with RequestFailed.
@@ -50,7 +52,7 @@ def watch_events(
     rounds = Rounds(nodes, nodes.retry_s)
     has_begun = False
     while True:
-        stream = EventStream(rounds.url, position, leaves_on_lag=len(nodes.urls) > 1)
+        stream = EventStream(rounds.url, position, leaves_on_lag=len(nodes.urls) > 1, on_lag=on_lag)
         try:
             yield from _follow(stream, target_after(position))
         except RequestFailed as failure:
@@ -68,6 +70,7 @@ def _follow(stream: EventStream, target: str) -> Series[Change]:
     result = yield SendRequest("GET", stream.url, target, (), b"", SILENCE_S_MAX, is_stream=True)
     if not (isinstance(result, Response) and result.status == 200):
         raise failure_of(result, stream.url, is_write=False)
+    stream.on_lag(int(result.headers.get(b"kv-lag", 0)))
     while received := (yield Receive()):
         if isinstance(received, ConnectionLost):
             raise failure_of(received, stream.url, is_write=False)
@@ -79,7 +82,15 @@ def _follow(stream: EventStream, target: str) -> Series[Change]:
 class EventStream:
     """Turns the bytes of one connection into events. `position` is after the last whole group."""
 
-    def __init__(self, url: str, position: str | None, *, leaves_on_lag: bool) -> None:
+    def __init__(
+        self,
+        url: str,
+        position: str | None,
+        *,
+        leaves_on_lag: bool,
+        on_lag: Callable[[float], object] = lambda _: None,
+    ) -> None:
+        self.on_lag = on_lag
         self.url = url
         self.position = position
         self.has_events = False
@@ -118,6 +129,8 @@ class EventStream:
         for number, (name, fields) in enumerate(group, start=1):
             has_more = number < len(group)
             yield change_of(name, fields, before if has_more else self.position, has_more=has_more)
+        if kind == "heartbeat":
+            self.on_lag(data["lag_seconds"])
         if self._leaves_on_lag and data.get("lag_seconds"):
             raise Unavailable("not_caught_up", f"{self.url} lags by {data['lag_seconds']} s")
 

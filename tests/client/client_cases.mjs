@@ -297,6 +297,37 @@ test("a watch that has begun outlives a failure of its token function", async ()
   await assert.rejects(never.watch(space).next(), { code: "no_token" });
 });
 
+test("a mirror calls back with whole writes, and outlives a failed callback", async (context) => {
+  const { mock } = context.mock.method(console, "error", () => {});
+  await kv.put(space, "m/old", "1", { metadata: ["é"], expiresIn: 600 });
+  const mirror = await connect([nowhere, urls[0]], { retrySeconds: 0 }).mirror(space, "m/");
+  context.after(() => mirror.close());
+  assert.deepEqual(mirror.get("m/old").metadata, ["é"]);
+  mirror.onChange(() => assert.fail());
+  const changed = new Promise((resolve) => mirror.onChange(resolve));
+  await kv.write(space, [{ op: "delete", key: "m/old" }, { op: "put", key: "m/new", value: "2" }]);
+  assert.deepEqual(await changed, new Map([["m/old", null], ["m/new", mirror.get("m/new")]]));
+  assert.deepEqual([mirror.get("m/new").json(), mirror.size, mock.callCount()], [2, 1, 1]);
+  await assert.rejects(kv.mirror(space, "m/", { bytesMax: 400 }), { code: "mirror_too_large" });
+  await assert.rejects(kv.mirror("unknown"), { code: "namespace_not_found" });
+  await assert.rejects(connect(nowhere, { retrySeconds: 0 }).mirror(space), { retryable: true });
+});
+
+test("a mirror that is cut off ages, and its keys expire", async (context) => {
+  let seconds = 1_000;
+  context.mock.method(Date, "now", () => seconds * 1000);
+  const put = JSON.stringify({ key: "k", version: "1", value: "v", expiration: 1_060 });
+  const events = `event: put\ndata: ${put}\n\nevent: ready\ndata: {}\n\n`;
+  answerWith(context, () => new Response(events, { headers: { "KV-Lag": 30 } }));
+  const mirror = await kv.mirror(space);
+  context.after(() => mirror.close());
+  assert.deepEqual([mirror.has("k"), mirror.ageSeconds], [true, 30]);
+  seconds += 60;
+  assert.deepEqual([mirror.has("k"), mirror.size, mirror.ageSeconds], [false, 0, 90]);
+  assert.deepEqual([...(await new Promise((done) => mirror.onChange(done)))], [["k", null]]);
+  assert.equal(mirror.error.code, "unreachable");
+});
+
 test("the types declare the methods that exist", () => {
   const types = readFileSync(new URL("../../kvp2p/client/js/kvp2p.d.ts", import.meta.url), "utf8");
   const declared = types.split("export class Client")[1].match(/(?<=^ {2})\w+(?=\()/gm);

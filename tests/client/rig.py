@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -38,6 +39,9 @@ class _Blocking:
         if not inspect.iscoroutinefunction(method):
             return lambda *arguments, **named: self._iterate(method(*arguments, **named))
         return lambda *arguments, **named: self._portal.call(partial(method, *arguments, **named))
+
+    def mirror(self, *arguments: Any, **named: Any) -> Any:
+        return self._portal.wrap_async_context_manager(self._client.mirror(*arguments, **named))
 
     def _iterate(self, items: AsyncGenerator[Any, None]) -> Iterator[Any]:
         async def next_item() -> Any:
@@ -95,12 +99,19 @@ class Relay:
 
     The client does not get these bytes, nor any later ones of that connection. The relay closes the
     connection, or leaves it open if `stays_silent` is true. The first `responses_passed` responses
-    pass whatever they contain.
+    pass whatever they contain. `rewrite` is a pattern in requests, and its replacement.
     """
 
     def __init__(
-        self, url: str, stop_at: bytes, *, stays_silent: bool = False, responses_passed: int = 0
+        self,
+        url: str,
+        stop_at: bytes,
+        *,
+        stays_silent: bool = False,
+        responses_passed: int = 0,
+        rewrite: tuple[bytes, bytes] | None = None,
     ) -> None:
+        self._rewrite = rewrite
         self._responses_passed = responses_passed
         self._node = ("127.0.0.1", urlsplit(url).port or 0)
         self._stop_at = stop_at
@@ -143,7 +154,7 @@ class Relay:
     def _pass_requests(self, client: socket.socket, node: socket.socket) -> None:
         with suppress(OSError):
             while part := client.recv(65_536):
-                node.sendall(part)
+                node.sendall(re.sub(*self._rewrite, part) if self._rewrite else part)
         _shut_down(node)
 
     def _pass_responses(self, node: socket.socket, client: socket.socket) -> None:

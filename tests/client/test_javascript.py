@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,10 +33,11 @@ def run(*command: str | Path, folder: Path = HERE, **variables: str) -> str:
 
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder in which npm has installed a copy of the package."""
+    """Return a folder in which npm has installed the archive that `npm pack` makes."""
     folder = tmp_path_factory.mktemp("project")
     (folder / "package.json").write_text("{}")
-    run("npm", "install", "--offline", "--no-audit", "--install-links", PACKAGE, folder=folder)
+    archive = run("npm", "pack", "--offline", "--silent", PACKAGE, folder=folder).strip()
+    run("npm", "install", "--offline", "--no-audit", folder / archive, folder=folder)
     return folder
 
 
@@ -93,6 +95,23 @@ def test_types_accept_right_uses_and_reject_wrong_ones(project: Path) -> None:
     shutil.copy(HERE / "typed_use.mts", project)
     options = ("--strict", "--noEmit", "--module", "nodenext", "--target", "es2022")
     run(installed(NPM) / "node_modules/.bin/tsc", *options, "typed_use.mts", folder=project)
+
+
+@pytest.mark.long
+def test_documented_mirrors_start_from_each_others_file_without_a_node(
+    project: Path, admin: Client, space: str
+) -> None:
+    admin.put(space, "flags/beta", "on")
+    programs = []
+    for language, runner, name in (("python", sys.executable, "m.py"), ("js", "node", "m.mjs")):
+        [text] = code_blocks(CLIENTS, "A copy in the program", language)
+        (project / name).write_text(text.replace("settings", space))
+        programs.append(((runner, name), printed_in_comments(text)))
+    for (saver, printed), (starter, printed_alone) in (programs, programs[::-1]):
+        assert run(*saver, folder=project).splitlines() == printed
+        assert run(*starter, folder=project, KVP2P_URL=NOWHERE).splitlines() == printed_alone
+        assert (project / "flags.json").stat().st_mode & 0o777 == 0o600
+        (project / "flags.json").unlink()
 
 
 WATCHER = """

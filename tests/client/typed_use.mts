@@ -1,6 +1,6 @@
 // A program that only the type checker reads: right uses must pass, and wrong ones must not.
 
-import { Client, KvError, type Value } from "kvp2p";
+import { Client, KvError, type Mirror, type Value } from "kvp2p";
 
 const kv = new Client({ url: ["http://n1:8787"], token: async () => "kvu_" });
 const found: Value | null = await kv.get("n", "k", { waitSeconds: 1 });
@@ -12,7 +12,12 @@ for await (const event of kv.watch("n", { signal: AbortSignal.timeout(1) })) {
   event.key;
 }
 await kv.delete("n", "k").catch((error) => error instanceof KvError && error.applied);
+const mirror: Mirror = await kv.mirror("n", "flags/", { file: "flags.json" });
+mirror.onChange((changes) => changes.get("k")?.json());
+for (const [key, value] of mirror) key.concat(value.text());
 
+// @ts-expect-error: the key may be missing
+mirror.get("k").text();
 // @ts-expect-error: the result may be "unchanged"
 (await kv.get("n", "k", { unlessVersion: version }))?.text();
 // @ts-expect-error: an object is not a value

@@ -189,6 +189,34 @@ export class Value {
   json(): unknown;
 }
 
+export interface MirrorOptions {
+  /** In Node.js: keep a copy here, and start from it if no node answers within 2 seconds. */
+  file?: string;
+  /** The limit for keys and values, with 400 bytes more for each key. Default: 64 MiB. */
+  bytesMax?: number;
+}
+
+/** Whole keys and their values, in memory. They change only by whole atomic writes. */
+export interface Mirror extends Iterable<[string, Value]> {
+  readonly size: number;
+  /** For how long the mirror may have missed changes. Up to about 10 while all is well. */
+  readonly ageSeconds: number;
+  /** The last failure of the watch, or null once it has caught up again. */
+  readonly error: KvError | null;
+  /** Integers above 2^53 in the metadata are rounded, also in `metadataText`. */
+  get(key: string): Value | undefined;
+  has(key: string): boolean;
+  /** Return a copy of one moment, which stays the same across an `await`. */
+  snapshot(): Map<string, Value>;
+  /**
+   * Call a function after each change, with the new value of each changed key, or null. Its errors
+   * are logged. Returns a function that ends these calls.
+   */
+  onChange(callback: (changes: ReadonlyMap<string, Value | null>) => unknown): () => void;
+  /** End the watch, and save the file. Until then, the mirror keeps Node.js running. */
+  close(): Promise<void>;
+}
+
 export class Client {
   constructor(options: ClientOptions);
 
@@ -250,6 +278,9 @@ export class Client {
    * function throws (`no_token`). It throws if a node refuses its token or lacks its namespace.
    */
   watch(namespace: string, options?: WatchOptions): AsyncGenerator<WatchEvent, void>;
+
+  /** Return a copy of the keys with a prefix when it has all of them. A watch keeps it current. */
+  mirror(namespace: string, prefix?: string, options?: MirrorOptions): Promise<Mirror>;
 
   /** Create a token that can only read below a prefix, for 10 to 3600 seconds (default: 600). */
   urlToken(

@@ -3,12 +3,19 @@
 // Keeps true: this module sends a write again only with proof that it was not applied [I10].
 // A read shows the earlier writes of the same client, also at another node.
 // A watch yields the events of an atomic write only when all of them have arrived.
+// A mirror shows only states that the log has had.
 
 const SILENCE_MS_MAX = 25_000; // nodes send a heartbeat every 10 s
 const PAUSE_MS_MIN = 100;
 const PAUSE_MS_MAX = 2_000;
 const SETTLE_SECONDS = 10; // twice the deadline of a write; a node adds 1 s for each MiB
 const INCOMPLETE = "0"; // the position of a watch until all existing keys are sent
+// For mirrors; mirror.py has the reasons.
+const MIRROR_BYTES_MAX = 64 * 2 ** 20;
+const KEY_OVERHEAD_BYTES = 400;
+const FILE_AFTER_MS = 2_000;
+const REFUSED_PAUSE_MS = 30_000;
+const SAVE_AGE_SECONDS = 600;
 // Node.js reports these causes before it has sent a byte. Browsers report no cause.
 const NOT_SENT =
   /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$|CERT|^UNABLE_TO_VERIFY/;
@@ -153,6 +160,16 @@ export class Client {
     return values && largeValues ? this.#withLargeValues(namespace, events, options) : events;
   }
 
+  async mirror(namespace, prefix = "", { file, bytesMax = MIRROR_BYTES_MAX } = {}) {
+    if (typeof prefix !== "string") throw new TypeError("the prefix must be a string");
+    const watch = ({ onFailure, ...options }) => {
+      const events = this.#events(namespace, { ...options, prefix, values: true });
+      return this.#withLargeValues(namespace, events, { ...options, onBreak: onFailure });
+    };
+    const copy = file && new MirrorFile(file, namespace, prefix);
+    return Mirror.start(watch, copy, bytesMax, this.#retryMs);
+  }
+
   // Nodes leave large values out of their events. Those of the existing keys are read last: a node
   // disconnects a slow reader, and they would start again. If a key has changed since its event,
   // another event follows, and `ready` waits for it.
@@ -210,9 +227,9 @@ export class Client {
     return null;
   }
 
-  async *#events(namespace, { prefix, values, after, skipExisting, signal, onBreak }) {
+  async *#events(namespace, { prefix, values, after, skipExisting, signal, onBreak, onLag }) {
     const path = namespacePath(namespace);
-    const state = { position: after ?? null, hasEvents: false };
+    const state = { position: after ?? null, hasEvents: false, onLag };
     let node = this.#current;
     const misdirected = new Set(); // the edges that lack the namespace
     let failures = 0; // connections in a row that brought no progress
@@ -260,6 +277,7 @@ export class Client {
       timer.start(SILENCE_MS_MAX);
       const response = await fetch(target.url, { ...target.init, signal: timer.signal });
       if (!response.ok) throw responseError(response, await response.text(), false);
+      state.onLag?.(Number(response.headers.get("KV-Lag")));
       let group = [];
       for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
         if (type === "end") throw new KvError(data.code, data.message, data);
@@ -274,6 +292,7 @@ export class Client {
           yield { ...event, more, position: more ? before : state.position };
         }
         group = [];
+        if (type === "heartbeat") state.onLag?.(data.lag_seconds);
         if (data.lag_seconds > 0 && this.#urls.length > 1) {
           const message = `${this.#urls[node]} lags by ${data.lag_seconds} s`;
           throw new KvError("not_caught_up", message, { retryable: true });
@@ -365,6 +384,286 @@ export class Client {
       init: { method, headers: new Headers(fields), body, cache: "no-store", redirect: "error" },
     };
   }
+}
+
+// The same rules as in mirror.py: events change a draft, and readers get it when it is whole.
+class Mirror {
+  error = null;
+  #values = new Map();
+  #currentAt = 0; // in unix seconds; 0 until the mirror has a state
+  #nextExpiry = Infinity;
+  #callbacks = new Set();
+  #closing = new AbortController();
+  #file;
+  #ended;
+
+  static async start(watch, file, bytesMax, retryMs) {
+    const mirror = new Mirror();
+    const saved = file && (await file.load());
+    if (saved) mirror.#show(saved.values);
+    mirror.#currentAt = saved?.currentAt ?? 0;
+    mirror.#file = file;
+    let timeout;
+    await new Promise((onAnswer) => {
+      if (saved) timeout = setTimeout(onAnswer, FILE_AFTER_MS);
+      mirror.#follow(watch, bytesMax, retryMs, onAnswer);
+    });
+    clearTimeout(timeout);
+    if (mirror.error && !(mirror.#currentAt && mirror.error.retryable)) {
+      mirror.#closing.abort();
+      throw mirror.error;
+    }
+    await mirror.#save();
+    mirror.#ended = mirror.#expireAndSave();
+    return mirror;
+  }
+
+  get ageSeconds() {
+    return Math.max(0, unixNow() - this.#currentAt);
+  }
+
+  get size() {
+    return (unixNow() < this.#nextExpiry ? this.#values : this.snapshot()).size;
+  }
+
+  get(key) {
+    const value = this.#values.get(key);
+    return value && expiryOf(value) > unixNow() ? value : undefined;
+  }
+
+  has(key) {
+    return this.get(key) !== undefined;
+  }
+
+  snapshot() {
+    const now = unixNow();
+    return new Map([...this.#values].filter(([, value]) => expiryOf(value) > now));
+  }
+
+  [Symbol.iterator]() {
+    return this.snapshot().entries();
+  }
+
+  onChange(callback) {
+    this.#callbacks.add(callback);
+    return () => void this.#callbacks.delete(callback);
+  }
+
+  async close() {
+    this.#closing.abort();
+    await this.#ended;
+  }
+
+  async #follow(watch, bytesMax, retryMs, onAnswer) {
+    const { signal } = this.#closing;
+    let draft, lagSeconds;
+    let deadline = Infinity;
+    const confirm = () => {
+      this.#currentAt = unixNow() - lagSeconds;
+      this.error = null;
+      onAnswer();
+    };
+    const onLag = (seconds) => {
+      lagSeconds = seconds;
+      if (draft.isWhole) confirm();
+      else if (draft.isReady && draft.isQuiet) {
+        throw new KvError("start_over", "no event has followed `skipped` between two heartbeats");
+      }
+      draft.isQuiet = true;
+    };
+    // A watch that has begun retries for ever, but a start must end.
+    const onFailure = (error) => {
+      this.error = error;
+      deadline = Math.min(deadline, performance.now() + retryMs);
+      if (performance.now() >= deadline && lagSeconds !== undefined) onAnswer();
+    };
+    const onBreak = (error) => {
+      draft.isReady = false;
+      onFailure(error);
+    };
+    while (!signal.aborted) {
+      draft = new Draft(this.#values, bytesMax);
+      try {
+        for await (const event of watch({ signal, onLag, onBreak, onFailure })) {
+          if (event.type === "reset") draft = new Draft(this.#values, bytesMax);
+          else draft.take(event);
+          if (event.more || !draft.isWhole) continue;
+          if (event.type === "ready" || this.error || !this.#currentAt) confirm();
+          this.#show(...draft.takeUnshown());
+        }
+      } catch (error) {
+        if (error.code === "start_over") continue;
+        if (this.#ended && !error.retryable) console.warn(`a mirror gets no changes: ${error}`);
+        this.error = error;
+        onAnswer();
+        await sleep(error.retryable ? PAUSE_MS_MAX : REFUSED_PAUSE_MS, signal);
+      }
+    }
+  }
+
+  // Apply changes in one step, drop the expired values, and call back.
+  #show(values, expiredUpto = 0) {
+    const now = Math.max(unixNow(), expiredUpto);
+    const changes = new Map();
+    const hasExpired = this.#nextExpiry <= now;
+    if (hasExpired) this.#nextExpiry = Infinity;
+    for (const [key, value] of hasExpired ? new Map([...this.#values, ...values]) : values) {
+      if (value && expiryOf(value) > now) {
+        this.#nextExpiry = Math.min(this.#nextExpiry, expiryOf(value));
+        if (this.#values.get(key)?.version !== value.version) changes.set(key, value);
+        this.#values.set(key, value);
+      } else if (this.#values.delete(key)) {
+        changes.set(key, null);
+      }
+    }
+    if (changes.size === 0) return;
+    if (this.#file) this.#file.isSaved = false;
+    const report = (error) => console.error("a callback of a mirror has failed:", error);
+    for (const callback of [...this.#callbacks]) (async () => callback(changes))().catch(report);
+  }
+
+  async #expireAndSave() {
+    const { signal } = this.#closing;
+    for (let isLast = false; !isLast; ) {
+      await sleep(1_000, signal);
+      isLast = signal.aborted;
+      if (!isLast) this.#show([]);
+      await this.#save();
+    }
+  }
+
+  async #save() {
+    if (this.#file) await this.#file.save(this.#values, this.#currentAt);
+  }
+}
+
+// The state of a mirror after all events. `shown` has the values that its readers see.
+class Draft {
+  isReady = false;
+  isQuiet = false; // no event has come since the last heartbeat
+  #values = new Map(); // a key whose last event is `skipped` has null
+  #skipped = 0;
+  #expiredUpto = 0;
+  #bytes = 0;
+  #unshown;
+
+  constructor(shown, bytesMax) {
+    Object.assign(this, { shown, bytesMax });
+    this.#unshown = new Set(shown.keys());
+  }
+
+  get isWhole() {
+    return this.isReady && this.#skipped === 0;
+  }
+
+  take(event) {
+    const { type, key, version } = event;
+    this.isQuiet = false;
+    this.isReady ||= type === "ready";
+    if (key === undefined) return;
+    const old = this.#values.get(key);
+    this.#count(key, -1);
+    if (type === "put") this.#values.set(key, valueOf(event));
+    else if (type === "skipped") this.#values.set(key, null);
+    else this.#values.delete(key);
+    this.#count(key, 1);
+    if (type === "expired" && old?.version === version) {
+      // The keys of one write expire together, also if the clock of this machine is behind.
+      this.#expiredUpto = Math.max(this.#expiredUpto, old.expiration);
+    }
+    if (this.#values.has(key) || this.shown.has(key)) this.#unshown.add(key);
+    else this.#unshown.delete(key);
+    if (this.#bytes > this.bytesMax) {
+      const message = `the keys need more than ${this.bytesMax} bytes`;
+      throw new KvError("mirror_too_large", `${message}; use a longer prefix, or raise bytesMax`);
+    }
+  }
+
+  // Return the keys that may differ with their values, and the time up to which keys have expired.
+  takeUnshown() {
+    const values = [...this.#unshown].map((key) => [key, this.#values.get(key)]);
+    const taken = [values, this.#expiredUpto];
+    this.#unshown.clear();
+    this.#expiredUpto = 0;
+    return taken;
+  }
+
+  #count(key, sign) {
+    const value = this.#values.get(key);
+    if (value === undefined) return;
+    if (value === null) this.#skipped += sign;
+    this.#bytes += sign * (KEY_OVERHEAD_BYTES + key.length + (value?.bytes.length ?? 0));
+  }
+}
+
+// The file of a mirror. It is replaced in one step, and only its owner may read it.
+class MirrorFile {
+  isSaved = false;
+  #savedAt = 0;
+  #errorCode;
+  // Not `import`: a bundler for browsers would try to follow it.
+  #fs = globalThis.process?.getBuiltinModule?.("node:fs/promises");
+
+  constructor(file, namespace, prefix) {
+    if (!this.#fs) throw new TypeError("the file of a mirror needs Node.js 20.16 or newer");
+    const path = process.getBuiltinModule("node:path").resolve(file);
+    Object.assign(this, { path, namespace, prefix });
+  }
+
+  async load() {
+    try {
+      const saved = JSON.parse(await this.#fs.readFile(this.path, "utf8"));
+      if (saved.namespace !== this.namespace || saved.prefix !== this.prefix) return null;
+      const values = saved.keys.map((data) => [data.key, valueOf(eventOf("put", data))]);
+      this.isSaved = true;
+      this.#savedAt = saved.current_at;
+      return { values, currentAt: saved.current_at };
+    } catch (error) {
+      const message = `the mirror cannot read ${this.path}, and starts without it: ${error}`;
+      if (error.code !== "ENOENT") console.warn(message);
+      return null;
+    }
+  }
+
+  async save(values, currentAt) {
+    if (this.isSaved && currentAt <= this.#savedAt + SAVE_AGE_SECONDS) return;
+    const { path, namespace, prefix } = this;
+    const keys = [...values].map(([key, { bytes, metadataText, ...data }]) => {
+      const value = Buffer.from(bytes).toString("base64");
+      return { key, ...data, size: bytes.length, value, base64: true };
+    });
+    const newPath = `${path}.${crypto.randomUUID()}`;
+    this.isSaved = true;
+    try {
+      const text = JSON.stringify({ namespace, prefix, current_at: currentAt, keys });
+      await this.#fs.writeFile(newPath, text, { flag: "wx", mode: 0o600, flush: true });
+      await this.#fs.rename(newPath, path);
+      [this.#savedAt, this.#errorCode] = [currentAt, null];
+    } catch (error) {
+      const message = `the mirror cannot save ${path}, and retries: ${error}`;
+      if (error.code !== this.#errorCode) console.warn(message);
+      [this.isSaved, this.#errorCode] = [false, error.code];
+      await this.#fs.unlink(newPath).catch(() => {});
+    }
+  }
+}
+
+// Return the value of a put, as a GET would return it.
+function valueOf({ bytes, version, metadata, expiration }) {
+  const fields = {
+    "KV-Version": version,
+    "KV-Metadata": asciiJson(metadata),
+    "KV-Expires-At": expiration,
+  };
+  return new Value(bytes, new Headers(present(fields)));
+}
+
+function expiryOf(value) {
+  return value.expiration ?? Infinity;
+}
+
+function unixNow() {
+  return Date.now() / 1000;
 }
 
 // Aborts a request when its time is over, when the caller's signal aborts, or at `close`.

@@ -1,0 +1,449 @@
+"""A mirror: the keys with a prefix in the memory of a program, kept current by a watch.
+
+Decides: when readers get the events, when a mirror starts from its file, and when it saves that.
+Keeps true
+* Readers see only states that the log has had, without the values that have expired. Events change
+  a *draft*. Readers get it when the watch is ready, no group is open, and no key is `skipped`.
+* A mirror that has started never ends by itself. After a failure it keeps its state, and retries.
+* I9. The draft has at most `bytes_max`.
+In and out: the events of a watch in; reads, callbacks and a file out. `js/kvp2p.js` has the same
+rules, and the same file.
+"""
+# ruff: noqa: SLF001  the classes of this module are the parts of one mirror
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+import math
+import os
+import tempfile
+import threading
+import time
+from base64 import b64encode
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Callable,
+    ItemsView,
+    Iterator,
+    Mapping,
+    ValuesView,
+)
+from concurrent.futures import Future
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    aclosing,
+    asynccontextmanager,
+    suppress,
+)
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Self, TypeVar
+
+import anyio
+
+from kvp2p.client.documents import Change, change_of
+from kvp2p.client.errors import RequestFailed, Unavailable
+from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
+from kvp2p.client.steps import Series
+from kvp2p.client.watching import ValueFetcher, watch_events
+
+# Guesses.
+MIRROR_BYTES_MAX: Final = 64 << 20
+KEY_OVERHEAD_BYTES: Final = 400  # the objects of one key
+FILE_AFTER_S: Final = 2.0  # so long a start waits for a node before it uses the file
+REFUSED_PAUSE_S: Final = 30.0  # a refusal lasts until a person acts
+SAVE_AGE_S: Final = 600.0  # so often a file without changes gets its new age
+
+Callback = TypeVar("Callback", bound=Callable[[dict[str, bytes | None]], object])
+Perform = Callable[[Series[Change]], AsyncGenerator[Change, None]]
+
+_LOG: Final = logging.getLogger("kvp2p.mirror")
+# Guards the keys of all mirrors. A child of `fork` must inherit neither the lock nor half a write.
+_lock: Final = threading.RLock()
+os.register_at_fork(
+    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
+)
+
+
+class Mirror(Mapping[str, bytes]):
+    """A read-only mapping from whole keys to values. Reads come from memory, in any thread.
+
+    `error` is the last failure of the watch, or None once it has caught up again.
+    """
+
+    def __init__(self) -> None:
+        self.error: Exception | None = None
+        self._puts: dict[str, Change] = {}
+        self._current_at = 0.0  # in unix seconds; 0 until the mirror has a state
+        self._next_expiry = math.inf
+        self._is_saved = False
+        self._callbacks: list[Callable[[dict[str, bytes | None]], object]] = []
+
+    @property
+    def age_s(self) -> float:
+        """For how long the mirror may have missed changes. Up to about 10 while all is well."""
+        self._before_read()
+        return max(0.0, time.time() - self._current_at)
+
+    def find(self, key: str) -> Change | None:
+        """Return the `put` of a key, with its value, version, metadata and expiry, or None."""
+        self._before_read()
+        with _lock:
+            put = self._puts.get(key)
+        return put if put and _expiry(put) > time.time() else None
+
+    def snapshot(self) -> dict[str, bytes]:
+        """Return a copy of one moment. Two separate reads may fall on both sides of a write."""
+        self._before_read()
+        with _lock:
+            puts, now = list(self._puts.values()), time.time()
+        return {put.key: put.value or b"" for put in puts if _expiry(put) > now}
+
+    def on_change(self, callback: Callback) -> Callback:
+        """Call a function after each change, with the new value of each changed key, or None.
+
+        The mirror waits for the function, and logs its exceptions. This works as a decorator.
+        """
+        if inspect.iscoroutinefunction(callback):
+            raise TypeError("the callback is async; pass a plain function, which may start a task")
+        self._before_read()
+        self._callbacks.append(callback)
+        return callback
+
+    def __getitem__(self, key: str) -> bytes:
+        if (put := self.find(key)) is None:
+            raise KeyError(key)
+        return put.value or b""
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.snapshot())
+
+    def __len__(self) -> int:
+        self._before_read()
+        with _lock:
+            return len(self._puts if time.time() < self._next_expiry else self.snapshot())
+
+    def items(self) -> ItemsView[str, bytes]:
+        """Return the keys and values of one moment."""
+        return self.snapshot().items()
+
+    def values(self) -> ValuesView[bytes]:
+        """Return the values of one moment."""
+        return self.snapshot().values()
+
+    def _before_read(self) -> None:
+        """Let a subclass check that its watch runs."""
+
+    def _show(self, puts: Mapping[str, Change | None], expired_upto: float = 0) -> None:
+        """Apply changes in one step, drop the expired values, and call back."""
+        now, shown = max(time.time(), expired_upto), self._puts
+        changes: dict[str, bytes | None] = {}
+        with _lock:
+            if self._next_expiry <= now:
+                puts = {**{key: put for key, put in shown.items() if put.expires_at}, **puts}
+                self._next_expiry = math.inf
+            for key, put in puts.items():
+                if put and _expiry(put) > now:
+                    self._next_expiry = min(self._next_expiry, _expiry(put))
+                    if key not in shown or shown[key].version != put.version:
+                        changes[key] = put.value
+                    shown[key] = put
+                elif shown.pop(key, None):
+                    changes[key] = None
+        if changes:
+            self._is_saved = False
+            for callback in tuple(self._callbacks):
+                try:
+                    callback(changes)
+                except Exception:  # noqa: BLE001  it must not end the mirror
+                    _LOG.exception("a callback of a mirror has failed")
+
+
+def _expiry(put: Change) -> float:
+    return put.expires_at or math.inf
+
+
+def _bytes_of(event: Change | None) -> int:
+    return KEY_OVERHEAD_BYTES + len(event.key) + len(event.value or b"") if event else 0
+
+
+class _StartOver(Exception):
+    """The draft cannot become whole. A new watch must replace it."""
+
+
+class _Draft:
+    """The state after all events of one watch."""
+
+    def __init__(self, mirror: Mirror, bytes_max: int) -> None:
+        self._mirror, self._bytes_max = mirror, bytes_max
+        self._lag_s = 0.0
+        self._reset()
+
+    def _reset(self) -> None:
+        self._events: dict[str, Change] = {}  # the last `put` or `skipped` of each key
+        self._bytes = 0
+        self._unshown = set(self._mirror._puts)
+        self._skipped: set[str] = set()
+        self._expired_upto = 0
+        self.is_ready = self._is_quiet = False
+
+    def take(self, change: Change) -> None:
+        """Apply an event, and show the draft if it is whole. Raises RequestFailed."""
+        self._is_quiet = False
+        if change.event == "reset":
+            self._reset()
+        elif change.event == "ready":
+            self.is_ready = True
+        else:
+            self._change_key(change)
+        if self.is_ready and not (change.has_more or self._skipped):
+            puts = {key: self._events.get(key) for key in sorted(self._unshown)}
+            if change.event == "ready" or self._mirror.error or not self._mirror._current_at:
+                self._confirm()
+            self._mirror._show(puts, self._expired_upto)
+            self._unshown, self._expired_upto = set(), 0
+
+    def _change_key(self, change: Change) -> None:
+        key, old = change.key, self._events.pop(change.key, None)
+        if change.event in ("put", "skipped"):
+            self._events[key] = change
+        elif change.event == "expired" and old and old.version == change.version:
+            # The keys of one write expire together, also if the clock of this machine is behind.
+            self._expired_upto = max(self._expired_upto, old.expires_at or 0)
+        (self._skipped.add if change.event == "skipped" else self._skipped.discard)(key)
+        differs = key in self._events or key in self._mirror._puts
+        (self._unshown.add if differs else self._unshown.discard)(key)
+        self._bytes += _bytes_of(self._events.get(key)) - _bytes_of(old)
+        if self._bytes > self._bytes_max:
+            message = f"the keys need more than {self._bytes_max} bytes"
+            raise RequestFailed(
+                "mirror_too_large", f"{message}; use a longer prefix, or raise bytes_max"
+            )
+
+    def note_lag(self, lag_s: float) -> None:
+        """Take the lag that a node reports with its response, and with each heartbeat."""
+        self._lag_s = lag_s
+        if self.is_ready and not self._skipped:
+            self._confirm()
+        elif self.is_ready and self._is_quiet:
+            raise _StartOver  # no event has followed `skipped`, from one heartbeat to the next
+        self._is_quiet = True
+
+    def _confirm(self) -> None:
+        self._mirror._current_at, self._mirror.error = time.time() - self._lag_s, None
+
+
+@dataclass(slots=True)
+class MirrorSource:
+    """Where a mirror gets its keys, and the tasks that keep it current."""
+
+    nodes: Nodes
+    namespace: str
+    prefix: str
+    file: Path | None
+    bytes_max: int
+    _saved_at: float = 0.0  # the `current_at` in the file
+    _save_error: int | None = None
+
+    @asynccontextmanager
+    async def feeding(self, mirror: Mirror, perform: Perform) -> AsyncIterator[Mirror]:
+        """Wait until a mirror has a state, and keep it current. Raises RequestFailed."""
+        failure: BaseException | None = None
+        has_answer = anyio.Event()
+        is_inherited = bool(mirror._current_at)  # by a child of `fork`
+        if not is_inherited:
+            await anyio.to_thread.run_sync(self._load, mirror)
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._save, mirror)
+            tasks = await stack.enter_async_context(anyio.create_task_group())
+            tasks.start_soon(self._follow, mirror, perform, has_answer)
+            try:
+                if not is_inherited:
+                    await self._start(mirror, has_answer)
+                tasks.start_soon(self._expire_and_save, mirror)
+                yield mirror
+            except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001
+                failure = error  # it is raised below, so that the caller gets no exception group
+            tasks.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+
+    async def _start(self, mirror: Mirror, has_answer: anyio.Event) -> None:
+        with anyio.move_on_after(FILE_AFTER_S if mirror._current_at else math.inf):
+            await has_answer.wait()
+        if mirror.error and not (mirror._current_at and isinstance(mirror.error, Unavailable)):
+            raise mirror.error
+        await self._save(mirror)
+
+    async def _follow(self, mirror: Mirror, perform: Perform, has_answer: anyio.Event) -> None:
+        def target_after(position: str | None) -> str:
+            return target_of(
+                self.namespace, watch=True, values=True, prefix=self.prefix, after=position
+            )
+
+        loaded_at, deadline = mirror._current_at, math.inf
+
+        def note_failure(failure: Unavailable) -> None:
+            # A watch that has begun retries for ever, but a start must end.
+            nonlocal deadline
+            mirror.error, deadline = failure, min(deadline, time.monotonic() + self.nodes.retry_s)
+            if time.monotonic() >= deadline:
+                has_answer.set()
+
+        def note_break(failure: Unavailable) -> None:
+            draft.is_ready = False
+            note_failure(failure)
+
+        while True:
+            draft = _Draft(mirror, self.bytes_max)
+            watch = watch_events(self.nodes, target_after, None, note_break, draft.note_lag)
+            fetcher = ValueFetcher(self.nodes, self.namespace, note_failure)
+            try:
+                async with aclosing(perform(fetcher.add_to(watch))) as events:
+                    async for change in events:
+                        draft.take(change)
+                        if mirror._current_at != loaded_at:
+                            has_answer.set()
+            except _StartOver:
+                continue
+            except Exception as error:  # noqa: BLE001  the program reads it from the mirror
+                is_refused = not isinstance(error, Unavailable)
+                if is_refused and has_answer.is_set():
+                    _LOG.warning("the mirror of %s gets no changes: %s", self.namespace, error)
+                mirror.error = error
+                has_answer.set()
+                await anyio.sleep(REFUSED_PAUSE_S if is_refused else PAUSE_S_MAX)
+
+    async def _expire_and_save(self, mirror: Mirror) -> None:
+        while True:
+            await anyio.sleep(1)
+            mirror._show({})
+            await self._save(mirror)
+
+    def _load(self, mirror: Mirror) -> None:
+        if self.file is None:
+            return
+        try:
+            saved = json.loads(self.file.read_bytes())
+            source, current_at = (saved["namespace"], saved["prefix"]), float(saved["current_at"])
+            puts = {
+                one["key"]: change_of("put", one, None, has_more=False) for one in saved["keys"]
+            }
+            if source == (self.namespace, self.prefix):
+                mirror._show(puts)
+                mirror._current_at = self._saved_at = current_at
+                mirror._is_saved = True
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            _LOG.warning("the mirror cannot read %s, and starts without it: %s", self.file, error)
+
+    async def _save(self, mirror: Mirror) -> None:
+        is_due = not mirror._is_saved or mirror._current_at > self._saved_at + SAVE_AGE_S
+        if self.file and mirror._current_at and is_due:
+            puts, current_at = list(mirror._puts.values()), mirror._current_at
+            mirror._is_saved = True
+            try:
+                with anyio.CancelScope(shield=True):
+                    await anyio.to_thread.run_sync(self._write, self.file, puts, current_at)
+                self._saved_at, self._save_error = current_at, None
+            except OSError as error:
+                if error.errno != self._save_error:
+                    _LOG.warning("the mirror cannot save %s, and retries: %s", self.file, error)
+                mirror._is_saved, self._save_error = False, error.errno
+
+    def _write(self, file: Path, puts: list[Change], current_at: float) -> None:
+        """Replace the file in one step. Only its owner may read it."""
+        head = {"namespace": self.namespace, "prefix": self.prefix, "current_at": current_at}
+        descriptor, name = tempfile.mkstemp(prefix=f"{file.name}.", dir=file.parent)
+        try:
+            with os.fdopen(descriptor, "w") as new:
+                new.write(json.dumps(head | {"keys": list(map(_event_data, puts))}))
+                new.flush()
+                os.fsync(descriptor)
+            Path(name).replace(file)
+        finally:
+            Path(name).unlink(missing_ok=True)
+
+
+def _event_data(put: Change) -> dict[str, Any]:
+    """Return a put as a node would send it."""
+    return {
+        "key": put.key,
+        "version": put.version,
+        "size": put.size,
+        "metadata": put.metadata,
+        "expiration": put.expires_at,
+        "value": b64encode(put.value or b"").decode("ascii"),
+        "base64": True,
+    }
+
+
+class ThreadMirror(Mirror):
+    """The mirror of a blocking client. Its watch runs in a thread. Close it, or use `with`.
+
+    A child of `fork` starts a thread of its own when it first uses the mirror.
+    """
+
+    def __init__(
+        self,
+        feeding: Callable[[Mirror], AbstractAsyncContextManager[object]],
+        on_close: Callable[[Mirror], object],
+    ) -> None:
+        super().__init__()
+        self._feeding, self._on_close = feeding, on_close
+        self._is_closed = False
+        started = self._start_thread()
+        try:
+            started.result()
+        finally:
+            if not started.done():  # KeyboardInterrupt
+                self.close()
+
+    def _before_read(self) -> None:
+        if self._process != os.getpid():
+            with _lock:
+                if self._process != os.getpid() and not self._is_closed:
+                    self._start_thread()
+
+    def _start_thread(self) -> Future[None]:
+        import trio  # it takes long to load, and most programs have no mirror
+
+        started: Future[None] = Future()
+        self._stop: Future[Callable[[], None]] = Future()
+
+        async def run() -> None:
+            scope, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+            self._stop.set_result(partial(token.run_sync_soon, scope.cancel))
+            try:
+                with scope:
+                    async with self._feeding(self):
+                        started.set_result(None)
+                        await trio.sleep_forever()
+            except Exception as error:  # noqa: BLE001  the constructor raises it
+                started.set_exception(error)
+
+        self._process = os.getpid()
+        self._thread = threading.Thread(None, trio.run, "kvp2p.mirror", [run], daemon=True)
+        self._thread.start()
+        return started
+
+    def close(self) -> None:
+        """End the watch, and save the file. The last state stays readable."""
+        self._is_closed = True
+        self._on_close(self)
+        if self._process == os.getpid():
+            with suppress(RuntimeError):  # the thread has ended, or a callback runs in it
+                self._stop.result()()
+                self._thread.join()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
