@@ -124,6 +124,7 @@ group = _add_group("namespace", "Create, list, delete and undelete namespaces; m
 _add_command(group, "create", namespaces.create)
 _add_command(group, "list", namespaces.list_namespaces, only_reads=True)
 _add_command(group, "set-storage", namespaces.set_storage)
+_add_command(group, "set-flags", namespaces.set_flags)
 _add_command(group, "delete", namespaces.delete)
 _add_command(group, "undelete", namespaces.undelete)
 _add_command(group, "keep-deleted", namespaces.keep_deleted)

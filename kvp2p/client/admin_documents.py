@@ -144,6 +144,12 @@ class NamespaceStorage(Struct, kw_only=True):
     is_moving: bool = False
 
 
+class NamespaceFlags(Struct, kw_only=True):
+    """Whether a namespace is one of feature flags."""
+
+    has_flags: bool
+
+
 class BucketStatus(Struct, kw_only=True):
     """The bucket of a cluster, and the namespaces that use it or still move values out of it.
 

@@ -287,7 +287,12 @@ class Calls:
         """Return the namespaces that the token may see. `linearizable` works as in `get`."""
         document = _document((yield from self._nodes.read("/v1", linearizable=linearizable)))
         return tuple(
-            Namespace(one["id"], one["title"], bucket_threshold=one.get("bucket_threshold", 0))
+            Namespace(
+                one["id"],
+                one["title"],
+                bucket_threshold=one.get("bucket_threshold", 0),
+                has_flags=one.get("has_flags", False),
+            )
             for one in document["namespaces"]
         )
 

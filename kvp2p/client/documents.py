@@ -30,6 +30,7 @@ class Namespace:
 
     Only the result of `create_namespace` has a `version`. Only those of `namespaces` have a
     `bucket_threshold`: values of more bytes are stored in the bucket. 0 means that all are local.
+    Likewise, `has_flags` says whether it is a namespace of feature flags.
     """
 
     id: str
@@ -37,6 +38,7 @@ class Namespace:
     created: bool = False
     version: str = field(default="", compare=False)
     bucket_threshold: int = 0
+    has_flags: bool = False
 
 
 class Found:

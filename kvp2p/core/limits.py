@@ -84,6 +84,22 @@ URL_TOKEN_SECONDS_MIN: Final = 10  # guess: the clocks of two nodes may differ
 URL_TOKEN_SECONDS_DEFAULT: Final = 600
 URL_TOKEN_SECONDS_MAX: Final = 3_600  # guess: URLs end up in logs
 
+# --- Feature flags
+
+FLAG_BYTES_MAX: Final = 32 * 1024  # so a flag is in its row, also at an edge that caches
+FLAG_LEVELS_MAX: Final = 48  # of a flag or a context. An operation takes two; guess
+FLAG_CONTEXT_BYTES_MAX: Final = 8 * 1024  # guess: a user with a hundred attributes
+# One evaluation. `tests/server/flags/test_evaluation.py` has the slowest rules that are known.
+FLAG_STEPS_MAX: Final = 20_000
+FLAG_WORK_BYTES_MAX: Final = 512 * 1024
+# An evaluation of all flags: its rows with tombstones, their bytes, and its CPU time. Guesses.
+FLAGS_MAX: Final = 5_000
+FLAGS_BYTES_MAX: Final = 1024 * 1024
+FLAGS_SECONDS_MAX: Final = 1.0
+FLAGS_CACHED_BYTES_MAX: Final = 4 * FLAGS_BYTES_MAX  # of the rows that a gateway keeps compiled
+# After so many bytes of flags in one group, the leader refuses more. It is more than one write.
+GROUP_FLAG_BYTES_MAX: Final = 256 * 1024
+
 # --- The audit log
 
 # Lines of one process that are not written yet. A bulk write of 10 000 keys has 3 MB of lines.

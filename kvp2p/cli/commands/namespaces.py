@@ -25,6 +25,7 @@ from kvp2p.client.admin_documents import (
     AccountList,
     DeletedNamespace,
     DeletedNamespaceList,
+    NamespaceFlags,
     NamespaceStorage,
     SettingsInfo,
 )
@@ -61,6 +62,7 @@ def create(
         _Storage | None, typer.Option(help="Where its large values are. [default: local]")
     ] = None,
     threshold: _Threshold = None,
+    flags: Annotated[bool, typer.Option("--flags", help="Its keys are feature flags.")] = False,
 ) -> None:
     """Create a namespace and print its id. If the title exists, print the id of that namespace.
 
@@ -71,8 +73,11 @@ def create(
     Examples:
       kvp2p namespace create settings
       kvp2p namespace create assets --storage bucket
+      kvp2p namespace create features --flags
     """
     threshold_bytes = _parse_threshold(storage, threshold)
+    if storage == "bucket" and flags:
+        usage("flags cannot be in the bucket; leave out --storage or --flags")
     if storage == "bucket":
         require_bucket(session)  # it also checks the token
     with session.client() as client:
@@ -81,6 +86,8 @@ def create(
         _require_storage(session, outcome, storage, threshold_bytes)
     elif storage == "bucket":
         _put_in_bucket(session, outcome, threshold_bytes)
+    if flags:
+        _change_flags(session, outcome.id, has_flags=True)
     if session.as_json:
         print_json({"id": outcome.id, "title": outcome.title, "created": outcome.created})
         return
@@ -164,6 +171,31 @@ def _change_storage(
     return session.ask(NamespaceStorage, "PUT", f"/namespaces/{namespace_id}/storage", asked)
 
 
+@with_session
+def set_flags(
+    session: Session,
+    namespace: Annotated[str, typer.Argument(help="Title or id.")],
+    state: Annotated[Literal["on", "off"], typer.Argument(help="Whether its keys are flags.")],
+) -> None:
+    """Make a namespace one of feature flags, or an ordinary one again.
+
+    A namespace of flags accepts only valid flags, and OpenFeature's providers can evaluate them at
+    /flags/NAMESPACE. Its present values must be valid flags.
+
+    Examples:
+      kvp2p namespace set-flags features on
+    """
+    with session.client() as client:
+        found = _choose(namespace, client.namespaces(linearizable=True), "namespace")
+    now = _change_flags(session, found.id, has_flags=state == "on")
+    report(session, now, f"Flags are {state} for {found.title!r}.")
+
+
+def _change_flags(session: Session, namespace_id: str, *, has_flags: bool) -> NamespaceFlags:
+    path = f"/namespaces/{namespace_id}/flags"
+    return session.ask(NamespaceFlags, "PUT", path, {"has_flags": has_flags})
+
+
 def _parse_threshold(storage: _Storage | None, text: str | None) -> int | None:
     if text is None:
         return None
@@ -195,10 +227,13 @@ def list_namespaces(
     with session.client() as client:
         found = client.namespaces()
     if session.as_json:
-        fields = ("id", "title", "bucket_threshold")
+        fields = ("id", "title", "bucket_threshold", "has_flags")
         print_json({"namespaces": [{name: getattr(one, name) for name in fields} for one in found]})
     else:
-        rows = [(one.id, one.title, shown_storage(one.bucket_threshold)) for one in found]
+        rows = [
+            (one.id, one.title, shown_storage(one.bucket_threshold) + ", flags" * one.has_flags)
+            for one in found
+        ]
         print_table(("ID", "TITLE", "STORAGE"), rows, folds="TITLE")
 
 

@@ -88,6 +88,7 @@ def create(
 
     read      get and list keys, read metrics
     write     put and delete keys; does not include read
+    evaluate  evaluate feature flags, but not read their rules; part of read
     metrics   read /metrics, and no key
     admin     all of this, and namespaces, tokens and status
 

@@ -115,6 +115,8 @@ export interface Namespace {
   title: string;
   /** Only in the result of `namespaces`: values of more bytes are stored in the bucket. */
   bucket_threshold?: number;
+  /** True for a namespace of feature flags. */
+  has_flags?: boolean;
 }
 
 export interface WatchOptions {

@@ -9,7 +9,7 @@ the token itself.
 In and out: converts typed values to (key, compact JSON), and back.
 
     namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?, "mode"?,
-                          "bucket_threshold"?, "is_moving"?}
+                          "bucket_threshold"?, "is_moving"?, "has_flags"?}
                          Without this value, the rows of the namespace count as deleted.
                          If the row has an expiry, the namespace is hidden.
     token/{64 hex}       {"id", "name", "account", "permissions", "namespaces", "expires_at",
@@ -84,6 +84,7 @@ class Permission(StrEnum):
 
     READ = "read"
     WRITE = "write"
+    EVALUATE = "evaluate"  # feature flags. `read` includes it
     ADMIN = "admin"
     METRICS = "metrics"
 
@@ -96,6 +97,7 @@ class StoredNamespace:
 
     bucket_threshold  values of more bytes are stored in the bucket. 0: all values are local
     is_moving         some values may not be where `bucket_threshold` says
+    has_flags         its values must be feature flags, and gateways evaluate them
     """
 
     namespace: NamespaceId
@@ -106,6 +108,7 @@ class StoredNamespace:
     mode: str = ""
     bucket_threshold: int = 0
     is_moving: bool = False
+    has_flags: bool = False
 
 
 class Quota(Struct, frozen=True, omit_defaults=True):
@@ -187,6 +190,13 @@ class Token:
         """Return whether the token's prefixes cover a key, and so all keys that begin with it."""
         return not self.prefixes or key.startswith(self.prefixes)
 
+    def has(self, permission: Permission) -> bool:
+        """Return whether the token has a permission, or one that includes it."""
+        granted = self.permissions
+        if permission in granted or Permission.ADMIN in granted:
+            return True
+        return permission is Permission.EVALUATE and Permission.READ in granted
+
     def allows(
         self,
         permission: Permission,
@@ -203,7 +213,7 @@ class Token:
         """
         if self.prefixes and not all(map(self.allows_key, keys)):
             return False
-        if permission not in self.permissions and Permission.ADMIN not in self.permissions:
+        if not self.has(permission):
             return False
         if account is not None and account != self.account:
             return False
@@ -234,6 +244,7 @@ class _NamespaceValue(Struct, omit_defaults=True):
     mode: str = ""
     bucket_threshold: int = 0
     is_moving: bool = False
+    has_flags: bool = False
 
 
 class _TokenValue(Struct, omit_defaults=True):
@@ -337,6 +348,7 @@ def encode_namespace(namespace: StoredNamespace) -> tuple[bytes, bytes]:
         namespace.mode,
         namespace.bucket_threshold,
         namespace.is_moving,
+        namespace.has_flags,
     )
     return namespace_key(namespace.namespace), encode_value(value)
 
@@ -348,7 +360,9 @@ def decode_namespace(key: bytes, value: bytes) -> StoredNamespace:
         raise RemoteProtocolError(f"the system row {key[:80]!r} is not a namespace")
     account = AccountId(bytes.fromhex(row.account))
     labels, storage = (row.jurisdiction, row.mode), (row.bucket_threshold, row.is_moving)
-    return StoredNamespace(namespace, account, row.title, row.created_ms, *labels, *storage)
+    return StoredNamespace(
+        namespace, account, row.title, row.created_ms, *labels, *storage, row.has_flags
+    )
 
 
 def namespace_put(namespace: StoredNamespace, replaced: Version) -> Put:

@@ -8,6 +8,7 @@ Keeps true
 * The rows of an atomic write all have the version of its last position.
 * I7: a row that has expired by the leader's clock counts as absent, as it does for readers.
 * B2: a row names only an object of this epoch that was uploaded after the cutoff.
+* A namespace of flags gets only valid flags, whichever way a write has taken.
 * A hidden namespace counts as deleted, except for an undelete and for a delete that is final.
 In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
 """
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import lru_cache
 from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
 
@@ -37,6 +39,7 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
+from kvp2p.core.data.flags import why_not_a_flag
 from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.operations import (
     Condition,
@@ -71,9 +74,11 @@ from kvp2p.core.ids import (
     with_stamps,
 )
 from kvp2p.core.limits import (
+    ACCESS_CACHED_MAX,
     ATOMIC_OPERATIONS_MAX,
     EDGES_MAX,
     ENTRY_BYTES_MAX,
+    GROUP_FLAG_BYTES_MAX,
     MEMBERS_MAX,
     NAMESPACES_PER_ACCOUNT_MAX,
     TTL_SECONDS_MIN,
@@ -162,6 +167,7 @@ class _Judge:
         self._entries: list[LogEntry] = []
         self._entry_rows: list[KeyedRow] = []  # the next entry, which follows `_after`
         self._entry_bytes = 0
+        self._flag_bytes = 0  # that this group has checked
 
     def judge(self) -> Judgement:
         group = self._group
@@ -216,12 +222,34 @@ class _Judge:
     def _limit_refusal(
         self, operations: tuple[Operation, ...], namespaces: dict[NamespaceId, None], tokens: Tokens
     ) -> Outcome | None:
-        """Refuse a write that exceeds the number of members or of edges, or a quota."""
+        """Refuse a write that exceeds the number of members or of edges, or a quota.
+
+        Also refuse one with an invalid flag.
+        """
+        for namespace in namespaces:
+            key = system_rows.namespace_key(namespace)
+            if _has_flags(key, self._row(SYSTEM_NAMESPACE, key) or b"") and (
+                refusal := self._flag_refusal(operations, namespace)
+            ):
+                return refusal
         if SYSTEM_NAMESPACE in namespaces and self._admits_too_many(operations):
             return _TOO_MANY_MEMBERS
         if SYSTEM_NAMESPACE in namespaces and self._adds_too_many_edges(operations):
             return _TOO_MANY_EDGES
         return self._quotas.admit(operations, namespaces, tokens)
+
+    def _flag_refusal(
+        self, operations: tuple[Operation, ...], namespace: NamespaceId
+    ) -> Outcome | None:
+        if self._flag_bytes > GROUP_FLAG_BYTES_MAX:
+            return not_applied("overloaded", "the leader is checking too many flags; retry")
+        for put in operations:
+            if isinstance(put, Put) and put.namespace == namespace:
+                self._flag_bytes += len(put.value)
+                is_elsewhere = put.is_chunked or put.is_object
+                if why := why_not_a_flag(put.key, None if is_elsewhere else put.value):
+                    return refused("bad_flag", why)
+        return None
 
     def _admits_too_many(self, operations: tuple[Operation, ...]) -> bool:
         """Return whether a write adds members, and there would be more than MEMBERS_MAX."""
@@ -276,7 +304,7 @@ class _Judge:
         return 2 * sum(not is_tombstone(row) for row in rows) >= len(keys)
 
     def _write_simple_puts(self, puts: tuple[Put, ...], tokens: Tokens) -> Outcome:
-        """Judge a write whose puts are refused only for a missing namespace or a quota.
+        """Judge a write whose puts are refused only for a missing namespace, a quota or a flag.
 
         Gateways merge the puts of many clients into such writes, so this is the usual case.
         """
@@ -599,6 +627,12 @@ def _decode_if_valid(key: bytes, row: bytes) -> system_rows.StoredNamespace | No
         return system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
     except RemoteProtocolError:
         return None
+
+
+@lru_cache(ACCESS_CACHED_MAX)
+def _has_flags(key: bytes, row: bytes) -> bool:
+    namespace = _decode_if_valid(key, row)
+    return namespace is not None and namespace.has_flags
 
 
 def _expiry_refusal(operation: Put, wall_ms: int) -> Outcome | None:

@@ -42,6 +42,7 @@ reads the store.
     PUT    /admin/v1/archive                  admin       starts the archive; DELETE stops it
     GET    /admin/v1/bucket                   admin       the state of the bucket; PUT sets it
     PUT    /admin/v1/namespaces/{id}/storage  admin       moves values to the bucket, or back
+    PUT    /admin/v1/namespaces/{id}/flags    admin       makes it a namespace of flags, or not
     any    /client/v4/...                     varies      see `cloudflare/route_table.py`
 """
 
@@ -207,6 +208,10 @@ class Api:
             route(
                 "/admin/v1/namespaces/{namespace_id}/storage",
                 PUT=(bucket.change_storage, audit_log.CHANGE_STORAGE),
+            ),
+            route(
+                "/admin/v1/namespaces/{namespace_id}/flags",
+                PUT=(namespaces.change_flags, audit_log.CHANGE_FLAGS),
             ),
             route(
                 "/admin/v1/bucket",

@@ -12,7 +12,8 @@ The leader refuses such a put only for reasons that concern all puts of a namesp
 disk. There is one exception: with `key_write_interval_ms` it also refuses puts of keys that were
 written too recently. So nodes with this setting do not merge puts. If only the leader has it, the
 first refusal stops the merging for a minute. A quota refuses all puts of a write, although some may
-fit. That stops the merging for a minute, too, but only for this namespace.
+fit. That stops the merging for a minute, too, but only for this namespace. Flags are never merged,
+because one of them may be invalid.
 """
 
 from __future__ import annotations

@@ -21,12 +21,14 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import DELETE_KEY, GET_KEY, LIST_KEYS, PUT_KEY, Operation
 from kvp2p.server.config import NodeConfig
+from kvp2p.server.gateway.flags.ofrep import OfrepHandler
 from kvp2p.server.gateway.native.read_router import ReadRouter
 from kvp2p.server.gateway.native.url_tokens import create_url_token
 from kvp2p.server.gateway.native.watch import Watchers
 from kvp2p.server.gateway.native.writes import WriteHandler
 from kvp2p.server.gateway.request.client_address import is_from_proxy
 from kvp2p.server.gateway.request.exchange import (
+    EVALUATIONS,
     FORWARDED,
     NATIVE_WRITES,
     REFUSALS,
@@ -48,9 +50,10 @@ from kvp2p.server.http.cloudflare_errors import method_not_allowed
 Handler = Callable[[Exchange], Response | None]
 
 _CHANGING: Final = frozenset({b"PUT", b"POST", b"PATCH", b"DELETE"})
+_WITH_CONDITIONS: Final = NATIVE_WRITES | EVALUATIONS
 _NO_NODE: Final = "the node process of this machine is not running"
 _NO_ROUTE: Final = (
-    "this port serves /v1, /client/v4, /admin/v1, /console/, /metrics, /healthz and /readyz"
+    "this port serves /v1, /flags, /client/v4, /admin/v1, /console/, /metrics, /healthz and /readyz"
 )
 _NO_ENVELOPE: Final = (
     "/proxy/{token}/{namespace} serves Miniflare's remote bindings, which send the header MF-URL; "
@@ -85,6 +88,7 @@ class Router:
         watchers: Watchers,
         binding: BindingHandler,
         rest: RestHandler,
+        flags: OfrepHandler,
     ) -> None:
         self._config, self._guard, self._node = config, guard, submitter.node
         self._view, self._unlimited = guard.view, guard.view.token_checker.unlimited
@@ -132,6 +136,9 @@ class Router:
             (Route.REST_VALUE, b"DELETE", submit(rest.delete), DELETE_KEY),
             (Route.REST_METADATA, b"GET", rest.metadata, GET_KEY),
             (Route.REST_KEYS, b"GET", costly(rest.keys), LIST_KEYS),
+            (Route.FLAG, b"POST", flags.one, audit_log.EVALUATE_FLAG),
+            (Route.ALL_FLAGS, b"POST", flags.all, audit_log.EVALUATE_FLAG),
+            (Route.FLAG_EVENTS, b"GET", flags.events, audit_log.WATCH_KEYS),
         ]
         self._handlers = {
             (route, method): (handler, operation, operation and guard.policy.log.may_log(operation))
@@ -152,7 +159,7 @@ class Router:
                 if is_logged or exchange.authorization not in self._unlimited:
                     self._guard.begin(exchange, operation)
             if not exchange.fields.is_usual and exchange.method in _CHANGING:
-                exchange.fields.require_understood(is_native=exchange.route in NATIVE_WRITES)
+                exchange.fields.require_understood(is_native=exchange.route in _WITH_CONDITIONS)
             response = handler(exchange)
         except REFUSALS as error:
             response = error_response_for(exchange, error)

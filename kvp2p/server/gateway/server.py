@@ -44,6 +44,7 @@ from kvp2p.server.gateway.connection.forwarding import ApiProcess
 from kvp2p.server.gateway.connection.new_client import NewClient, RefusedClients
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.current_view import CurrentView, node_lag_s
+from kvp2p.server.gateway.flags.ofrep import OfrepHandler
 from kvp2p.server.gateway.merged_puts import MergedPuts, RequestBatch
 from kvp2p.server.gateway.native.get import GetHandler
 from kvp2p.server.gateway.native.history import HistoryHandler
@@ -147,6 +148,7 @@ class Gateway:
             self._watchers,
             BindingHandler(view, values, node, Freshness(view), delayed),
             RestHandler(view, values, delayed),
+            OfrepHandler(values, self._watchers, node, wait_ms),
         )
         self.context = ConnectionContext(
             nursery=nursery,

@@ -46,6 +46,7 @@ class Submitter:
 
     def handler(self, operation_of: Callable[[Exchange], Operation]) -> Callable[[Exchange], None]:
         """Return a handler for requests that have one operation."""
+        checker = self.batch.view.token_checker
 
         def write(exchange: Exchange) -> None:
             operation, acknowledge = operation_of(exchange), exchange.fields.acknowledge()
@@ -59,7 +60,11 @@ class Submitter:
                 upload.begin()
             elif exchange.to_bucket:
                 exchange.held_write = partial(self._submit_held, exchange, operation)
-            elif not acknowledge and may_merge(operation):
+            elif (
+                not acknowledge
+                and may_merge(operation)
+                and operation.namespace not in checker.with_flags
+            ):
                 self.batch.puts.add(operation, partial(_end, exchange), self._admit(exchange))
             else:
                 self._submit(exchange, (operation,))

@@ -11,6 +11,8 @@ Source: Choudhury and Hahne, *Dynamic queue length thresholds for shared-memory 
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
 import trio
@@ -102,10 +104,16 @@ class StepQueue:
 
     async def wait(self, holder: Holder) -> None:
         """Let other tasks run, and return when the caller may do its next step."""
+        async with self.alone(holder):
+            await trio.lowlevel.checkpoint()
+
+    @asynccontextmanager
+    async def alone(self, holder: Holder) -> AsyncIterator[None]:
+        """Run a block while no other task of this holder runs one."""
         lock = self._locks.setdefault(holder, trio.Lock())
         try:
             async with lock:
-                await trio.lowlevel.checkpoint()
+                yield
         finally:
             if not lock.locked() and self._locks.get(holder) is lock:
                 del self._locks[holder]

@@ -81,6 +81,7 @@ class TokenChecker:
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
         self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
         self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
+        self.with_flags: set[NamespaceId] = set()  # valid after a namespace was authorized
         self._unreadable_rows = 0  # how many rows of namespaces are damaged or invalid
         self._decoded: dict[bytes, StoredNamespace] = {}
         # The namespaces for which a permission was granted, by the Authorization header, the raw
@@ -248,6 +249,11 @@ class TokenChecker:
                 "on this namespace",
             )
         require_keys(token, keys)
+        if permission is Permission.EVALUATE and not found.has_flags:
+            raise RequestError(
+                "bad_namespace",
+                f"{text[:80]!r} is not a namespace of flags; see `kvp2p namespace set-flags`",
+            )
         if self.is_edge and found.namespace in view.transaction.edge_progress.loading:
             raise still_loading(text)
         return found
@@ -346,6 +352,7 @@ class TokenChecker:
                 table[namespace.namespace] = namespace
                 self._titles[namespace.account, namespace.title] = namespace.namespace
             self._namespaces = table
+            self.with_flags = {one.namespace for one in table.values() if one.has_flags}
         return self._namespaces
 
 

@@ -11,13 +11,23 @@ Edges have only the public key, so they can verify URL tokens, but not create th
 key ends all URL tokens. `cryptography` is imported when the first one is made or verified.
 Keeps true: a URL token is not stored. So creating one needs no leader, and it works at once at
 every node. It never allows more than its parent, and stops working when its parent is revoked.
+
+A *stream token* opens only the event stream of a namespace of flags. It is `kvf_`, and base64url:
+
+    id of the parent token 8 ‖ namespace 16 ‖ BLAKE2b of the namespace, keyed with the parent's hash
+
+Each node that knows the parent can make it, also an edge. It is always the same, and ends only with
+its parent: a provider keeps the URL of its stream. It reveals only when flags change.
 """
 
 from __future__ import annotations
 
 import base64
+import re
 import struct
 from dataclasses import replace
+from hashlib import blake2b
+from hmac import compare_digest
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
@@ -31,6 +41,7 @@ from kvp2p.store.reads.replica import View
 # break. So a URL token works only in the URL, where the gateway also checks the route.
 IN_URL: Final = b"\n"
 _START: Final = b"kvu_"
+_STREAM: Final = re.compile(rb"kvf_([\w-]{64})")
 _SIGNATURE_BYTES: Final = 64  # Ed25519
 _FIELDS: Final = struct.Struct(">8s16sQ")
 
@@ -84,6 +95,28 @@ class UrlTokenClaims(NamedTuple):
         )
 
 
+class StreamTokenClaims(NamedTuple):
+    """The content of a stream token. Only `token_of` checks it."""
+
+    parent_id: bytes
+    namespace: NamespaceId
+    text: bytes
+
+    def token_of(self, view: View, parent: Token) -> Token | None:
+        """Return what the stream token allows, or None if it was not made for `parent`."""
+        is_allowed = parent.allows(Permission.EVALUATE, self.namespace, None, parent.prefixes)
+        if not (is_allowed and compare_digest(self.text, stream_token(parent, self.namespace))):
+            return None
+        permissions = frozenset({Permission.EVALUATE})
+        return replace(parent, permissions=permissions, namespaces=frozenset({self.namespace}))
+
+
+def stream_token(parent: Token, namespace: NamespaceId) -> bytes:
+    """Return the stream token of a token and a namespace."""
+    proof = blake2b(namespace, key=parent.token_hash, digest_size=24, person=b"stream token")
+    return b"kvf_" + base64.urlsafe_b64encode(parent.token_hash[:8] + namespace + proof.digest())
+
+
 def _signing_row(txn: ReadTransaction) -> SigningRow:
     signing = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)
     if signing is None:
@@ -91,8 +124,11 @@ def _signing_row(txn: ReadTransaction) -> SigningRow:
     return signing
 
 
-def parse_url_token(text: bytes) -> UrlTokenClaims:
+def parse_url_token(text: bytes) -> UrlTokenClaims | StreamTokenClaims:
     """Return the content of a URL token. Raises RequestError `unauthorized`."""
+    if found := _STREAM.fullmatch(text):
+        content = base64.urlsafe_b64decode(found[1])
+        return StreamTokenClaims(content[:8], NamespaceId(content[8:24]), text)
     digits = text.removeprefix(_START)
     try:
         content = base64.b64decode(digits + b"=" * (-len(digits) % 4), b"-_", validate=True)

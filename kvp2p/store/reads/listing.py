@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import binascii
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -33,7 +33,7 @@ from kvp2p.core.data.entry import (
 from kvp2p.core.data.system_rows import namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
-from kvp2p.core.limits import KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
+from kvp2p.core.limits import FLAGS_BYTES_MAX, FLAGS_MAX, KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
 from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.tables.layout import NEVER
@@ -170,6 +170,30 @@ def page_of(
             last_listed = key
         else:
             return page(None)
+
+
+def flag_rows(
+    transaction: ReadTransaction,
+    namespace: NamespaceId,
+    prefixes: Iterable[bytes],
+    now: Callable[[], float],
+) -> dict[bytes, bytes]:
+    """Return the rows of all flags with one of the prefixes. Raises RequestError if too many."""
+    found, count, size = {}, 0, 0
+    for prefix in prefixes:
+        for key, row in transaction.rows(namespace, prefix):
+            if not key.startswith(prefix):
+                break
+            count, size = count + 1, size + len(key) + len(row)
+            if count > FLAGS_MAX or size > FLAGS_BYTES_MAX:
+                raise RequestError(
+                    "too_many_flags",
+                    f"the namespace has over {FLAGS_MAX} keys or {FLAGS_BYTES_MAX} bytes, with "
+                    "recently deleted keys; divide the flags among several namespaces",
+                )
+            if not is_hidden(row, now):
+                found[key] = row
+    return found
 
 
 def _listed_key(

@@ -33,6 +33,17 @@ SECTIONS: Final = {
         "URL_TOKEN_SECONDS_MIN": "the shortest lifetime of a URL token",
         "URL_TOKEN_SECONDS_MAX": "the longest lifetime of a URL token",
     },
+    "Feature flags": {
+        "FLAG_BYTES_MAX": "a flag",
+        "FLAG_CONTEXT_BYTES_MAX": "the body of an evaluation, with its context",
+        "FLAG_LEVELS_MAX": "levels of JSON in a flag or in such a body",
+        "FLAG_STEPS_MAX": "steps of one rule",
+        "FLAG_WORK_BYTES_MAX": "the data that one rule may touch",
+        "FLAGS_MAX": "flags that are evaluated together, with recently deleted ones",
+        "FLAGS_BYTES_MAX": "these flags together",
+        "FLAGS_SECONDS_MAX": "the processor time for these flags",
+        "GROUP_FLAG_BYTES_MAX": "written flags that reach the leader together; more get 429",
+    },
     "One request": {
         "LIST_KEYS_MAX": "keys or versions on one page",
         "BULK_GET_KEYS_MAX": "keys of a bulk get",

@@ -350,3 +350,28 @@ def test_new_signing_key_is_due_when_a_removed_member_is_no_voter_any_more() -> 
         me = txn.identity.node
     remove(me)
     assert due() is None, "a removed leader makes no key"
+
+
+def log_of_flags() -> Log:
+    log = two_namespaces()
+    marked = system_rows.StoredNamespace(SPACE, ACCOUNT, "flags", 1, has_flags=True)
+    log.write(Put(SYSTEM_NAMESPACE, *system_rows.encode_namespace(marked)))
+    return log
+
+
+def test_namespace_of_flags_accepts_only_valid_flags() -> None:
+    good, bad = Put(SPACE, b"a", b"true"), Put(SPACE, b"b", b"yes")
+    judgement = judged(
+        log_of_flags().store,
+        (good, Delete(SPACE, b"c"), bad._replace(namespace=OTHER)),
+        (good, bad),
+        (bad._replace(condition=Condition.ABSENT),),
+    )
+    assert codes(judgement) == ["", "bad_flag", "bad_flag"]
+    assert judgement.outcomes[1].message.startswith("the flag 'b' is invalid")
+
+
+def test_leader_checks_only_two_full_writes_of_flags_in_one_group() -> None:
+    full = tuple(Put(SPACE, b"%d" % one, b"true".ljust(ENTRY_BYTES_MAX // 8)) for one in range(7))
+    judgement = judged(log_of_flags().store, full, full, full, (Put(OTHER, b"k", b""),))
+    assert codes(judgement) == ["", "", "overloaded", ""]

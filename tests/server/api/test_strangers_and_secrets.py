@@ -12,8 +12,11 @@ import structlog
 import trio
 from hypercorn.trio.tcp_server import TCPServer
 
+from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import row_version
+from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import Permission, hash_token
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import (
     AUDIT_BUFFER_BYTES_MAX,
     AUDIT_REFUSALS_PER_MINUTE_MAX,
@@ -24,6 +27,7 @@ from kvp2p.server.audit import audit_log
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.secret_hiding import hide_secrets, hide_secrets_in_name
 from kvp2p.server.unix_socket import node_client
+from tests.core.data.test_flags import flag
 from tests.server.api.cloudflare.rig import NAMESPACE, Rest, serving_rest
 from tests.server.api.every_route import every_route
 from tests.server.api.test_audit import logged
@@ -278,3 +282,20 @@ async def test_clients_that_leave_within_their_body_end_nothing_and_log_no_trace
             assert (await rest.client.get("/admin/v1/tokens")).status_code == 200
         assert (await logged(rest, 1))[0]["status"] == 400
     assert [one for one in caplog.records if one.exc_info] == []
+
+
+@pytest.mark.slow
+async def test_token_that_may_evaluate_reads_no_rule_by_any_route(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
+        writer = rest.node.writer
+        marked = system_rows.StoredNamespace(NAMESPACE, rest.account, "flags", 1, has_flags=True)
+        writer.write(Put(SYSTEM_NAMESPACE, *system_rows.encode_namespace(marked)))
+        writer.write(Put(NAMESPACE, b"k", flag({"if": [{"var": "hidden"}, "on"]})))
+        writer.add_token("browser", system_rows.Permission.EVALUATE, account=rest.account)
+        served = set()
+        for example in every_route(rest):
+            response, body = await example.send(rest, "browser")
+            assert b'"hidden' not in body, example
+            if response.is_success and any("namespace" in one for one in example.parameters):
+                served.add(example.target)
+        assert [one.split("/")[1] for one in served] == ["flags"] * 3

@@ -30,7 +30,9 @@ STORES = "stores"  # Consul and etcd, whose dumps `kvp2p import` reads
 SEAWEEDFS = "seaweedfs"  # an S3 server
 CONDA_FILES = {STORES: "conda-stores.txt", SEAWEEDFS: "conda-seaweedfs.txt"}
 SSE_NPM, SSE_PYTHON = "sse-npm", "sse-python"  # libraries that read server-sent events
+OPENFEATURE_NPM, OPENFEATURE_PYTHON = "openfeature-npm", "openfeature-python"
 NPM_FOLDERS = {
+    OPENFEATURE_NPM: HERE.parents[1] / "server/flags",
     NPM: HERE,
     AXE: HERE.parents[1] / "server/api/console",
     SSE_NPM: HERE.parents[1] / "client/event_readers",
@@ -40,7 +42,11 @@ SDKS = {
     "cloudflare-5": "requirements-cloudflare-5.txt",
     "cloudflare-4": "requirements-cloudflare-4.txt",
 }
-REQUIREMENTS = {**SDKS, SSE_PYTHON: "requirements-sse-python.txt"}
+REQUIREMENTS = {
+    **SDKS,
+    SSE_PYTHON: "requirements-sse-python.txt",
+    OPENFEATURE_PYTHON: "requirements-openfeature-python.txt",
+}
 
 
 def has_node() -> bool:

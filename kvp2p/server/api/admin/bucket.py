@@ -173,6 +173,8 @@ def _with_storage(
     txn: ReadTransaction, found: StoredNamespace, asked: _StorageRequest
 ) -> StoredNamespace:
     """Return a namespace that moves its values, even if its storage stays the same."""
+    if found.has_flags and asked.storage != "local":
+        raise RequestError("bad_namespace", "a namespace of flags cannot be in the bucket")
     if asked.storage == "local":
         return replace(found, bucket_threshold=0, is_moving=bucket_of(txn) is not None)
     threshold = asked.threshold_bytes or found.bucket_threshold or BUCKET_THRESHOLD_BYTES_DEFAULT

@@ -1,6 +1,6 @@
-"""Deleted namespaces: list them, undelete them, or delete them forever.
+"""Namespaces: list the deleted ones, undelete them, delete them forever, or mark them for flags.
 
-Decides: each token that may delete a namespace may also undelete it, or delete it forever.
+Decides: each token that may delete a namespace may also do all of this.
 Keeps true: a deleted namespace is listed until a Purge has removed it [I7].
 """
 
@@ -8,16 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 
+import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import (
     DeletedNamespace,
     DeletedNamespaceList,
+    NamespaceFlags,
 )
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_expires_at, row_version
+from kvp2p.core.data.entry import (
+    ROW_HEAD_BYTES,
+    is_value,
+    row_expires_at,
+    row_value_at,
+    row_version,
+)
+from kvp2p.core.data.flags import why_not_a_flag
 from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
 from kvp2p.core.data.system_rows import (
     Permission,
@@ -31,7 +41,8 @@ from kvp2p.core.ids import (
     NamespaceId,
     version_ms,
 )
-from kvp2p.core.transaction.store_port import NO_TOTALS, system_rows_under
+from kvp2p.core.transaction.store_port import NO_TOTALS, ReadTransaction, system_rows_under
+from kvp2p.server.api.admin.archive import write_row
 from kvp2p.server.api.admin.cluster import parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.cloudflare.namespaces import title_of
@@ -43,6 +54,7 @@ from kvp2p.server.api.json_responses import (
     require_acked,
 )
 from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.listing import flag_rows, require_namespace
 from kvp2p.store.reads.replica import View
 
 
@@ -78,6 +90,35 @@ class AdminNamespaces:
         found = await self._find(request)
         guarded(request).subject = found.title
         return await self._write(request, DeleteNamespace(found.namespace), found.title)
+
+    async def change_flags(self, request: Request) -> Response:
+        """Make a namespace one of flags, if all its values are valid flags. Or end that."""
+        self._require_admin(request)
+        fields = parse_object(await read_body(request))
+        if not isinstance(has_flags := fields.pop("has_flags", None), bool) or fields:
+            raise RequestError("bad_request", 'the body must be {"has_flags": true}, or false')
+        namespace, replica = (await self._find(request)).namespace, self._permissions.replica
+        guarded(request).subject = "on" if has_flags else "off"
+
+        def changed(txn: ReadTransaction) -> Operation:
+            require_namespace(txn, namespace)
+            key = system_rows.namespace_key(namespace)
+            row = txn.row(SYSTEM_NAMESPACE, key) or b""
+            found = system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+            if has_flags and (found.bucket_threshold or found.is_moving):
+                message = "flags cannot be in the bucket; first set the storage to local"
+                raise RequestError("bad_namespace", message)
+            return system_rows.namespace_put(replace(found, has_flags=has_flags), row_version(row))
+
+        if has_flags:
+            with replica.view() as view:
+                rows = flag_rows(view.transaction, namespace, system_rows.ALL_KEYS, replica.now)
+            for key, row in rows.items():
+                if why := why_not_a_flag(key, row[row_value_at(row) :] if is_value(row) else None):
+                    raise RequestError("bad_flag", f"{why}. First correct or delete it")
+                await trio.lowlevel.checkpoint()
+        await write_row(request, replica, self._node, changed)
+        return json_response(NamespaceFlags(has_flags=has_flags))
 
     def _require_admin(self, request: Request) -> None:
         with self._permissions.view_for_any_token(request) as (_, token):

@@ -415,6 +415,7 @@ def describe_token(permissions: ClusterPermissions, request: Request) -> dict[st
             keys = 0 if totals is None else totals.live
             storage = {"bucket_threshold": one.bucket_threshold, "is_moving": one.is_moving}
             shown = {"id": one.namespace.hex(), "title": one.title, "keys": keys}
+            shown |= {"has_flags": True} if one.has_flags else {}
             namespaces.append(shown | storage if any(storage.values()) else shown)
         own_account = view.transaction.identity.account
         account = find_account(view, token.account)

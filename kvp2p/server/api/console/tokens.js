@@ -17,6 +17,7 @@ const NAMED_MAX = 20;
 const PERMISSIONS = {
   read: "get and list keys, read metrics",
   write: "put and delete keys; does not include read",
+  evaluate: "evaluate feature flags without seeing their rules",
   metrics: "read /metrics, and no key",
   admin: "all of this, and namespaces, tokens and status",
 };

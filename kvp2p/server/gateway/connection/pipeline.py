@@ -37,7 +37,13 @@ from kvp2p.server.gateway.connection.forwarding import Forwarding
 from kvp2p.server.gateway.connection.repeated_get import RepeatedGet, repeated_get_of
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.request.client_address import Sender
-from kvp2p.server.gateway.request.exchange import FORWARDED, BodySink, EventSource, Exchange, Route
+from kvp2p.server.gateway.request.exchange import (
+    EVENT_STREAMS,
+    FORWARDED,
+    BodySink,
+    EventSource,
+    Exchange,
+)
 from kvp2p.server.gateway.response.errors import error_response_for
 from kvp2p.server.gateway.response.event_stream import for_event_source
 from kvp2p.server.gateway.response.responses import (
@@ -48,7 +54,6 @@ from kvp2p.server.gateway.response.responses import (
 )
 from kvp2p.server.http.uploads import DRAINING, OVERLOADED, Upload
 
-_WATCH: Final = Route.WATCH  # reading a member of an enum takes 0.1 µs
 _NOT_SHARED: Final = b"Cache-Control: private, no-cache\r\n"
 _STOPPING: Final = RequestError("unavailable", "this node is stopping; use another one, or retry")
 
@@ -400,7 +405,7 @@ class Pipeline:
         if exchange.has_url_token and not exchange.watcher:
             # Without a header Authorization, a shared cache could keep the response.
             response = with_lines(response, _NOT_SHARED)
-        if exchange.route is _WATCH:  # the counters and the audit log have the real status
+        if exchange.route in EVENT_STREAMS:  # the counters and the audit log have the real status
             response = for_event_source(exchange, response)
         if exchange.fields.origin is not None:
             response = with_lines(response, self._context.router.cors_lines(exchange))

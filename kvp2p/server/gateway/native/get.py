@@ -104,6 +104,7 @@ class GetHandler:
         listed = [
             {"id": one.namespace.hex(), "title": one.title}
             | ({"bucket_threshold": one.bucket_threshold} if one.bucket_threshold else {})
+            | ({"has_flags": True} if one.has_flags else {})
             for one in seen
         ]
         return self.values.document(exchange, json_response(ascii_json({"namespaces": listed})))

@@ -20,6 +20,7 @@ import json
 from binascii import hexlify
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from time import monotonic, thread_time
 from typing import Final
 
@@ -89,10 +90,14 @@ _DATA_WITHOUT_KEY: Final = {
         b'their current state follows"}'
     ),
 }
+# Gets a group of events, and the id of the last one.
+Encoder = Callable[[Sequence[Event], str], bytes]
 
 
 class Watcher:
     """A client that watches. `authorization` is checked again and again; `token` is its token."""
+
+    permission = READ
 
     def __init__(
         self,
@@ -102,7 +107,7 @@ class Watcher:
         token: Token,
         rules: TokenRules,
         *,
-        has_values: bool,
+        encode: Encoder,
         is_chunked: bool,
     ) -> None:
         self._watchers = watchers
@@ -114,8 +119,8 @@ class Watcher:
         self.watch = watch
         self.authorization = authorization
         self.token = token
-        self.has_values = has_values
-        self.holder = NO_TOKEN  # whose place it has; `Watchers.watch` sets it
+        self.encode = encode
+        self.holder = NO_TOKEN  # whose place it has; `Watchers.start` sets it
         self.unsent: list[bytes] = []
         self.heartbeat_at = monotonic()  # when the last heartbeat was sent
         self.read_at = (0, 0)  # the commit and the second at which `watch` has last read the store
@@ -200,7 +205,7 @@ class Watchers:
         """
         fields, authorization = exchange.fields, exchange.authorization or b""
         fields.require_local("a watch")
-        token = self._view.token(authorization)
+        self._view.token(authorization)
         namespace = self._view.authorize(authorization, exchange.namespace, READ, KEYS_LATER)
         query = parse_query(exchange.query, _PARAMETERS)
         self._view.require_keys(authorization, [prefix_of(query)])
@@ -214,18 +219,25 @@ class Watchers:
             after.decode("ascii", "replace") if after else None,
             skips_existing=flag_of(query, b"skip_existing"),
         )
-        has_values = flag_of(query, b"values")
+        return self.start(exchange, watch, _ENCODERS[flag_of(query, b"values")], Watcher)
+
+    def start(
+        self, exchange: Exchange, watch: Watch, encode: Encoder, kind: type[Watcher]
+    ) -> bytes:
+        """Return the head of the response to a request that may have this watch."""
+        authorization = exchange.authorization or b""
+        token = self._view.token(authorization)
         # Many clients read a body without chunks only in full buffers. HTTP/1.0 has no chunks.
         is_chunked = exchange.head.partition(b"\r\n")[0].endswith(b"HTTP/1.1")
         holder = self._view.holder(authorization)
         self._places.require_one(holder)
-        exchange.watcher = watcher = Watcher(
+        exchange.watcher = watcher = kind(
             self,
             watch,
             authorization,
             token,
             self._rules,
-            has_values=has_values,
+            encode=encode,
             is_chunked=is_chunked,
         )
         watcher.holder = holder
@@ -239,6 +251,10 @@ class Watchers:
         self._add_alone(watcher)
         self._checked_at = (b"", 0)
         self._idle.unpark()
+
+    def flush_later(self, watcher: Watcher) -> None:
+        """Flush a watcher again in the next round."""
+        self._live.with_events[watcher] = None
 
     def _add_alone(self, watcher: Watcher) -> None:
         watcher.read_at = (0, 0)
@@ -313,7 +329,10 @@ class Watchers:
         checker, namespace = self._token_checker, watcher.watch.namespace.hex().encode()
         try:
             checker.token(view, watcher.authorization)
-            checker.authorize(view, watcher.authorization, namespace, READ, [watcher.watch.prefix])
+            # `watch` has checked the prefixes of the token, which never change.
+            checker.authorize(
+                view, watcher.authorization, namespace, watcher.permission, KEYS_LATER
+            )
         except RequestError as error:
             watcher.end(error)
 
@@ -348,7 +367,7 @@ class Watchers:
             self._events += len(events)
             self._resets += events[0].kind is EventKind.RESET
             text = watcher.id_of(position)
-            watcher.unsent.append(_encode_group(events, text, has_values=watcher.has_values))
+            watcher.unsent.append(watcher.encode(events, text))
         has_more = watch.progress in {StopReason.MORE, StopReason.LOST}
         watcher.read_at = (0, 0) if has_more else (view.commit, int(now_s))
         self._alone[watcher] = self._alone.pop(watcher)  # the others are served first next time
@@ -473,13 +492,13 @@ class LiveWatchers:
                 by_prefix.setdefault(place, []).append(event)
         for place, events in by_prefix.items():
             watchers = self._by_prefix[place]
-            encoded: dict[bool, bytes] = {}
+            encoded: dict[Encoder, bytes] = {}
             for watcher in watchers:
-                has_values = watcher.has_values
-                if has_values not in encoded:
+                encode = watcher.encode
+                if encode not in encoded:
                     position = watcher.id_of(group.position)
-                    encoded[has_values] = _encode_group(events, position, has_values=has_values)
-                watcher.unsent.append(encoded[has_values])
+                    encoded[encode] = encode(events, position)
+                watcher.unsent.append(encoded[encode])
             self.with_events.update(watchers)
             self.events += len(events) * len(watchers)
 
@@ -500,6 +519,9 @@ def _encode_group(events: Sequence[Event], position: str, *, has_values: bool) -
         for one in first
     ]
     return b"".join([*parts, _with_id(last.kind, _data(last, has_values, b""), position)])
+
+
+_ENCODERS: Final = {one: partial(_encode_group, has_values=one) for one in (False, True)}
 
 
 def _with_id(name: str, data: bytes, position: str) -> bytes:

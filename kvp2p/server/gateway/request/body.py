@@ -18,12 +18,13 @@ from kvp2p.core.limits import (
     ATOMIC_BODY_BYTES_MAX,
     BULK_BODY_BYTES_MAX,
     BULK_GET_BODY_BYTES_MAX,
+    FLAG_CONTEXT_BYTES_MAX,
     HTTP_DISCARDED_BODY_BYTES_MAX,
     INLINE_VALUE_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
 from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.request.exchange import FORWARDED, Exchange, Route
+from kvp2p.server.gateway.request.exchange import EVALUATIONS, FORWARDED, Exchange, Route
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.http.cloudflare_errors import CloudflareError
 from kvp2p.server.http.cloudflare_form import ValueForm, form_of
@@ -65,6 +66,8 @@ class BodyRules:
         permission = Permission.WRITE
         if exchange.method == b"PUT" and exchange.key:
             bytes_max = INLINE_VALUE_BYTES_MAX
+        elif exchange.route in EVALUATIONS:
+            bytes_max, permission = FLAG_CONTEXT_BYTES_MAX, Permission.EVALUATE
         elif exchange.method == b"POST" and exchange.route is Route.NAMESPACE:
             bytes_max = ATOMIC_BODY_BYTES_MAX
         elif exchange.route is Route.BINDING_BULK:
@@ -74,10 +77,10 @@ class BodyRules:
         if exchange.authorization is None:
             return bytes_max
         try:
-            granted = self.view.token(exchange.authorization).permissions
+            token = self.view.token(exchange.authorization)
         except (RequestError, StoreError):
             return 0  # the router will answer with the error
-        return bytes_max if permission in granted or Permission.ADMIN in granted else 0
+        return bytes_max if token.has(permission) else 0
 
     def holder(self, exchange: Exchange) -> Holder:
         """Return whose share a body uses. Call this right after `kept_bytes_max` has allowed it."""

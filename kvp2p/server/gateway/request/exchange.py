@@ -52,6 +52,9 @@ class Route(Enum):
     REST_METADATA = auto()
     REST_KEYS = auto()
     REST_OTHER = auto()
+    FLAG = auto()
+    ALL_FLAGS = auto()
+    FLAG_EVENTS = auto()
     ADMIN = auto()  # also the console and the metrics
     NONE = auto()
 
@@ -60,6 +63,8 @@ class Route(Enum):
 
 BINDING: Final = frozenset({Route.BINDING_KEY, Route.BINDING_LIST, Route.BINDING_BULK})
 REST: Final = frozenset({Route.REST_VALUE, Route.REST_METADATA, Route.REST_KEYS, Route.REST_OTHER})
+EVALUATIONS: Final = frozenset({Route.FLAG, Route.ALL_FLAGS})
+EVENT_STREAMS: Final = frozenset({Route.WATCH, Route.FLAG_EVENTS})
 NATIVE_WRITES: Final = frozenset({Route.KEY, Route.NAMESPACE})
 FORWARDED: Final = frozenset({Route.REST_OTHER, Route.ADMIN})  # the api process answers these
 

@@ -24,7 +24,8 @@ Resolver = Callable[[bytes, bytes, HeaderFields], Exchange]
 
 _ABSOLUTE: Final = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
 _SLASH: Final = ord("/")
-_KEY, _BINDING_KEY = Route.KEY, Route.BINDING_KEY  # reading a member of an enum takes 0.1 µs
+# Reading a member of an enum takes 0.1 µs.
+_KEY, _BINDING_KEY, _FLAG = Route.KEY, Route.BINDING_KEY, Route.FLAG
 _FIXED: Final = {
     b"/healthz": Route.HEALTH,
     b"/readyz": Route.READINESS,
@@ -44,6 +45,9 @@ _REST_ROUTES: Final = {
     b"metadata/": Route.REST_METADATA,
     b"keys": Route.REST_KEYS,
 }
+# The provider for Python does not escape the slashes of a key. Those for JavaScript double a slash
+# at the end of their base URL.
+_FLAGS: Final = re.compile(rb"/flags/([^/]++)//?(?:ofrep/v1/evaluate/flags(?:/(.*))?|(events))")
 _LOCAL_HOST: Final = re.compile(rb"(|fake-host|localhost|127\.0\.0\.1)(:\d+)?", re.IGNORECASE)
 
 
@@ -66,6 +70,13 @@ def resolve(method: bytes, target: bytes, fields: HeaderFields) -> Exchange:
         )
         exchange.account = account
         exchange.authorization = fields.authorization or bearer_of(fields.values)
+        return exchange
+    if found := _FLAGS.fullmatch(path):
+        namespace, key, events = found.groups(b"")
+        route = _FLAG if key else Route.FLAG_EVENTS if events else Route.ALL_FLAGS
+        exchange = Exchange(method, route, fields, namespace, key, query)
+        if events and query is not None:
+            _read_native_query(exchange, query, {})
         return exchange
     if path.startswith(b"/proxy/") or path == b"/proxy":
         return _unwrap(method, path, fields)

@@ -10,12 +10,14 @@ The statuses are in `server/http/error_statuses.py`.
 from __future__ import annotations
 
 from typing import Final
+from urllib.parse import unquote
 
 import structlog
 
 from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome
 from kvp2p.core.errors import RequestError, StoreError
-from kvp2p.server.gateway.request.exchange import BINDING, REST, Exchange, Route
+from kvp2p.server.gateway.flags.evaluation import failure
+from kvp2p.server.gateway.request.exchange import BINDING, EVALUATIONS, REST, Exchange, Route
 from kvp2p.server.gateway.response.responses import (
     HEADS,
     NO_STORE,
@@ -64,6 +66,10 @@ def error_response_for(
         response = text_response(
             400 if status == 404 else status, hide_secrets(cloudflare_text(error))
         )
+    elif exchange.route in EVALUATIONS:
+        code = "INVALID_CONTEXT" if error.code == "bad_context" else "GENERAL"
+        body = failure(hide_secrets(unquote(exchange.key)), code, hide_secrets(error.message))
+        response = json_response(body, ERROR_STATUSES[error.code].status)
     else:
         response = error_response(error.code, hide_secrets(error.message), error.limit)
     return with_retry_after(response, error.retry_after_s)

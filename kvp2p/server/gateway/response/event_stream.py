@@ -15,7 +15,7 @@ import re
 from typing import Final
 
 from kvp2p.core.errors import RequestError
-from kvp2p.server.gateway.request.exchange import Exchange, Route
+from kvp2p.server.gateway.request.exchange import EVENT_STREAMS, Exchange
 from kvp2p.server.gateway.response.responses import HEADS
 from kvp2p.server.http.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
 from kvp2p.server.http.json_text import ascii_json
@@ -51,7 +51,7 @@ def end_event(error: RequestError) -> bytes:
 
 def for_event_source(exchange: Exchange, response: bytes) -> bytes:
     """Return a response, or a stream that has only `end` if an EventSource must try again."""
-    if exchange.route is not Route.WATCH or exchange.method != b"GET":
+    if exchange.route not in EVENT_STREAMS or exchange.method != b"GET":
         return response
     head, _, body = response.partition(b"\r\n\r\n")
     pause = _RETRY_AFTER.search(head)
