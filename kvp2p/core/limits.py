@@ -44,6 +44,8 @@ LIST_KEYS_MAX: Final = 1_000  # keys on one page
 # Rows that are read for one page, including those that it does not list, such as tombstones. Each
 # takes 1.4 µs (measured), so a page takes 7 ms at most.
 LIST_ROWS_SCANNED_MAX: Final = 5_000
+# `?deleted` looks for the value of a key behind so many deletes in a row. Guess.
+DELETES_SEARCHED_MAX: Final = 16
 BULK_GET_KEYS_MAX: Final = 100
 # 100 of the longest keys, with each byte escaped, take 300 KiB.
 BULK_GET_BODY_BYTES_MAX: Final = 512 * 1024

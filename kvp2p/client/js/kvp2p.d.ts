@@ -274,6 +274,12 @@ export class Client {
     options?: PageOptions & { prefix?: string; changed?: boolean },
   ): Promise<{ keys: KeyAt[]; version: string; cursor: string | null }>;
 
+  /** Return a page of the deleted keys whose last value `get` can still read by its version. */
+  listDeleted(
+    namespace: string,
+    options?: PageOptions & { prefix?: string },
+  ): Promise<{ keys: (ValueInfo & { name: string; deleted_ms: number })[]; cursor: string | null }>;
+
   /**
    * Yield the existing keys, `ready`, and then every change. After a break, the watch continues at
    * the next node. Once it has begun, it retries without a time limit, also while the token

@@ -133,6 +133,12 @@ export class Client {
     return { keys: page.keys, version: page.version, cursor: page.cursor ?? null };
   }
 
+  async listDeleted(namespace, { prefix, limit, cursor, signal } = {}) {
+    const query = { deleted: true, prefix, limit, cursor };
+    const page = await this.#json({ path: namespacePath(namespace), query }, signal);
+    return { keys: page.keys, cursor: page.cursor ?? null };
+  }
+
   async namespaces({ linearizable, signal } = {}) {
     return (await this.#json({ path: "/v1", linearizable }, signal)).namespaces;
   }

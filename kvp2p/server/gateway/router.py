@@ -94,7 +94,7 @@ class Router:
         self._view, self._unlimited = guard.view, guard.view.token_checker.unlimited
         self._origins = {origin.encode() for origin in config.http.cors_origins}
         writes, submit = WriteHandler(guard.view), submitter.handler
-        costly = reads.delayed.costly
+        costly, deleted = reads.delayed.costly, reads.history.deleted_keys
         value, keys = reads.get_handler.value, reads.get_handler.keys
         # The methods of a route are in the order of the header Allow. Requests without an operation
         # are neither limited nor logged.
@@ -109,6 +109,7 @@ class Router:
             (Route.NAMESPACE, b"DELETE", submit(writes.remove), audit_log.DELETE_NAMESPACE),
             (Route.NAMESPACE, b"POST", submitter.atomic_handler(writes.atomic), PUT_KEY),
             (Route.PAST, b"GET HEAD", reads.read_past, LIST_KEYS),
+            (Route.DELETED, b"GET HEAD", costly(partial(reads.read, deleted)), LIST_KEYS),
             (Route.WATCH, b"GET", watchers.watch, audit_log.WATCH_KEYS),
             (
                 Route.URL_TOKEN,

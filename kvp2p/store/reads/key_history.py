@@ -1,4 +1,4 @@
-"""The versions of a key that a store still has, and the keys of a namespace at an earlier time.
+"""The versions of a key that a store still has, the keys at an earlier time, and deleted keys.
 
 Keeps true
 * I3: a large value is listed only when readers see it.
@@ -13,7 +13,7 @@ from __future__ import annotations
 import heapq
 import time
 from collections.abc import Iterator
-from itertools import groupby, takewhile
+from itertools import groupby, islice, takewhile
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from kvp2p.core.data.entry import (
     ChunkId,
     chunk_id,
     is_object,
+    is_tombstone,
     is_value,
     listed_chunks,
     row_chunks,
@@ -40,6 +41,7 @@ from kvp2p.core.ids import (
     stamp_wall_ms,
     version_stamp,
 )
+from kvp2p.core.limits import DELETES_SEARCHED_MAX
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.read_transaction import StoreReadTransaction
@@ -129,6 +131,43 @@ def keys_at(
         since = time.strftime(f"%Y-%m-%dT%H:%M:%S.{ms:03}Z", time.gmtime(seconds))
         message = f"the history of this node reaches back only to {since}"
         raise RequestError("history_too_short", message)
+    last = version_stamp(txn.position)
+
+    def if_live(row: bytes | None) -> bytes | None:
+        return None if row is None or is_hidden(row, lambda: now_s) else row
+
+    for key, stored in _known_keys(txn, namespace, prefix, after):
+        then = stored
+        if stored is None or version_stamp(row_version(stored)) > stamp:
+            then = history.row_before(txn.tables, namespace + key, stored, stamp, last)
+        yield PastKey(key, if_live(then), if_live(stored))
+
+
+def deleted_keys(
+    txn: StoreReadTransaction,
+    namespace: NamespaceId,
+    prefix: bytes,
+    after: bytes | None,
+    now_s: float,
+) -> Iterator[tuple[bytes, list[KeyVersion]]]:
+    """Iterate in byte order over all keys after `after`, so that the caller can limit its work.
+
+    A deleted key comes with its last deletes, and then the put before them if that is found.
+    """
+    for key, stored in _known_keys(txn, namespace, prefix, after):
+        found: list[KeyVersion] = []
+        if stored is None or is_tombstone(stored):
+            for one in islice(versions_of(txn, (namespace, key), now_s), DELETES_SEARCHED_MAX + 1):
+                found.append(one)
+                if not is_tombstone(one.row):
+                    break
+        yield key, found if found and is_tombstone(found[0].row) else []
+
+
+def _known_keys(
+    txn: StoreReadTransaction, namespace: NamespaceId, prefix: bytes, after: bytes | None
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Iterate over keys and their stored rows. A key that has only a history comes with None."""
     first = prefix if after is None else max(prefix, after + b"\0")
     full_keys = history.purged_keys(txn.tables, namespace + first)
     purged = takewhile(lambda full_key: full_key.startswith(namespace), full_keys)
@@ -136,15 +175,7 @@ def keys_at(
     rows = heapq.merge(
         txn.rows(namespace, first), ((one[ID_BYTES:], None) for one in purged), key=itemgetter(0)
     )
-    last = version_stamp(txn.position)
-
-    def if_live(row: bytes | None) -> bytes | None:
-        return None if row is None or is_hidden(row, lambda: now_s) else row
-
     for key, ((_, stored), *_) in groupby(rows, itemgetter(0)):
         if not key.startswith(prefix):
             return
-        then = stored
-        if stored is None or version_stamp(row_version(stored)) > stamp:
-            then = history.row_before(txn.tables, namespace + key, stored, stamp, last)
-        yield PastKey(key, if_live(then), if_live(stored))
+        yield key, stored

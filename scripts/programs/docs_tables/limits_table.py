@@ -56,6 +56,7 @@ SECTIONS: Final = {
         "ATOMIC_BODY_BYTES_MAX": "the body of an atomic write",
         "API_BODY_BYTES_MAX": "the body of a request about namespaces, tokens or the cluster",
         "KEY_WAIT_SECONDS_MAX": "`KV-Wait`",
+        "DELETES_SEARCHED_MAX": "deletes of a key in a row, after which `?deleted` still lists it",
         "LEADER_SKEW_MS_MAX": "how far `?at=` may be ahead of the clock of the cluster",
         "HTTP_URL_BYTES_MAX": "the URL",
         "HTTP_HEADER_BYTES_MAX": "all headers",

@@ -185,3 +185,27 @@ async def test_invalid_request_for_the_history_is_rejected(
 ) -> None:
     async with rig(short_tmp_path) as r:
         assert (await r.ask(method, f"/v1/words/k?{query}", token=token)).code == code
+
+
+async def test_deleted_keys_are_listed_with_their_last_value_in_bounded_pages(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with rig(short_tmp_path) as r:
+        r.writer.put(b"a/twice", b"older")
+        last = r.writer.put(b"a/twice", b"one", b"[1]")
+        for key in (b"a/back", b"a/stays", b"b"):
+            r.writer.put(key, b"")
+        for key in (b"a/back", b"a/never", b"a/twice", b"a/twice", b"b"):
+            r.writer.write(Delete(NAMESPACE, key))
+        r.writer.put(b"a/back", b"")
+        listed = {"name": "a/twice", "deleted_ms": 1, "version": last, "size": 3, "metadata": [1]}
+        found = await r.ask("GET", "/v1/words?deleted&prefix=a/", token=READER)
+        assert found.json == {"keys": [listed], "list_complete": True}
+        first = (await r.ask("GET", "/v1/words?deleted&limit=1")).json
+        rest = (await r.ask("GET", f"/v1/words?deleted&cursor={first['cursor']}")).json
+        assert (first["keys"], [one["name"] for one in rest["keys"]]) == ([listed], ["b"])
+        assert (await r.ask("GET", "/v1/words?deleted", token=WRITER)).code == "forbidden"
+        assert (await r.ask("GET", "/v1/words?deleted&cursor=x")).code == "bad_cursor"
+        monkeypatch.setattr("kvp2p.server.gateway.native.history.LIST_ROWS_SCANNED_MAX", 2)
+        short = (await r.ask("GET", "/v1/words?deleted")).json
+        assert (short["keys"], short["list_complete"]) == ([], False)

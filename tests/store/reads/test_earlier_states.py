@@ -32,7 +32,7 @@ from kvp2p.core.transaction.batches import (
     SnapshotBatch,
 )
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.store.reads.key_history import PastKey, has_chunks, keys_at
+from kvp2p.store.reads.key_history import PastKey, deleted_keys, has_chunks, keys_at
 from kvp2p.store.tables import history
 from kvp2p.store.tables.layout import HISTORY, HISTORY_KEYS
 from scripts.simulator.memory_store import MemoryStore
@@ -328,3 +328,18 @@ def test_value_that_has_only_moved_to_the_bucket_or_back_is_not_changed() -> Non
             assert not PastKey(b"k", in_object(value), local).is_changed
             assert PastKey(b"k", local, in_object(value + b"!")).is_changed
             assert PastKey(b"k", local, in_object(value, b"1")).is_changed
+
+
+def test_deleted_key_is_found_after_its_purge_unless_its_value_has_expired() -> None:
+    log = Log()
+    for key in (b"deleted", b"expired"):
+        log.put(key, b"old")
+    log.write(*(Put(SPACE, key, b"", expires_in=60) for key in (b"expired", b"both")))
+    log.write(Delete(SPACE, b"deleted"), Delete(SPACE, b"both"))
+    log.clock_ms += 100_000
+    log.group(purge=PurgeLimits(Stamp(STAMP_MAX), log.clock_ms // 1_000, 100))
+    with log.store.read() as txn:
+        assert not list(txn.rows(SPACE))
+        found = deleted_keys(txn, SPACE, b"", None, log.clock_ms / 1_000)
+        readable = {key: [one.has_value for one in versions] for key, versions in found}
+    assert readable == {b"both": [False, False], b"deleted": [False, True], b"expired": []}

@@ -1,4 +1,4 @@
-"""Answers requests for the history of a key, for an earlier version, and for the keys at a time.
+"""Answers requests for a history, an earlier version, keys at a time, and deleted keys.
 
 Decides: who learns the author of a version: only tokens that may write the key themselves.
 Keeps true: all pages of the keys at a time show the same state, because the cursor has its stamp.
@@ -59,6 +59,7 @@ from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.store.reads.key_history import (
     KeyVersion,
     PastKey,
+    deleted_keys,
     has_value,
     keys_at,
     versions_of,
@@ -67,6 +68,8 @@ from kvp2p.store.reads.listing import decode_cursor, encode_cursor
 
 _PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
 _PAST_PARAMETERS: Final = frozenset({b"at", b"changed", b"prefix", b"limit", b"cursor"})
+_DELETED_PARAMETERS: Final = frozenset({b"deleted", b"prefix", b"limit", b"cursor"})
+_ROWS_PER_VERSION: Final = 5  # guess: a lookup in the history costs as much as so many listed rows
 _PAST_CURSOR: Final = re.compile(rb"([0-9a-f]{16})([\w-]+)")  # a stamp, and the cursor of a list
 _BAD_CURSOR: Final = "the cursor is damaged; pass the cursor of the previous page unchanged"
 
@@ -174,6 +177,30 @@ class HistoryHandler:
                 break
         parts = (b",".join(listed), hexlify(txn.position), end)
         body = b'{"keys":[%b],"version":"%b","list_complete":%b}' % parts
+        return self.values.document(exchange, json_response(body))
+
+    def deleted_keys(self, exchange: Exchange) -> Response:
+        """Answer `?deleted`: a page of the deleted keys whose last value can still be read."""
+        view, authorization = self.view, exchange.authorization
+        namespace = view.authorize(authorization, exchange.namespace, READ, KEYS_LATER)
+        query, txn = parse_query(exchange.query, _DELETED_PARAMETERS), view.open().transaction
+        prefix, limit = prefix_of(query), limit_of(query, LIST_KEYS_MAX)
+        view.require_keys(authorization, [prefix])
+        exchange.fields.require_local("a list of deleted keys")
+        cursor = query.get(b"cursor", b"").decode("utf-8", "replace")
+        after = decode_cursor(namespace, cursor) if cursor else None
+        listed: list[bytes] = []
+        rows, end = 0, b"true"
+        for key, versions in deleted_keys(txn, namespace, prefix, after, view.replica.now()):
+            if versions and versions[-1].has_value:
+                name, then = ascii_json(key.decode("utf-8", "replace")), versions[-1].row
+                parts = (name, version_ms(row_version(versions[-2].row)), _value_members(then))
+                listed.append(b'{"name":%b,"deleted_ms":%d,%b}' % parts)
+            rows += 1 + _ROWS_PER_VERSION * len(versions)
+            if len(listed) == limit or rows >= LIST_ROWS_SCANNED_MAX:
+                end = b'false,"cursor":"%b"' % encode_cursor(namespace, key).encode()
+                break
+        body = b'{"keys":[%b],"list_complete":%b}' % (b",".join(listed), end)
         return self.values.document(exchange, json_response(body))
 
 

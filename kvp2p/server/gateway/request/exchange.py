@@ -39,6 +39,7 @@ class Route(Enum):
     VERSION = auto()  # a key with `?version=`
     NAMESPACE = auto()
     PAST = auto()  # a namespace with `?at=`
+    DELETED = auto()  # a namespace with `?deleted`
     WATCH = auto()  # a namespace with `?watch`
     URL_TOKEN = auto()  # a namespace with `?url_token`
     NAMESPACES = auto()

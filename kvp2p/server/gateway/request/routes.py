@@ -34,7 +34,12 @@ _FIXED: Final = {
 }
 # Query parameters that select another route.
 _KEY_ROUTES: Final = {b"history": Route.HISTORY, b"version": Route.VERSION}
-_NAMESPACE_ROUTES: Final = {b"watch": Route.WATCH, b"url_token": Route.URL_TOKEN, b"at": Route.PAST}
+_NAMESPACE_ROUTES: Final = {
+    b"watch": Route.WATCH,
+    b"url_token": Route.URL_TOKEN,
+    b"at": Route.PAST,
+    b"deleted": Route.DELETED,
+}
 # Everything after `values/` is the key, because some SDKs do not escape its slashes.
 _REST: Final = re.compile(
     rb"/client/v4/accounts/([^/]*+)/(?:storage/kv|workers)/namespaces/([^/]*+)/"
