@@ -473,3 +473,22 @@ def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_va
     # The page may have loaded the value by itself, and then has no such button.
     button(page, "Try again").evaluate_all("buttons => buttons.forEach((one) => one.click())")
     expect(shown_value(page)).to_have_text("b" * 2_000)
+
+
+def test_invalid_json_replaces_valid_json_only_after_the_person_agrees(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "flag", "true")
+    open_keys(page, node, namespace, "flag")
+    button(page, "Edit").click()
+    draft = dialog(page).get_by_role("textbox", name="Value", exact=True)
+    for text in ("{", "fals"):  # the agreement to the first does not hold for the second
+        draft.fill(text)
+        button(page, "Save").click()
+        page.get_by_label("Replace valid JSON with invalid JSON").check()
+        assert node.get(namespace, "flag").text == "true"
+    confirm(page, "Save")
+    expect(shown_value(page)).to_have_text("fals")
+    button(page, "Edit").click()
+    draft.fill("any text")
+    confirm(page, "Save")

@@ -2,6 +2,7 @@
 //
 // Keeps true: a write replaces only the version that the person has seen. After a conflict, the
 // form shows the newer value and keeps the draft. An unedited value keeps its exact bytes.
+// Invalid JSON replaces valid JSON only after the person has agreed.
 
 import { ask } from "../dialogs.js";
 import { el, fill } from "../dom.js";
@@ -21,7 +22,8 @@ const EDITED_BYTES_MAX = 1024 * 1024; // typing in a longer text is slow
 export async function editKey(namespace, { key, prefix = "", present = null }) {
   const { client, may } = session;
   const keyInput = input({ name: "key", value: prefix, required: true, class: "mono" });
-  const value = valueEditor(present);
+  const value = valueEditor(present, () => fill(question));
+  const question = el("div.conflict.content");
   const conflict = el("div.conflict.content");
   const metadata = input({ name: "metadata", class: "mono" });
   metadata.value = present ? metadataText(present) : "";
@@ -37,6 +39,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
       expiresIn: expiresIn(form),
       expiresAt: form.get("expiry") === "kept" ? present.expiration : null,
     };
+    if (!form.has("invalid")) await requireJsonLike(form.has("overwrite") ? newer : present);
     try {
       const condition = form.has("overwrite") ? overwriting : unchangedSince(present);
       await client.put(where, name, value.content(), { ...options, ...condition });
@@ -50,9 +53,21 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
     }
   }
 
+  async function requireJsonLike(replaced) {
+    if (!replaced || jsonProblem(textOf(replaced.bytes) ?? "")) return;
+    const text = textOf(await new Blob([value.content()]).arrayBuffer());
+    const problem = text === null ? "it is not UTF-8" : jsonProblem(text);
+    if (!problem) return;
+    const agreement = choice({ name: "invalid" }, "Replace valid JSON with invalid JSON");
+    fill(question, agreement);
+    agreement.firstChild.focus();
+    throw new Error(`the key has valid JSON, but your value is invalid: ${problem}. Not saved`);
+  }
+
+  let newer;
   let overwriting; // the condition that replaces the value that `conflict` shows
   async function showConflict(where, name) {
-    const newer = may.read ? await client.get(where, name) : undefined;
+    newer = may.read ? await client.get(where, name) : undefined;
     overwriting = may.read ? unchangedSince(newer) : {};
     const wish = newer === null ? "Create it again" : "Overwrite it with mine";
     const overwrite = choice({ name: "overwrite" }, wish);
@@ -72,6 +87,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
       field("Metadata", metadata, "Any JSON, up to 1024 bytes."),
       expiryField({ kept: present?.expiration }),
       conflict,
+      question,
     ],
     action: "Save",
     isWide: true,
@@ -81,23 +97,28 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
   return written;
 }
 
-function valueEditor(present) {
+function valueEditor(present, onEdit) {
   const bytes = present?.bytes ?? new Uint8Array();
   const text = bytes.length <= EDITED_BYTES_MAX ? textOf(bytes) : null;
   // A textarea turns all line ends into "\n". That can be undone only if they were all alike.
   const hasCrLf = text?.includes("\r");
   const isEditable = text !== null && !(hasCrLf && /\r(?!\n)|(?<!\r)\n/.test(text));
-  const area = el("textarea.mono", { rows: 12, spellcheck: "false", oninput: check });
+  const area = el("textarea.mono", { rows: 12, spellcheck: "false", oninput: edited });
   const verdict = el("span");
   const format = button("Format JSON", () => {
     area.value = formatJson(area.value);
   });
-  const file = el("input", { type: "file", onchange: check });
+  const file = el("input", { type: "file", onchange: edited });
   const typed = isEditable
     ? el("div", {}, field("Value", area), el("div.verdict", {}, verdict, format))
     : note(`This value (${size(bytes.length)}) cannot be edited here. A file can replace it.`);
   area.value = isEditable ? text : "";
   const original = area.value;
+
+  function edited() {
+    check();
+    onEdit();
+  }
 
   function check() {
     const isJson = looksLikeJson(area.value);
