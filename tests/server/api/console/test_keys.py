@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import re
 import time
+from itertools import pairwise
 from pathlib import Path
+from random import Random
 from urllib.parse import quote
 
 import pytest
@@ -492,3 +494,31 @@ def test_invalid_json_replaces_valid_json_only_after_the_person_agrees(
     button(page, "Edit").click()
     draft.fill("any text")
     confirm(page, "Save")
+
+
+def test_history_shows_what_a_version_changed_and_what_its_restore_would_change(
+    page: Page, node: Node, namespace: str
+) -> None:
+    same = {f"same{number}": 0 for number in range(20)}
+    node.put(namespace, "k", json.dumps({"a": 1, **same, "z": 1}))
+    node.put(namespace, "k", json.dumps({"a": 2, **same, "z": "<b>"}), metadata="7")
+    node.put(namespace, "k", json.dumps({"a": 3, **same, "z": "<b>"}), metadata="7")
+    open_keys(page, node, namespace, "k")
+    page.get_by_role("button", name="Show the version").nth(1).click()
+    expect(page.get_by_role("deletion")).to_have_text(['"a": 1,', '"z": 1'])
+    expect(page.get_by_role("insertion")).to_have_text(['"a": 2,', '"z": "<b>"', "metadata: 7"])
+    expect(page.get_by_role("group", name="Changes", exact=True)).not_to_contain_text("same10")
+    assert accessibility_faults(page) == []
+    page.get_by_label("What a restore changes").check()
+    expect(page.get_by_role("deletion")).to_have_text(['"a": 3,'])
+
+    random = Random(1)
+    sizes = [*(random.randrange(8) for _ in range(100)), 2_100, 2_100]  # the last need no table
+    pairs = list(pairwise("".join(random.choices("abc", k=size)) for size in sizes))
+    program = """async (pairs) => {
+        const { diff } = await import(new URL("keys/diff.js", location));
+        const without = (lines, tag) => lines.map((one) => (one[0] === tag ? "" : one[1])).join("");
+        const diffs = pairs.map(([from, to]) => diff([...from], [...to]));
+        return diffs.map((lines) => [without(lines, "ins"), without(lines, "del")]);
+    }"""
+    assert list(map(tuple, page.evaluate(program, pairs))) == pairs

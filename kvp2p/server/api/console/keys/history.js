@@ -1,10 +1,11 @@
 // `kvp2p history` and `restore-key`.
 
 import { ask, inform } from "../dialogs.js";
-import { el, patch } from "../dom.js";
+import { el, fill, patch } from "../dom.js";
 import { dateTime, size } from "../format.js";
 import { session } from "../session.js";
-import { badge, button, heading, note, table, toast } from "../widgets.js";
+import { badge, button, heading, note, segments, table, toast } from "../widgets.js";
+import { diffView } from "./diff.js";
 import { valueView } from "./value_view.js";
 import { keptOf, unchangedSince } from "./values.js";
 
@@ -21,14 +22,15 @@ export function historyView(namespace, key, refresh, signal) {
     const versions = [];
     let cursor = null;
     do {
-      const limit = Math.min(wanted - versions.length, REQUEST_VERSIONS_MAX);
+      const limit = Math.min(wanted + 1 - versions.length, REQUEST_VERSIONS_MAX);
       const page = await client.history(namespace.id, key, { limit, cursor, signal });
       versions.push(...page.versions);
       cursor = page.cursor;
-    } while (cursor && versions.length < wanted);
+    } while (cursor && versions.length <= wanted); // one more, for the diff of the last row
     const open = (one) => {
       const label = `Show the version of ${dateTime(one.time_ms)}`;
-      return button("Show", () => showVersion(one, present), { kind: "quiet", label });
+      const before = versions[versions.indexOf(one) + 1];
+      return button("Show", () => showVersion(one, before, present), { kind: "quiet", label });
     };
     const columns = {
       Time: (one) => el("time", {}, dateTime(one.time_ms)),
@@ -36,9 +38,7 @@ export function historyView(namespace, key, refresh, signal) {
       Size: (one) => (one.size === undefined ? "-" : size(one.size)),
       By: versions.some((one) => one.by) && ((one) => one.by?.token ?? "-"),
       "": (one) =>
-        one.event === "put" &&
-        !one.current &&
-        (one.has_value ? open(one) : el("span.note", {}, "not kept")),
+        one.event === "put" && (one.has_value ? open(one) : el("span.note", {}, "not kept")),
     };
     const more = () => {
       wanted *= 3;
@@ -48,26 +48,30 @@ export function historyView(namespace, key, refresh, signal) {
       element,
       heading(3, "History"),
       versions.length
-        ? table("History", versions, columns)
+        ? table("History", versions.slice(0, wanted), columns)
         : note("The log of this node has no version of this key."),
-      cursor && button("Show older versions", more),
+      versions.length > wanted && button("Show older versions", more),
     );
   }
 
-  async function showVersion({ version, time_ms: time }, present) {
+  async function showVersion({ version, time_ms: time, current }, before, present) {
     const title = `Version of ${dateTime(time)}`;
-    let old;
+    const read = (version) => client.get(namespace.id, key, { version, signal });
+    let old, older;
     try {
-      old = await client.get(namespace.id, key, { version, signal });
+      old = await read(version);
+      // This version can be shown and restored without the one before it.
+      older = before?.has_value && (await read(before.version).catch(() => null));
     } catch (error) {
       return signal.aborted || inform(title, note(error.message));
     }
     if (!old) return inform(title, note("This node no longer has this version."));
-    if (!may.write) return inform(title, valueView(old), { isWide: true });
+    const body = [changesView(older, old, !current && present), valueView(old)];
+    if (current || !may.write) return inform(title, body, { isWide: true });
     const options = { ...keptOf(old), ...unchangedSince(present) };
     const isRestored = await ask({
       title,
-      body: valueView(old),
+      body,
       action: "Restore this version",
       isWide: true,
       submit: () =>
@@ -81,4 +85,15 @@ export function historyView(namespace, key, refresh, signal) {
   }
 
   return { element, load };
+}
+
+function changesView(older, value, present) {
+  const bases = { "What it changed": older, "What a restore changes": present };
+  const names = Object.keys(bases).filter((name) => bases[name]);
+  if (names.length === 0) return null;
+  const content = el("div.content");
+  const show = (name) => fill(content, diffView(bases[name], value));
+  show(names[0]);
+  const title = names[1] ? segments("Compare", names, names[0], show) : el("h3", {}, names[0]);
+  return [title, content, el("h3", {}, "This version")];
 }
