@@ -35,7 +35,8 @@ export function inform(title, body, options) {
 
 // Show a form. `submit` gets its FormData. If `submit` throws, the form stays and shows the error.
 // Resolves to the result of `submit` (true if it has none), or to false if the person cancels.
-export async function ask({ title, body, action, submit = () => {}, isDangerous, isWide }) {
+// With the promise `ready`, the form can be sent only after that has resolved.
+export async function ask({ title, body, action, submit = () => {}, isDangerous, isWide, ready }) {
   let result = false;
   let isBusy = false;
   const problem = problemArea();
@@ -43,10 +44,12 @@ export async function ask({ title, body, action, submit = () => {}, isDangerous,
   const confirm = el(isDangerous ? "button.danger" : "button.primary", {}, action);
   const form = el("form.content", {}, body, foot(problem, cancel, confirm));
   const { dialog, closed } = openDialog(title, form, { isWide });
+  confirm.disabled = Boolean(ready);
+  ready?.then(() => (confirm.disabled = false), problem.show);
 
   form.onsubmit = async (event) => {
     event.preventDefault();
-    if (isBusy) return;
+    if (isBusy || confirm.disabled) return;
     confirm.ariaDisabled = isBusy = true;
     problem.clear();
     try {

@@ -30,6 +30,14 @@ export function signOut(reason = "") {
   dispatchEvent(new CustomEvent("signedout", { detail: reason }));
 }
 
+// Return the prefixes whose lists together have all keys with `prefix` that the token may use.
+export function allowedPrefixes(prefix) {
+  const own = session.token.prefixes ?? [];
+  if (own.length === 0 || own.some((one) => prefix.startsWith(one))) return [prefix];
+  const isNested = (one) => own.some((other) => other !== one && one.startsWith(other));
+  return [...new Set(own)].filter((one) => one.startsWith(prefix) && !isNested(one)).sort();
+}
+
 // Sign out if an error says that the token was revoked or has expired.
 export function noticeEndOfToken(error) {
   if (error.code === "unauthorized" && session.token) signOut(error.message);

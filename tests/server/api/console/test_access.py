@@ -51,7 +51,7 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     page.get_by_label("Select theme").check()
     link(page, "theme").click()
     expect(page.get_by_role("button")).to_have_text(
-        ["Sign out", "Export all", "Export", "Download", "Show"]
+        ["Sign out", "Export all", "Export", "Download", "Show", "Show"]
     )
     page.get_by_role("button", name="Show the version").click()
     expect(dialog(page).get_by_role("button")).to_have_text(["Close"])

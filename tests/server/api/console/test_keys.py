@@ -253,7 +253,7 @@ def test_hostile_keys_and_values_are_only_text(page: Page, node: Node, namespace
     expect(page.get_by_text("This is not valid JSON")).to_be_visible()
 
 
-def test_search_in_many_keys_loads_only_the_shown_rows(
+def test_many_keys_are_loaded_only_as_far_as_they_are_shown(
     page: Page, node: Node, namespace: str
 ) -> None:
     node.put_many(namespace, many_keys(10_000))
@@ -266,10 +266,10 @@ def test_search_in_many_keys_loads_only_the_shown_rows(
     expect(links).to_have_count(100)
     button(page, "Show more").click()
     expect(links).to_have_count(200)
+    assert cursors == []
     page.get_by_role("radio", name="List").check()
     page.get_by_role("searchbox").fill("users/00049/9")
     expect(links).to_have_text([f"users/00049/9{digit}" for digit in range(10)])
-    assert cursors == []
 
 
 def test_selected_keys_are_copied_expired_and_deleted(
@@ -298,8 +298,10 @@ def test_selected_keys_are_copied_expired_and_deleted(
         page.get_by_label(f"Select {name}", exact=True).check()
     button(page, "Delete").click()
     expect(dialog(page)).to_contain_text("all keys that begin with old/")
+    expect(dialog(page).get_by_role("heading")).to_have_text("Delete 306 keys?")
+    node.put(namespace, "old/not-counted", "")
     finish_job(page, "Delete", "306 of 306 keys deleted.")
-    assert node.keys(namespace) == ["keep"]
+    assert node.keys(namespace) == ["keep", "old/not-counted"]
 
 
 def test_write_without_an_answer_is_reported_as_unknown_and_not_sent_again(
@@ -522,3 +524,73 @@ def test_history_shows_what_a_version_changed_and_what_its_restore_would_change(
         return diffs.map((lines) => [without(lines, "ins"), without(lines, "del")]);
     }"""
     assert list(map(tuple, page.evaluate(program, pairs))) == pairs
+
+
+def test_search_finds_text_within_the_keys_that_the_token_may_read(
+    page: Page, node: Node, namespace: str
+) -> None:
+    keys = ("pos/dark-mode", "pos/light", "secret/dark", "web/isDark")
+    node.put_many(namespace, ((key, "") for key in keys))
+    token = node.create_token("tills", "read", "write", prefixes=["pos/", "web/"])
+    sign_in(page, node.data_url, token, f"keys/{namespace}")
+    links = page.get_by_role("region", name="Keys").get_by_role("link")
+    expect(links).to_have_count(3)
+    page.get_by_role("searchbox").fill("dark")
+    expect(links).to_have_text(["pos/dark-mode", "web/isDark"])
+    node.put(namespace, "pos/darker", "")
+    expect(page.get_by_text("Found 3 in 4 keys.")).to_be_visible()
+    page.get_by_label("Select all").check()
+    button(page, "Delete").click()
+    finish_job(page, "Delete", "3 of 3 keys deleted.")
+    assert node.keys(namespace) == ["pos/light", "secret/dark"]
+    node.delete(namespace, "secret/dark")
+    page.get_by_role("radio", name="Deleted").check()
+    expect(page.get_by_text("Found 3 in 3 deleted keys.")).to_be_visible()
+
+
+def test_search_shows_its_progress_stops_at_its_bound_and_goes_on_when_asked(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put_many(namespace, ((f"key{number:02}", "") for number in range(55)))
+    # Each page has one key instead of 1000, and the second page waits for `goOn`.
+    page.add_init_script("""
+        const [send, gate] = [fetch, new Promise((resolve) => (window.goOn = resolve))];
+        window.fetch = async (url, init) => {
+          if (url.includes("cursor=")) await gate;
+          return send(url.replace("limit=1000", "limit=1"), init);
+        };
+    """)
+    sign_in(page, node.data_url, node.token, f"keys/{namespace}?prefix=54")
+    expect(page.get_by_text("Searched 1 key …")).to_be_visible()
+    expect(page.get_by_role("progressbar")).to_have_attribute("value", "1")
+    page.evaluate("goOn()")
+    expect(page.get_by_text("Searched only the first 50 keys.")).to_be_visible()
+    button(page, "Search further").click()
+    expect(link(page, "key54")).to_be_visible()
+
+
+def test_deleted_keys_are_listed_and_restored_but_never_over_a_new_value(
+    page: Page, node: Node, namespace: str
+) -> None:
+    for key in ("a", "b", "b2", "c"):
+        node.put(namespace, key, f"old {key}", metadata=EXACT)
+        node.delete(namespace, key)
+    sign_in(page, node.data_url, node.token, f"keys/{namespace}?view=deleted")
+    link(page, "a").click()
+    button(page, "Restore its last value").click()
+    finish_job(page, "Restore", "1 of 1 key restored.")
+    expect(shown_value(page)).to_have_text("old a")
+    expect(link(page, "a")).to_have_count(0)
+    page.get_by_label("Select all").check()
+    assert accessibility_faults(page) == []
+
+    def write_first(route: Route) -> None:
+        node.put(namespace, "b", "new")
+        route.continue_()
+
+    page.route(re.compile(r"/b\?.*version="), write_first)
+    button(page, "Restore").click()
+    finish_job(page, "Restore", "2 of 3 keys restored, 1 skipped.")
+    expect(page.get_by_text("No deleted keys")).to_be_visible()
+    assert [node.get(namespace, key).text for key in ("b", "b2")] == ["new", "old b2"]
+    assert node.get(namespace, "c").headers["KV-Metadata"] == EXACT

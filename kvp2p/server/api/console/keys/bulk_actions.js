@@ -1,4 +1,4 @@
-// Deletes, copies or expires the selected keys. Each function resolves to whether all went well.
+// Deletes, restores, copies or expires selected keys. Each resolves to whether all went well.
 
 import { ask } from "../dialogs.js";
 import { el } from "../dom.js";
@@ -6,7 +6,7 @@ import { expiresIn, expiryField } from "../duration.js";
 import { count, number, shown } from "../format.js";
 import { admin, session } from "../session.js";
 import { choice, field, input, note, select } from "../widgets.js";
-import { batchesOf, oneByOne, runJob } from "./job.js";
+import { allowedParts, batchesOf, keysOf, oneByOne, runJob } from "./job.js";
 import { byteLength, keptOf } from "./values.js";
 
 const NAMES_SHOWN_MAX = 8;
@@ -30,15 +30,59 @@ function listOf(namespace, selection) {
   return el("ul", {}, first.map(item), more > 0 && el("li", {}, `and ${number(more)} more`));
 }
 
+// Only the keys that were counted are deleted, even if more are written meanwhile.
 export async function deleteKeys(namespace, selection) {
-  const body = listOf(namespace, selection);
-  if (!(await ask({ title: "Delete these keys?", body, action: "Delete", isDangerous: true }))) {
-    return false;
-  }
+  const closed = new AbortController();
+  const title = el("span", { "aria-live": "polite" }, "Counting the keys …");
+  const progress = el("p.note", { hidden: true });
+  const ready = keysOf(namespace, selection, closed.signal, (found) => {
+    if (found % 1_000) return;
+    progress.hidden = false;
+    progress.textContent = `Found ${count(found, "key")} …`;
+  }).then((found) => {
+    progress.hidden = true;
+    title.textContent = `Delete ${count(found.length, "key")}?`;
+    return found;
+  });
+  const body = [listOf(namespace, selection), progress];
+  const isWanted = await ask({ title, body, action: "Delete", isDangerous: true, ready });
+  closed.abort();
+  if (!isWanted) return false;
   return runJob("Delete", "deleted", async (job) => {
-    const keys = await job.keysOf(namespace, selection);
+    const keys = await ready;
     await job.each(batchesOf(keys, byteLength), async (batch) => {
       await session.client.write(namespace.id, batch.map((key) => ({ op: "delete", key })));
+    });
+  });
+}
+
+export async function restoreKeys(namespace, selection) {
+  const { client } = session;
+  const body = [listOf(namespace, selection), note("Each deleted key gets its last value back.")];
+  if (!(await ask({ title: "Restore these keys?", body, action: "Restore" }))) return false;
+  return runJob("Restore", "restored", async (job) => {
+    const found = [];
+    for (const { name: prefix, isPrefix } of allowedParts(selection)) {
+      let cursor = null;
+      do {
+        if (job.stopped.aborted) return;
+        // A key is the first of all keys that begin with it.
+        const query = { prefix, cursor, limit: isPrefix ? null : 1 };
+        const page = await client.listDeleted(namespace.id, query);
+        const own = page.keys.find((one) => one.name === prefix) ?? { name: prefix };
+        for (const { name, version } of isPrefix ? page.keys : [own]) {
+          job.showFound(found.push({ key: name, version }));
+        }
+        cursor = isPrefix && page.cursor;
+      } while (cursor);
+    }
+    const reason = "Keys that exist again, or whose value is gone, were skipped.";
+    await job.each(oneByOne(found), async ([{ key, version }]) => {
+      const value = version && (await client.get(namespace.id, key, { version }));
+      if (!value) return reason;
+      return client
+        .put(namespace.id, key, value.bytes, { ...keptOf(value), ifExists: false })
+        .then(() => null, skipping({ precondition_failed: reason, bad_expiry: reason }));
     });
   });
 }

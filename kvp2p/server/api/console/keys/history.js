@@ -12,7 +12,8 @@ import { keptOf, unchangedSince } from "./values.js";
 const PAGE_VERSIONS = 10;
 const REQUEST_VERSIONS_MAX = 1_000;
 
-// `load(present)` takes the value that the page shows, or null. `refresh` must call it.
+// `load(present)` takes the value that the page shows, or null, and returns the versions.
+// `refresh` must call it.
 export function historyView(namespace, key, refresh, signal) {
   const { client, may } = session;
   const element = el("section.content.history");
@@ -52,6 +53,7 @@ export function historyView(namespace, key, refresh, signal) {
         : note("The log of this node has no version of this key."),
       versions.length > wanted && button("Show older versions", more),
     );
+    return versions;
   }
 
   async function showVersion({ version, time_ms: time, current }, before, present) {

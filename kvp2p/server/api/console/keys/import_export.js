@@ -8,7 +8,7 @@ import { download, el } from "../dom.js";
 import { number, shown } from "../format.js";
 import { session } from "../session.js";
 import { field } from "../widgets.js";
-import { batchesOf, oneByOne, runJob } from "./job.js";
+import { allowedParts, batchesOf, oneByOne, runJob } from "./job.js";
 import { base64Of, byteLength, keptOf, parseExact, textOf } from "./values.js";
 
 const FIELDS = ["key", "value", "base64", "metadata", "expiration", "expiration_ttl"];
@@ -20,7 +20,7 @@ const HINT = "In the format of `kvp2p export` and of Cloudflare. Keys that exist
 export function exportKeys(namespace, selection) {
   return runJob("Export", "read", async (job) => {
     const lines = new Map(); // by key; null until the value is known
-    for (const { name, isPrefix } of selection) {
+    for (const { name, isPrefix } of allowedParts(selection)) {
       if (isPrefix) await readPrefix(namespace, name, lines, job);
       else lines.set(name, null);
     }

@@ -7,7 +7,7 @@ import { foot, openDialog } from "../dialogs.js";
 import { el, fill } from "../dom.js";
 import { count, number, shown } from "../format.js";
 import { problemArea } from "../problems.js";
-import { session } from "../session.js";
+import { allowedPrefixes, session } from "../session.js";
 import { button } from "../widgets.js";
 
 // A browser opens six connections to a port. Watches use two of them.
@@ -70,16 +70,8 @@ class Job {
   }
 
   // Return the keys of a selection. All are listed first, so the job never sees its own writes.
-  async keysOf(namespace, selection) {
-    const keys = [];
-    for (const { name, isPrefix } of selection) {
-      const found = isPrefix ? session.client.list(namespace.id, { prefix: name }) : [{ name }];
-      for await (const key of found) {
-        if (this.stopped.aborted) return keys;
-        this.showFound(keys.push(key.name));
-      }
-    }
-    return keys;
+  keysOf(namespace, selection) {
+    return keysOf(namespace, selection, this.stopped, (keys) => this.showFound(keys));
   }
 
   showFound(keys) {
@@ -134,6 +126,26 @@ class Job {
       this.#failures.length > 0 && el("ul", {}, this.#failures.map((text) => el("li", {}, text))),
     ];
   }
+}
+
+// Return the keys of a selection, or a part of them if `stopped` aborts. `onFound` gets each count.
+export async function keysOf(namespace, selection, stopped, onFound) {
+  const keys = [];
+  for (const { name, isPrefix } of allowedParts(selection)) {
+    const found = isPrefix ? session.client.list(namespace.id, { prefix: name }) : [{ name }];
+    for await (const key of found) {
+      if (stopped.aborted) return keys;
+      onFound(keys.push(key.name));
+    }
+  }
+  return keys;
+}
+
+// Return the parts of a selection that the token may use.
+export function allowedParts(selection) {
+  return selection.flatMap((one) =>
+    one.isPrefix ? allowedPrefixes(one.name).map((name) => ({ name, isPrefix: true })) : one,
+  );
 }
 
 // Split items into batches for atomic writes. `bytesOf` returns Infinity for an item that must be

@@ -1,27 +1,40 @@
-// The keys under a prefix, as a tree by "/" or as a list.
+// The keys under a prefix, as a tree by "/" or as a list, or the deleted ones. The other keys that
+// contain the text of the prefix follow.
 //
-// Keeps true: only the rows that are shown are loaded. So the size of a namespace does not matter.
+// Keeps true: a load ends when it has the rows to show, or after a limited number of requests.
 // An entry is `{name, isPrefix}`. A selected prefix stands for all keys that begin with it.
 
 import { el, fill, patch } from "../dom.js";
-import { shown } from "../format.js";
+import { count, fromNow, shown } from "../format.js";
 import { partOf, refresher } from "../live.js";
-import { session } from "../session.js";
+import { allowedPrefixes, session } from "../session.js";
 import { button, empty } from "../widgets.js";
 
 const PAGE_ROWS = 100;
 const REQUEST_ROWS_MAX = 1_000;
+const REQUESTS_MAX = 50; // for one load, until the person asks for more. Guess
+const IDLE_FACTOR = 5; // after a change, a search waits so many times as long as it last took
 const TAIL_CHARS = 14; // long keys often differ only at their end, so the end stays visible
 
 export class KeyList {
   #selected = new Map();
-  #root;
+  #levels;
 
-  // `options` has namespace, prefix, isTree, openKey, hrefOf(key), onSelect(), problem and signal.
+  // `options` has namespace, prefix, isTree, isDeleted, openKey, hrefOf(key), onSelect(), problem
+  // and signal.
   constructor(options) {
     Object.assign(this, options);
-    this.#root = new Level(this, this.prefix, this.signal);
-    this.element = el("div.keys", { onkeydown: moveFocus }, this.#root.element);
+    this.#levels = [new Level(this, this.prefix, this.signal)];
+    if (this.prefix) this.#levels.push(new Level(this, "", this.signal, this.prefix));
+    this.element = el("div.keys", { onkeydown: moveFocus }, this.#levels.map((one) => one.element));
+  }
+
+  // Select the prefix, and the other keys that are shown. Or select nothing.
+  selectAll(isSelected) {
+    const entries = [{ name: this.prefix, isPrefix: true }, ...(this.#levels[1]?.entries ?? [])];
+    this.#selected = new Map(isSelected ? entries.map((entry) => [idOf(entry), entry]) : []);
+    this.#mark();
+    this.onSelect();
   }
 
   get selection() {
@@ -30,12 +43,16 @@ export class KeyList {
 
   // Load the parts that contain this key again, or all parts if it is null.
   changed(key) {
-    this.#root.changed(key);
+    for (const level of this.#levels) level.changed(key);
   }
 
   markOpen(key) {
     this.openKey = key;
-    this.#root.mark();
+    this.#mark();
+  }
+
+  #mark() {
+    for (const level of this.#levels) level.mark();
   }
 
   select(entry, isSelected) {
@@ -43,7 +60,7 @@ export class KeyList {
       if (id === idOf(entry) || contains(entry, one)) this.#selected.delete(id);
     }
     if (isSelected) this.#selected.set(idOf(entry), entry);
-    this.#root.mark();
+    this.#mark();
     this.onSelect();
   }
 
@@ -55,23 +72,39 @@ export class KeyList {
   }
 }
 
-// The entries directly under one prefix.
+// The entries directly under one prefix. With `text`, the keys that contain it, in upper or lower
+// case, except those that begin with it.
 class Level {
+  entries = [];
   #rows = new Map();
   #wanted = PAGE_ROWS;
+  #requestsMax = REQUESTS_MAX;
+  #isAsked = true; // the person waits for the next load
+  #tookMs = 0;
+  #timer = null;
   #items = el("ul");
   #end = el("div.end", {}, el("p.note", {}, "Loading …"));
-  element = el("div", {}, this.#items, this.#end);
 
-  constructor(list, prefix, signal) {
-    Object.assign(this, { list, prefix, signal });
+  constructor(list, prefix, signal, text = null) {
+    Object.assign(this, { list, prefix, signal, text, isTree: list.isTree && !text });
+    const title = text && el("p.others", {}, "Other keys with ", el("code", {}, shown(text)));
+    this.element = el("div", {}, title, this.#items, this.#end);
     this.refresh = refresher(() => this.#load(), list.problem, signal);
     this.refresh();
   }
 
+  #matches(key) {
+    if (!this.text) return key.startsWith(this.prefix);
+    return !key.startsWith(this.text) && key.toLowerCase().includes(this.text.toLowerCase());
+  }
+
   changed(key) {
-    if (key !== null && !key.startsWith(this.prefix)) return;
-    this.refresh();
+    if (key !== null && !this.#matches(key)) return;
+    const pauseMs = this.text || this.list.isDeleted ? IDLE_FACTOR * this.#tookMs : 0;
+    this.#timer ??= setTimeout(() => {
+      this.#timer = null;
+      this.refresh();
+    }, pauseMs);
     for (const row of this.#rows.values()) row.level?.changed(key);
   }
 
@@ -80,37 +113,79 @@ class Level {
   }
 
   async #load() {
-    const { list, prefix, signal } = this;
+    const { list, text } = this;
+    const [beganMs, isAsked] = [performance.now(), this.#isAsked];
+    const prefixes = allowedPrefixes(this.prefix);
     const entries = [];
-    let cursor = null;
+    let [cursor, requests, searched] = [null, 0, 0];
+    this.#isAsked = false;
     try {
-      do {
-        const limit = Math.min(this.#wanted - entries.length, REQUEST_ROWS_MAX);
-        const query = { prefix, delimiter: list.isTree ? "/" : null, limit, cursor, signal };
-        const page = await session.client.listPage(list.namespace.id, query);
-        entries.push(...page.keys.map(({ name }) => ({ name, isPrefix: false })));
-        entries.push(...page.prefixes.map((name) => ({ name, isPrefix: true })));
+      while (prefixes.length && entries.length < this.#wanted && requests++ < this.#requestsMax) {
+        const page = await this.#page(prefixes[0], cursor, this.#wanted - entries.length);
+        entries.push(...page.entries.filter((one) => this.#matches(one.name)));
+        searched += page.entries.length;
         cursor = page.cursor;
-      } while (cursor && entries.length < this.#wanted);
+        if (!cursor) prefixes.shift();
+        if (isAsked && (text || list.isDeleted)) this.#showProgress(entries, requests, searched);
+      }
     } catch (error) {
-      if (this.#rows.size === 0) fill(this.#end);
+      if (isAsked) fill(this.#end);
       throw error;
     }
-    this.#draw(entries.sort((one, other) => (one.name < other.name ? -1 : 1)));
+    this.#tookMs = performance.now() - beganMs;
+    this.#draw(entries);
+    patch(this.#end, this.#ending(entries.length, prefixes.length === 0, searched));
+  }
+
+  async #page(prefix, cursor, missing) {
+    const { list, signal } = this;
+    const limit = this.text ? REQUEST_ROWS_MAX : Math.min(missing, REQUEST_ROWS_MAX);
+    const query = { prefix, delimiter: this.isTree ? "/" : null, limit, cursor, signal };
+    const page = await (list.isDeleted
+      ? session.client.listDeleted(list.namespace.id, query)
+      : session.client.listPage(list.namespace.id, query));
+    const folders = (page.prefixes ?? []).map((name) => ({ name, isPrefix: true }));
+    return { entries: [...page.keys, ...folders], cursor: page.cursor };
+  }
+
+  #showProgress(entries, value, searched) {
+    if (entries.length > this.#rows.size) this.#draw(entries);
+    const bar = el("progress", { "aria-label": "Search", value, max: this.#requestsMax });
+    const text = this.text ? `Searched ${count(searched, "key")} …` : "Loading …";
+    patch(this.#end, el("p.note", {}, text), bar);
+  }
+
+  #ending(found, isComplete, searched) {
+    const isFull = found >= this.#wanted;
+    const unit = this.list.isDeleted ? "deleted key" : "key";
+    const summary = (text) => el("p.note", {}, text);
     const more = () => {
-      this.#wanted *= 2;
+      if (isFull) this.#wanted *= 2;
+      else this.#requestsMax *= 2;
+      this.#isAsked = true;
       this.refresh();
     };
-    const none = prefix ? "No key begins with this prefix" : "This namespace has no keys";
-    patch(this.#end, cursor ? button("Show more", more) : entries.length === 0 && empty(none));
+    if (!isComplete || found > this.#wanted) {
+      if (isFull) return button("Show more", more);
+      const part = this.text ? `the first ${count(searched, unit)}` : "a part of the keys";
+      return [summary(`Searched only ${part}.`), button("Search further", more)];
+    }
+    if (this.text) return summary(`Found ${found || "none"} in ${count(searched, unit)}.`);
+    if (found > 0) return null;
+    if (this.prefix) return summary(`No ${unit} begins with this text.`);
+    if (!this.list.isDeleted) return empty("This namespace has no keys");
+    return empty("No deleted keys", "A key is listed while the history has its last value.");
   }
 
   // Rows that stay are not moved, so they keep the focus and their open levels.
-  #draw(entries) {
+  #draw(found) {
+    const entries = found.slice(0, this.#wanted).sort((a, b) => (a.name < b.name ? -1 : 1));
+    this.entries = entries;
     const old = this.#rows;
     const rowOf = (entry) => old.get(idOf(entry)) ?? new Row(this, entry);
     this.#rows = new Map(entries.map((entry) => [idOf(entry), rowOf(entry)]));
     for (const [id, row] of old) if (!this.#rows.has(id)) row.remove();
+    for (const entry of entries) this.#rows.get(idOf(entry)).describe(entry);
     let next = this.#items.firstChild;
     for (const { element } of this.#rows.values()) {
       if (element === next) next = next.nextSibling;
@@ -125,7 +200,7 @@ class Row {
 
   constructor(parent, entry) {
     const { list, prefix } = parent;
-    const start = list.isTree ? prefix.lastIndexOf("/") + 1 : 0;
+    const start = parent.isTree ? prefix.lastIndexOf("/") + 1 : 0;
     const name = shown(entry.name.slice(start) || entry.name);
     const names = { "aria-label": name, title: shown(entry.name) };
     Object.assign(this, { parent, list, entry });
@@ -140,9 +215,15 @@ class Row {
     const chars = [...name];
     const parts = [chars.slice(0, -TAIL_CHARS), chars.slice(-TAIL_CHARS)];
     fill(this.link, parts.map((part) => el("span", {}, part.join(""))));
-    this.element = el("li", {}, el("div.row", {}, el("label", {}, this.checkbox), this.link));
+    this.preview = el("span.preview", { onclick: () => this.link.click() });
+    const row = el("div.row", {}, el("label", {}, this.checkbox), this.link, this.preview);
+    this.element = el("li", {}, row);
     this.mark();
     if (entry.isPrefix && list.openKey?.startsWith(entry.name)) this.#toggle();
+  }
+
+  describe(entry) {
+    if (this.list.isDeleted) patch(this.preview, `deleted ${fromNow(entry.deleted_ms)}`);
   }
 
   mark() {

@@ -7,6 +7,7 @@ import { refresher, watch } from "../live.js";
 import { problemArea } from "../problems.js";
 import { session } from "../session.js";
 import { button, empty, heading, toast } from "../widgets.js";
+import { restoreKeys } from "./bulk_actions.js";
 import { historyView } from "./history.js";
 import { editKey } from "./key_editor.js";
 import { valueView } from "./value_view.js";
@@ -32,7 +33,12 @@ export function keyView(namespace, key, signal) {
       value = found;
       draw();
     }
-    await history.load(value);
+    const versions = await history.load(value);
+    const lastPut = versions.find((one) => one.event === "put");
+    if (!value && may.write && lastPut?.has_value) {
+      const restore = () => restoreKeys(namespace, [{ name: key }]).then(refresh);
+      content.firstChild.append(button("Restore its last value", restore));
+    }
   }
 
   // Do not keep showing an older value, or that the key does not exist.

@@ -5,9 +5,9 @@ import { el, fill, patch } from "../dom.js";
 import { count, shown } from "../format.js";
 import { partOf, poll, watch } from "../live.js";
 import { problemArea } from "../problems.js";
-import { admin, session } from "../session.js";
+import { admin, allowedPrefixes, session } from "../session.js";
 import { button, choice, empty, heading, input, segments } from "../widgets.js";
-import { copyKeys, deleteKeys, expireKeys, summaryOf } from "./bulk_actions.js";
+import { copyKeys, deleteKeys, expireKeys, restoreKeys, summaryOf } from "./bulk_actions.js";
 import { exportKeys, importKeys } from "./import_export.js";
 import { editKey } from "./key_editor.js";
 import { KeyList } from "./key_list.js";
@@ -15,6 +15,7 @@ import { keyView } from "./key_view.js";
 import { undoKeys } from "./undo.js";
 
 const COUNT_POLL_MS = 5_000;
+const VIEWS = ["Tree", "List", "Deleted"];
 const TYPING_PAUSE_MS = 120;
 
 export function keysPage(root, signal, title) {
@@ -61,20 +62,20 @@ function browse(namespace, { actions, content, onChange }, signal) {
   const problem = problemArea();
   const search = input({
     type: "search",
-    "aria-label": "Prefix",
+    "aria-label": "Search keys",
     "aria-keyshortcuts": "/",
-    placeholder: "Keys that begin with …",
+    placeholder: "Search keys",
     oninput() {
       clearTimeout(typing);
       const apply = () => signal.aborted || change({ prefix: search.value });
       typing = setTimeout(apply, TYPING_PAUSE_MS);
     },
   });
-  const views = segments("Show keys as", ["Tree", "List"], "Tree", (name) =>
-    change({ view: name === "List" && "list" }),
+  const views = segments("Show keys as", VIEWS, "Tree", (name) =>
+    change({ view: name !== "Tree" && name.toLowerCase() }),
   );
   const everything = () => ({ name: list.prefix, isPrefix: true });
-  const all = choice({ onchange: ({ target }) => list.select(everything(), target.checked) }, "");
+  const all = choice({ onchange: ({ target }) => list.selectAll(target.checked) }, "");
   const live = el("span.live");
   const bulk = el("div.actions.bulk", { role: "group", "aria-label": "Selected keys" });
   const rows = el("div.rows");
@@ -115,6 +116,7 @@ function browse(namespace, { actions, content, onChange }, signal) {
 
   function showList() {
     const { prefix = "", view, key: openKey } = query;
+    const chosen = Math.max(0, VIEWS.findIndex((name) => name.toLowerCase() === view));
     listPart.abort();
     listPart = partOf(signal);
     list = new KeyList({
@@ -122,7 +124,8 @@ function browse(namespace, { actions, content, onChange }, signal) {
       prefix,
       openKey,
       problem,
-      isTree: view !== "list",
+      isTree: chosen === 0,
+      isDeleted: view === "deleted",
       hrefOf: (key) => hrefWith({ key }),
       onSelect: showSelection,
       signal: listPart.signal,
@@ -131,12 +134,16 @@ function browse(namespace, { actions, content, onChange }, signal) {
       list.changed(key);
       onChange();
     };
-    watch(namespace.id, prefix, listPart.signal, onKey, (isLive) => {
-      live.textContent = isLive ? "live" : "not live";
+    // A watch has one prefix, and a browser has too few connections for several watches.
+    const allowed = allowedPrefixes("");
+    const watched = allowed.find((one) => prefix.startsWith(one)) ?? allowed[0];
+    const scope = allowed.length > 1 ? ` for ${shown(watched)}` : "";
+    watch(namespace.id, watched, listPart.signal, onKey, (isLive) => {
+      live.textContent = isLive ? `live${scope}` : "not live";
       live.classList.toggle("connected", isLive);
     });
     if (search.value !== prefix) search.value = prefix;
-    views.querySelectorAll("input")[list.isTree ? 0 : 1].checked = true;
+    views.querySelectorAll("input")[chosen].checked = true;
     fill(rows, list.element);
     showSelection();
   }
@@ -146,13 +153,15 @@ function browse(namespace, { actions, content, onChange }, signal) {
     const acted = list;
     const act = (text, action) =>
       button(text, async () => {
-        if (await action(namespace, selection)) acted.select({ name: "", isPrefix: true }, false);
+        if (await action(namespace, selection)) acted.selectAll(false);
+        acted.changed(null);
       });
     list.markSelected(all.firstChild, everything());
     all.lastChild.textContent = `Select all${selection.length ? ` (${summaryOf(selection)})` : ""}`;
     patch(
       bulk,
-      selection.length > 0 && [
+      selection.length > 0 && list.isDeleted && may.write && act("Restore", restoreKeys),
+      selection.length > 0 && !list.isDeleted && [
         act("Export", exportKeys),
         may.write && [act("Copy", copyKeys), act("Expire", expireKeys), act("Delete", deleteKeys)],
       ],

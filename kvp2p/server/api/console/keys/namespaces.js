@@ -139,9 +139,7 @@ function storageOf({ bucket_threshold: threshold, is_moving: isMoving }) {
 }
 
 function hrefOf(title) {
-  const prefix = session.token.prefixes?.[0]; // such a token may not list the whole namespace
-  const query = prefix ? `?${new URLSearchParams({ prefix })}` : "";
-  return `#/keys/${encodeURIComponent(title)}${query}`;
+  return `#/keys/${encodeURIComponent(title)}`;
 }
 
 function writeOnlyPage(root) {
