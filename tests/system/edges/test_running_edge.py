@@ -306,3 +306,12 @@ def test_watcher_at_an_edge_follows_an_undo(cluster: EdgeCluster, edge: Served) 
         changes = {(one.event, one.key) for one in islice(watch, 2)}
         assert changes == {("put", "undo/changed"), ("delete", "undo/created")}
         assert client.get("menu", "undo/changed") == b"good"
+
+
+def test_edge_feeds_a_mirror_and_lists_a_deleted_key(cluster: EdgeCluster, edge: Served) -> None:
+    with edge.client() as client, client.mirror("menu", "copy/") as mirror:
+        version = cluster.admin.put("menu", "copy/k", bytes(40_000))
+        wait_until(lambda: mirror == {"copy/k": bytes(40_000)})
+        cluster.admin.delete("menu", "copy/k")
+        wait_until(lambda: not mirror)
+    assert version.encode() in edge.ask("GET", "/v1/menu?deleted&prefix=copy/").body
