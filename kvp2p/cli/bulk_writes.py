@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import islice
@@ -57,6 +57,7 @@ class KeyWrite:
     if_version: str | None = None
     if_exists: bool | None = None
     replaces: bool = False
+    headers: Mapping[str, str] | None = None
 
 
 @dataclass(slots=True)
@@ -228,6 +229,7 @@ async def _put(client: BulkClient, namespace: str, write: KeyWrite, value: bytes
             write.key,
             value,
             metadata=write.metadata,
+            headers=write.headers,
             expires_in_s=write.expires_in_s,
             expires_at=write.expires_at,
             if_version=write.if_version,

@@ -102,7 +102,9 @@ class BulkClient(AsyncClient):
 
         while done < len(keys):
             batch = keys[done : done + _READS_MAX]
-            targets = (target_of(namespace, key.name, version=version_of(key)) for key in batch)
+            targets = (
+                target_of(namespace, key.name, version=version_of(key), raw=True) for key in batch
+            )
             requests = [PipelinedRequest(b"GET", target.encode()) for target in targets]
             try:
                 await (await self._connection(self.url)).request_each(requests, take_result)

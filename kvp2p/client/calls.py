@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import builtins
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import IO, Any, Literal, cast
 from urllib.parse import quote
@@ -39,6 +39,7 @@ from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, target_of
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
 from kvp2p.client.watching import ValueFetcher, watch_events
+from kvp2p.core.data.entry import VALUE_HEADERS
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
@@ -71,14 +72,14 @@ class Calls:
         min_version: str | None = None,
         linearizable: bool = False,
     ) -> Plan[Found | None]:
-        """Return the value of a key with its version, metadata and expiry, or None.
+        """Return the value of a key with its version, metadata, headers and expiry, or None.
 
         With `version`, return that version from the history, or None if its value is gone. With
         `min_version`, the node first waits until it has that write, such as one of another client.
         `linearizable` works as in `get`.
         """
         try:
-            target = target_of(namespace, key, version=version)
+            target = target_of(namespace, key, version=version, raw=True)
             response = yield from self._nodes.read(target, min_version, linearizable=linearizable)
             return _found(response)
         except RequestFailed as failure:
@@ -104,7 +105,10 @@ class Calls:
         """
         try:
             response = yield from self._nodes.read(
-                target_of(namespace, key), min_version, linearizable=linearizable, is_stream=True
+                target_of(namespace, key, raw=True),
+                min_version,
+                linearizable=linearizable,
+                is_stream=True,
             )
         except RequestFailed as failure:
             if failure.code == "key_not_found":
@@ -120,7 +124,7 @@ class Calls:
             done += len(part)
             if on_progress is not None:
                 on_progress(done, total)
-        return KeyInfo(key, head.version, head.metadata, head.expires_at)
+        return KeyInfo(key, head.version, head.metadata, head.expires_at, head.headers)
 
     def put(
         self,
@@ -129,6 +133,7 @@ class Calls:
         value: bytes | str | IO[bytes],
         *,
         metadata: Any = None,
+        headers: Mapping[str, str] | None = None,
         expires_in_s: int | None = None,
         expires_at: int | None = None,
         if_version: str | None = None,
@@ -145,10 +150,17 @@ class Calls:
         `metadata` is anything that JSON can express, up to 1024 bytes. The key expires in
         `expires_in_s` (at least 60), or at the unix time `expires_at`. Raises ConditionFailed if
         the key does not have the version `if_version`, or does not meet `if_exists`.
+
+        `headers` may have `content-type`, `content-encoding` and `cache-control`. The value keeps
+        them, and a browser gets them with it.
         """
-        headers = put_headers(metadata, if_version, if_exists, expires_in_s, expires_at)
+        sent = put_headers(metadata, if_version, if_exists, expires_in_s, expires_at)
+        for name, text in (headers or {}).items():
+            if name.lower() not in VALUE_HEADERS:
+                raise ValueError(f"a value keeps {', '.join(VALUE_HEADERS)}, but not {name!r}")
+            sent += ((name.encode(), text.strip().encode()),)
         body = _body_of(value, on_progress)
-        return _version((yield from self._write("PUT", target_of(namespace, key), headers, body)))
+        return _version((yield from self._write("PUT", target_of(namespace, key), sent, body)))
 
     def delete(
         self,

@@ -1,12 +1,14 @@
 """What the client sends and returns: values, keys, operations, events and URL tokens.
 
-A version is 40 hex digits. `expires_at` is a unix time in seconds.
+A version is 40 hex digits. `expires_at` is a unix time in seconds. `headers` are those that a value
+keeps, by their names in lower case: `content-type`, `content-encoding` and `cache-control`.
 """
 
 from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
+from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from typing import Any, Literal
@@ -59,6 +61,11 @@ class Found:
         raw = self._response.headers.get(b"kv-metadata")
         return None if raw is None else json.loads(raw)
 
+    @cached_property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that were stored with the value. `value` is never decoded."""
+        return dict(json.loads(self._response.headers.get(b"kv-headers", b"{}")))
+
     @property
     def expires_at(self) -> int | None:
         """The unix time at which the key expires, in seconds, or None."""
@@ -77,6 +84,7 @@ class KeyInfo:
     version: str
     metadata: Any = None
     expires_at: int | None = None
+    headers: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +117,7 @@ class AtomicPut:
     value: bytes | str
     _: KW_ONLY
     metadata: Any = None
+    headers: Mapping[str, str] | None = None
     expires_in_s: int | None = None
     expires_at: int | None = None
     if_version: str | None = None
@@ -149,6 +158,7 @@ class Change:
     expires_at: int | None = None
     has_more: bool = False
     position: str | None = None
+    headers: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +186,7 @@ class PastVersion:
     metadata: Any
     expires_at: int | None
     by: Author | None
+    headers: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +198,7 @@ class ValueInfo:
     metadata: Any
     expires_at: int | None
     has_value: bool
+    headers: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,7 +226,7 @@ def page_at(document: dict[str, Any]) -> PageAt:
         if one is None:
             return None
         rest = (one.get("metadata"), one.get("expiration"), one.get("has_value", True))
-        return ValueInfo(one["version"], one["size"], *rest)
+        return ValueInfo(one["version"], one["size"], *rest, one.get("headers", {}))
 
     keys = (KeyAt(k["name"], value(k.get("then")), value(k.get("now"))) for k in document["keys"])
     return PageAt(tuple(keys), document.get("cursor"), document["version"])
@@ -243,6 +255,7 @@ def operation_document(operation: AtomicPut | AtomicDelete) -> dict[str, Any]:
             "value": value if isinstance(value, str) else b64encode(value).decode("ascii"),
             "base64": None if isinstance(value, str) else True,
             "metadata": operation.metadata,
+            "headers": dict(operation.headers or {}) or None,
             "expires_in": operation.expires_in_s,
             "expires_at": operation.expires_at,
         }
@@ -266,6 +279,7 @@ def change_of(
         data.get("expiration"),
         has_more,
         position,
+        data.get("headers", {}),
     )
 
 
@@ -283,4 +297,5 @@ def past_version_of(listed: dict[str, Any]) -> PastVersion:
         listed.get("metadata"),
         listed.get("expiration"),
         author,
+        listed.get("headers", {}),
     )

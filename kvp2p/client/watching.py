@@ -195,7 +195,7 @@ class ValueFetcher:
         headers = ((b"If-Match", b'"%b"' % version), (b"KV-Min-Version", version))
         while True:
             try:
-                target = target_of(self._namespace, put.key)
+                target = target_of(self._namespace, put.key, raw=True)
                 response = yield from self._nodes.ask("GET", target, headers)
             except ConditionFailed:
                 return

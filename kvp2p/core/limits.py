@@ -14,6 +14,9 @@ from typing import Final
 
 KEY_BYTES_MAX: Final = 512
 METADATA_BYTES_MAX: Final = 1024
+# The header lines of a value, which Cloudflare does not store. Guess: three times the usual ones.
+VALUE_HEADERS_BYTES_MAX: Final = 512
+ROW_METADATA_BYTES_MAX: Final = METADATA_BYTES_MAX + 1 + VALUE_HEADERS_BYTES_MAX
 VALUE_BYTES_MAX: Final = 26_214_400  # 25 MiB; a value of exactly this size is accepted
 TTL_SECONDS_MIN: Final = 60
 # unix seconds; the greatest integer that all JSON parsers read exactly

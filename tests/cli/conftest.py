@@ -160,7 +160,7 @@ class Handler(BaseHTTPRequestHandler):
             node.is_silent.set()
             node.is_over.wait(30)
             self.close_connection = True
-        elif node.page is not None and (self.command != "GET" or self.path.endswith("/page")):
+        elif node.page is not None and (self.command != "GET" or parts.path.endswith("/page")):
             self.answer(node.page[0], body=node.page[1])
         elif self.command != "GET" and node.cuts_writes:
             self.close_connection = True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import random
 import shutil
@@ -293,6 +294,33 @@ def test_verify_finds_that_the_last_object_is_missing(kvp2p: Run, archived: Arch
         last.write_bytes(content)
     assert done.status == 1
     assert "For a new snapshot, run `kvp2p archive stop`" in done.err
+
+
+def test_headers_survive_history_undo_export_archive_and_import(
+    kvp2p: Run, archived: Archived, tmp_path: Path
+) -> None:
+    headers = {"cache-control": "max-age=9", "content-encoding": "gzip", "content-type": "text/css"}
+    file, dump = tmp_path / "a.css.gz", tmp_path / "dump.json"
+    file.write_bytes(gzip.compress(b"p {}"))
+    kvp2p("namespace", "create", "site")
+    put = ("put", "site", "a", "--file", str(file))
+    options = ("--content-encoding", "gzip", "--cache-control", "max-age=9")
+    version = kvp2p(*put, *options).out.decode().strip()
+    exported = kvp2p("export", "site").out
+    assert json.loads(exported)[0]["headers"] == headers
+    assert kvp2p("get", "site", "a").out == file.read_bytes()
+    source = ("--from-archive", archived.copy(tmp_path), *archived.key)
+    assert kvp2p("export", "site", *source).out == exported
+    dump.write_bytes(exported)
+    for command in (
+        ("restore-key", "site", "a", version),
+        ("undo", "site", "--to", version, "--yes"),
+        ("import", "site", str(dump)),
+    ):
+        kvp2p(*put)
+        assert b"headers" not in kvp2p("export", "site").out
+        assert kvp2p(*command).status == 0
+        assert kvp2p("export", "site").out == exported
 
 
 def test_status_and_verify_give_the_advice_of_an_uploader_that_fails(

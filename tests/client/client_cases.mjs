@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { gzipSync } from "node:zlib";
 
 import { Client, KvError } from "../../kvp2p/client/js/kvp2p.js";
 
@@ -45,6 +46,18 @@ test("keys, values and metadata arrive unchanged", async () => {
   assert.deepEqual((await kv.get(space, "blob")).json(), [1]);
   await kv.delete(space, "blob");
   assert.equal(await kv.get(space, "blob"), null);
+});
+
+test("a compressed value keeps its bytes and only the given headers", async () => {
+  const bytes = new Uint8Array(gzipSync("hello"));
+  const headers = { "content-encoding": "gzip", "content-type": "text/plain" };
+  await kv.put(space, "zip/1", bytes, { headers });
+  await kv.write(space, [{ op: "put", key: "zip/2", value: bytes, headers }]);
+  for (const key of ["zip/1", "zip/2"]) {
+    const found = await kv.get(space, key);
+    assert.deepEqual([found.bytes, found.headers], [bytes, headers]);
+  }
+  await assert.rejects(kv.put(space, "k", "", { headers: { expires: "0" } }), /not expires/);
 });
 
 test("invalid requests are refused with a code", async () => {

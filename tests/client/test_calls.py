@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
+import os
 import subprocess
 import sys
 import time
@@ -286,3 +288,19 @@ def test_clients_load_only_when_used_and_without_lmdb() -> None:
 def test_both_clients_have_every_call() -> None:
     calls = {name for name in vars(Calls) if not name.startswith("_")}
     assert calls <= vars(Client).keys() & vars(AsyncClient).keys()
+
+
+def test_compressed_value_keeps_its_bytes_and_headers(connect: Connect, space: str) -> None:
+    client, value = connect(), gzip.compress(os.urandom(40_000))
+    headers = {"content-type": "text/css", "content-encoding": "gzip"}
+    client.put(space, "a", value, headers=headers)
+    client.write(space, [AtomicPut("b", value, headers=headers)])
+    for key in "ab":
+        found = client.find(space, key)
+        assert found is not None
+        assert (found.value, found.headers) == (value, headers)
+        assert [one.headers for one in client.history(space, key)] == [headers]
+        watch = client.watch(space, key, values=True)
+        assert [(one.value, one.headers) for one in changes(watch, 1)] == [(value, headers)]
+    with pytest.raises(ValueError, match="but not 'Expires'"):
+        client.put(space, "a", value, headers={"Expires": "0"})

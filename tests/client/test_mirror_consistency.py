@@ -159,7 +159,7 @@ async def test_mirror_shows_exactly_the_whole_states(kind: str, name: str) -> No
 
     async def serve(caller: Caller) -> None:
         while (requests := await caller.read()) and b"?watch" not in requests[0].line:
-            is_kept = b"/space/c " in requests[0].line
+            is_kept = b"/space/c?raw " in requests[0].line
             await caller.say(answer(200, b"L") if is_kept else refusal(412, "precondition_failed"))
         if not requests:
             return

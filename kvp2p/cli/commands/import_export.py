@@ -8,7 +8,7 @@ Keeps true:
 * An export replaces an existing file only when the new one is complete.
 * An export prints nothing if the namespace is missing.
 
-The format is a JSON array of {"key", "value", "metadata"?, "expiration"?, "base64"?}.
+The format is a JSON array of {"key", "value", "metadata"?, "headers"?, "expiration"?, "base64"?}.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ from kvp2p.cli.session import (
 )
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
-from kvp2p.core.data.entry import Entry, decode_row, row_checksum_holds
+from kvp2p.core.data.entry import row_checksum_holds
 from kvp2p.core.errors import ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
@@ -65,7 +65,7 @@ from kvp2p.store.atomic_file import replace_atomically
 if TYPE_CHECKING:
     from kvp2p.client.bulk_client import BulkClient
     from kvp2p.server.bucket.objects import BucketObjects
-    from kvp2p.store.reads.replica import Replica
+    from kvp2p.store.reads.replica import Replica, StoredValue
 
 _NAMESPACES_SHOWN_MAX: Final = 20
 
@@ -106,6 +106,7 @@ def import_file(
       value           required; a string
       base64          true if the value is encoded in base64
       metadata        any JSON
+      headers         content-type, content-encoding and cache-control; Cloudflare lacks this field
       expiration      unix time in seconds; with less than 60 s left, the entry counts as absent
       expiration_ttl  seconds, at least 60; overrides expiration
 
@@ -299,15 +300,16 @@ def _copy_replica(
             )
             assert found is not None, "neither the store nor its clock changes"
             metadata = None if found.metadata is None else json.loads(found.metadata)
-            bulk.add(key, found.value, metadata, found.expires_at or None)
+            bulk.add(key, found.value, metadata, found.expires_at or None, found.headers)
             advance()
 
 
 def _download(
     replica: Replica, objects: BucketObjects, namespace: NamespaceId, key: str
-) -> Entry | None:
-    """Return the entry of a key with its value, if that is in the bucket. No node can fetch it."""
+) -> StoredValue | None:
+    """Return the value of a key, if it is in the bucket. No node can fetch it."""
     from kvp2p.store.reads.cached_values import needs_cache
+    from kvp2p.store.reads.replica import stored_value
 
     with replica.view() as view:
         row = shown_row(view.transaction, namespace, key.encode())
@@ -322,7 +324,7 @@ def _download(
         message = f"the value of {shown(key)} is in the bucket, but its object {error}"
         advice = "Use a newer state, or export the other keys with --prefix."
         raise Failure(REFUSED, "value_unavailable", message, advice) from error
-    return replace(decode_row(namespace, key.encode(), row), value=value)
+    return stored_value(row, value)
 
 
 def _keys(replica: Replica, namespace: NamespaceId, prefix: str) -> Iterator[str]:

@@ -6,7 +6,8 @@ not have may change what an entry means, so it makes the file invalid.
 In and out: `read_items` returns the items, reports what it skips, and raises Failure.
 `BulkFile` writes our own format.
 
-    kvp2p   [{"key", "value", "base64"?, "metadata"?, "expiration"?, "expiration_ttl"?}, ...]
+    kvp2p   [{"key", "value", "base64"?, "metadata"?, "headers"?, "expiration"?,
+              "expiration_ttl"?}, ...]
     consul  [{"key", "flags", "value": base64}, ...]
     etcd    {"header", "count"?, "kvs"?: [{"key": base64, "value"?: base64, "lease"?, ...}, ...]}
             Fields that are 0 or empty are missing. etcd's HTTP API writes numbers as strings.
@@ -33,6 +34,7 @@ from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
 from kvp2p.server.http.cloudflare_bulk_items import value_of
 from kvp2p.server.http.json_text import encode_metadata, require_metadata_size
 from kvp2p.server.http.path_decoding import require_key
+from kvp2p.server.http.value_headers import encode_headers
 
 
 class DumpFormat(StrEnum):
@@ -44,7 +46,15 @@ class DumpFormat(StrEnum):
 
 
 _FIELDS: Final = {
-    DumpFormat.KVP2P: ("key", "value", "base64", "metadata", "expiration", "expiration_ttl"),
+    DumpFormat.KVP2P: (
+        "key",
+        "value",
+        "base64",
+        "metadata",
+        "headers",
+        "expiration",
+        "expiration_ttl",
+    ),
     DumpFormat.CONSUL: ("key", "flags", "value"),
     DumpFormat.ETCD: ("key", "value", "lease", "version", "create_revision", "mod_revision"),
 }
@@ -195,6 +205,7 @@ def _parse_item(where: str, entry: Entry) -> KeyWrite:
         require_key(key.encode())
         value.encode()  # `value_of` would replace an unpaired surrogate
         raw = value_of(entry)
+        encode_headers(entry.get("headers"))
         if metadata is not None:
             require_metadata_size(encode_metadata(metadata))
     except UnicodeEncodeError:
@@ -209,6 +220,7 @@ def _parse_item(where: str, entry: Entry) -> KeyWrite:
         metadata,
         _seconds_of(entry, "expiration", 1, EXPIRES_AT_MAX, where),
         _seconds_of(entry, "expiration_ttl", TTL_SECONDS_MIN, EXPIRES_IN_MAX, where),
+        headers=entry.get("headers"),
     )
 
 
@@ -229,11 +241,19 @@ class BulkFile:
         self.stream = stream
         self.count = 0
 
-    def add(self, key: str, value: bytes, metadata: Any, expires_at: int | None) -> None:
+    def add(
+        self,
+        key: str,
+        value: bytes,
+        metadata: Any,
+        expires_at: int | None,
+        headers: Mapping[str, str],
+    ) -> None:
         document = {
             "key": key,
             **value_fields(value),
             "metadata": metadata,
+            "headers": headers or None,
             "expiration": expires_at,
         }
         text = json.dumps(without_none(document), ensure_ascii=False)
@@ -241,7 +261,7 @@ class BulkFile:
         self.count += 1
 
     def add_found(self, key: str, found: Found) -> None:
-        self.add(key, found.value, found.metadata, found.expires_at)
+        self.add(key, found.value, found.metadata, found.expires_at, found.headers)
 
     def end(self) -> None:
         self.stream.write("\n]\n" if self.count else "[]\n")

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import base64
 import json
+import mimetypes
 import os
 import re
 import stat
@@ -38,7 +39,9 @@ from kvp2p.cli.standard_streams import parts_of
 from kvp2p.client import FileChanged, KeyInfo, WrittenVersion
 from kvp2p.client.status.wording import counted
 from kvp2p.client.steps import OnProgress
+from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
+from kvp2p.server.http.value_headers import encode_headers
 from kvp2p.store.atomic_file import replace_atomically
 
 LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
@@ -112,6 +115,7 @@ def get(
     if session.as_json:
         value = value_fields(kept.getvalue()) if output is None else {}
         document = {"key": key, **value, "version": found.version}
+        document |= {"headers": found.headers} if found.headers else {}
         print_json(document | {"metadata": found.metadata, "expires_at": found.expires_at})
 
 
@@ -136,6 +140,16 @@ def put(
     metadata: Annotated[
         str | None, typer.Option(help="Any JSON value, up to 1024 bytes.", metavar="JSON")
     ] = None,
+    content_type: Annotated[
+        str | None,
+        typer.Option(help="Such as text/html. Default: guessed from the name of --file."),
+    ] = None,
+    content_encoding: Annotated[
+        str, typer.Option(help="How the value is compressed already, such as gzip.")
+    ] = "",
+    cache_control: Annotated[
+        str, typer.Option(help="How long browsers may keep the value, such as max-age=3600.")
+    ] = "",
     expires_in: ExpiresIn = None,
     expires_at: Annotated[
         int | None,
@@ -155,7 +169,8 @@ def put(
 
     Examples:
       kvp2p put settings theme dark
-      kvp2p put images logo.png --file logo.png --metadata '{"type":"image/png"}'
+      kvp2p put images logo.png --file logo.png --metadata '{"by":"ada"}'
+      kvp2p put site app.js --file app.js.gz --content-encoding gzip --cache-control max-age=60
       date | kvp2p put settings started
       kvp2p put locks job-7 mine --if-absent --expires-in 3600
       kvp2p put videos intro --file intro.mp4      up to 25 MiB
@@ -170,6 +185,7 @@ def put(
     check_version("--if-match", if_match)
     name = key_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
+    headers = _value_headers(file, content_type, content_encoding, cache_control)
     with (
         open_source(value, file) as (source_name, source),
         session.client() as client,
@@ -181,6 +197,7 @@ def put(
                 name,
                 source,
                 metadata=parsed,
+                headers=headers,
                 expires_in_s=expires_in,
                 expires_at=expires_at,
                 if_version=if_match,
@@ -365,6 +382,25 @@ def _parse_metadata(text: str | None) -> Any:
         return json.loads(os.fsencode(text))
     except ValueError as error:
         usage(f"--metadata is not valid JSON: {error}")
+
+
+def _value_headers(
+    file: Path | None, media_type: str | None, encoding: str, cache_control: str
+) -> dict[str, str]:
+    if media_type is None and file is not None:
+        guessed, guessed_encoding = mimetypes.guess_type(file)
+        media_type = guessed if encoding or not guessed_encoding else None  # a.js.gz is no script
+    given = {
+        "content-type": media_type,
+        "content-encoding": encoding,
+        "cache-control": cache_control,
+    }
+    headers = {name: text for name, text in given.items() if text}
+    try:
+        encode_headers(headers)
+    except RequestError as error:
+        usage(error.message)
+    return headers
 
 
 def is_version(text: str) -> bool:

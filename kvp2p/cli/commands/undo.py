@@ -296,6 +296,7 @@ def _write_of(one: KeyAt, then: Found | None) -> KeyWrite:
         if_version=version,
         if_exists=exists,
         replaces=exists,
+        headers=then.headers,
     )
 
 
@@ -324,6 +325,7 @@ def _described(client: Client, namespace: str, key: str, value: ValueInfo | None
     parts = [shown_size(value.size) if "\ufffd" in text else _brief(text)]
     if value.metadata is not None:
         parts.append(f"metadata {_brief(value.metadata)}")
+    parts += [f"{name} {_brief(text)}" for name, text in value.headers.items()]
     if value.expires_at is not None:
         parts.append(f"expires {moment(value.expires_at)}")
     return ", ".join(parts)

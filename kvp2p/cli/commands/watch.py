@@ -129,6 +129,7 @@ def _print_lines(events: Iterable[Change]) -> None:
             "version": change.version or None,
             "size": change.size,
             "metadata": change.metadata,
+            "headers": change.headers or None,
             "expiration": change.expires_at,
             **({} if change.value is None else value_fields(change.value)),
             "more": change.has_more or None,

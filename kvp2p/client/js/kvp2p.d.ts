@@ -41,7 +41,16 @@ export interface Condition {
   ifExists?: boolean;
 }
 
+/** The headers that a value keeps. A browser gets them with it. This client decodes no value. */
+export interface ValueHeaders {
+  "content-type"?: string;
+  "content-encoding"?: string;
+  "cache-control"?: string;
+}
+
 export interface Attributes {
+  /** Without a `content-type`, a Blob is stored with its own type. */
+  headers?: ValueHeaders;
   /** Any JSON, up to 1024 bytes. */
   metadata?: unknown;
   /** Seconds until the key expires, at least 60. */
@@ -64,6 +73,7 @@ export interface KeyInfo {
   name: string;
   version: string;
   metadata?: unknown;
+  headers?: ValueHeaders;
   expiration?: number;
 }
 
@@ -85,6 +95,7 @@ export interface ValueInfo {
   version: string;
   size: number;
   metadata?: unknown;
+  headers?: ValueHeaders;
   expiration?: number;
 }
 
@@ -103,6 +114,7 @@ export interface PastVersion {
   current: boolean;
   size?: number;
   metadata?: unknown;
+  headers?: ValueHeaders;
   expiration?: number;
   /** `get` with this version returns the value. */
   has_value?: boolean;
@@ -150,6 +162,7 @@ export type WatchEvent = {
       version: string;
       size: number;
       metadata?: unknown;
+      headers?: ValueHeaders;
       expiration?: number;
       /** With `values`. */
       bytes?: Uint8Array;
@@ -185,6 +198,7 @@ export class Value {
   metadata: unknown;
   /** The metadata as JSON, in which integers above 2^53 are not rounded. */
   metadataText: string | null;
+  headers: ValueHeaders;
   /** The unix time of the expiry, in seconds. */
   expiration: number | null;
   text(): string;

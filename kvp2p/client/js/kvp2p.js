@@ -16,6 +16,7 @@ const KEY_OVERHEAD_BYTES = 400;
 const FILE_AFTER_MS = 2_000;
 const REFUSED_PAUSE_MS = 30_000;
 const SAVE_AGE_SECONDS = 600;
+const VALUE_HEADERS = /^(content-type|content-encoding|cache-control)$/i;
 // Node.js reports these causes before it has sent a byte. Browsers report no cause.
 const NOT_SENT =
   /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$|CERT|^UNABLE_TO_VERIFY/;
@@ -39,6 +40,7 @@ export class Value {
     this.version = headers.get("KV-Version");
     this.metadataText = headers.get("KV-Metadata");
     this.metadata = JSON.parse(this.metadataText ?? "null");
+    this.headers = JSON.parse(headers.get("KV-Headers") ?? "{}");
     this.expiration = Number(headers.get("KV-Expires-At")) || null;
   }
 
@@ -71,7 +73,7 @@ export class Client {
   async get(namespace, key, { version, waitSeconds, unlessVersion, linearizable, signal } = {}) {
     const request = {
       path: keyPath(namespace, key),
-      query: { version },
+      query: { version, raw: true }, // else fetch would decode a compressed value
       headers: { "KV-Wait": waitSeconds, "If-None-Match": quoted(unlessVersion) },
       waitMs: (waitSeconds ?? 0) * 1000,
       linearizable,
@@ -87,6 +89,7 @@ export class Client {
 
   async put(namespace, key, value, options = {}) {
     const headers = {
+      ...valueHeaders(options),
       ...conditionHeaders(options),
       "KV-Metadata": asciiJson(options.metadata),
       "KV-Expires-In": options.expiresIn,
@@ -221,7 +224,8 @@ export class Client {
     const headers = { "If-Match": quoted(version), "KV-Min-Version": version };
     while (!signal?.aborted) {
       try {
-        return (await this.#send({ path: keyPath(namespace, key), headers }, signal)).bytes;
+        const request = { path: keyPath(namespace, key), query: { raw: true }, headers };
+        return (await this.#send(request, signal)).bytes;
       } catch (cause) {
         if (signal?.aborted || cause?.code === "precondition_failed") break;
         const error = cause instanceof KvError ? cause : noToken(cause);
@@ -385,9 +389,11 @@ export class Client {
       value === true ? name : `${name}=${encodeURIComponent(value)}`,
     );
     const fields = present({ ...headers, Authorization: !isForUrl && `Bearer ${token}` });
+    // With "no-store", fetch adds a Cache-Control to the request, and the value would keep it.
+    const cache = method === "PUT" ? "default" : "no-store";
     return {
       url: this.#urls[node] + path + (parameters.length ? `?${parameters.join("&")}` : ""),
-      init: { method, headers: new Headers(fields), body, cache: "no-store", redirect: "error" },
+      init: { method, headers: new Headers(fields), body, cache, redirect: "error" },
     };
   }
 }
@@ -840,10 +846,17 @@ function conditionHeaders({ ifVersion, ifExists }) {
   };
 }
 
-function operationJson({ op, key, value, metadata, expiresIn, expiresAt, ifVersion, ifExists }) {
+function valueHeaders({ headers }) {
+  const unknown = Object.keys(headers ?? {}).find((name) => !VALUE_HEADERS.test(name));
+  if (unknown === undefined) return headers;
+  throw new TypeError(`a value keeps content-type, -encoding and cache-control, not ${unknown}`);
+}
+
+function operationJson({ op, key, value, ifVersion, ifExists, ...rest }) {
   const common = { op, key, if_version: ifVersion ?? undefined, if_exists: ifExists };
   if (op !== "put") return common;
-  const fields = { ...common, metadata, expires_in: expiresIn, expires_at: expiresAt ?? undefined };
+  const expiry = { expires_in: rest.expiresIn, expires_at: rest.expiresAt ?? undefined };
+  const fields = { ...common, ...expiry, metadata: rest.metadata, headers: rest.headers };
   if (typeof value === "string") return { ...fields, value };
   const binary = Array.from(bytesOf(value), (byte) => String.fromCharCode(byte)).join("");
   return { ...fields, value: btoa(binary), base64: true };

@@ -14,7 +14,10 @@ Layout of a row, big-endian. The first 48 bytes are its head:
     4   expires_at (8)     unix seconds, 0 = never
     12  version (20)
     32  row checksum (16)  xxh3-128 over bytes 0..12 ‖ metadata ‖ body
-    48  metadata (compact JSON in UTF-8) ‖ body
+    48  metadata ‖ body
+
+The metadata is the client's own, as compact JSON in UTF-8. If the value has HTTP headers, a line
+feed and their lines follow, and the JSON may be missing. Compact JSON contains no line feed.
 
 The body of a value in chunks: length of the value (8) ‖ length of a chunk (4) ‖ chunk ids (32
 each). Only the last chunk may be shorter than this length. A chunk id is the BLAKE2b-256 hash of
@@ -44,7 +47,7 @@ from kvp2p.core.limits import (
     CHUNK_BYTES,
     CHUNKS_PER_VALUE_MAX,
     KEY_BYTES_MAX,
-    METADATA_BYTES_MAX,
+    ROW_METADATA_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
@@ -59,6 +62,7 @@ _OBJECT_END = struct.Struct(">4s16s32s")
 ROW_HEAD_BYTES = 48
 FLAG_METADATA = 1
 FLAG_METADATA_ASCII = 2
+VALUE_HEADERS = ("cache-control", "content-encoding", "content-type")  # those that a value keeps
 STATE_HASH_MASK = (1 << 128) - 1
 
 
@@ -134,6 +138,28 @@ def decode_row(namespace: NamespaceId, key: bytes, row: bytes) -> Entry:
     return Entry(
         namespace, key, Kind(kind), row[value_at:], metadata, expires_at, Version(row[12:32])
     )
+
+
+def join_metadata(custom: bytes | None, header_lines: bytes) -> bytes | None:
+    """Return the metadata of a row, from the client's JSON and the header lines of the value."""
+    return b"%b\n%b" % (custom or b"", header_lines) if header_lines else custom
+
+
+def split_metadata(metadata: bytes | None) -> tuple[bytes | None, bytes]:
+    """Return the arguments of `join_metadata`."""
+    custom, _, header_lines = (metadata or b"").partition(b"\n")
+    return custom or None, header_lines
+
+
+def decode_headers(header_lines: bytes) -> dict[str, str]:
+    """Return the headers of a value by their names in lower case."""
+    parts = (line.decode("latin-1").partition(": ") for line in header_lines.splitlines())
+    return {name.lower(): text for name, _, text in parts}
+
+
+def row_header_lines(row: bytes) -> bytes:
+    """Return the header lines of the value of a row."""
+    return row[ROW_HEAD_BYTES : row_value_at(row)].partition(b"\n")[2]
 
 
 # The head of each row that has only a value: no metadata, no expiry and no chunks.
@@ -310,10 +336,10 @@ def check_row(key: bytes, row: bytes) -> None:
     if kind not in _KINDS:
         raise RemoteProtocolError(f"a row has the unknown kind {kind}")
     value_bytes = len(row) - ROW_HEAD_BYTES - metadata_bytes
-    if metadata_bytes > METADATA_BYTES_MAX or not 0 <= value_bytes <= ROW_VALUE_BYTES_MAX:
+    if metadata_bytes > ROW_METADATA_BYTES_MAX or not 0 <= value_bytes <= ROW_VALUE_BYTES_MAX:
         raise RemoteProtocolError(
             f"a row of {len(row)} bytes has {metadata_bytes} bytes of metadata; the limits are "
-            f"{METADATA_BYTES_MAX} for metadata and {ROW_VALUE_BYTES_MAX} for the value"
+            f"{ROW_METADATA_BYTES_MAX} for metadata and {ROW_VALUE_BYTES_MAX} for the value"
         )
     expected_flags = 0
     if flags & FLAG_METADATA:

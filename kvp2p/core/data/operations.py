@@ -51,7 +51,7 @@ ACKNOWLEDGE_NAMES: Final = {"majority": Acknowledge.MAJORITY, "all": Acknowledge
 
 
 class Put(NamedTuple):
-    """Store a value. `metadata` is compact JSON in UTF-8.
+    """Store a value. `metadata` is that of its row (`join_metadata`).
 
     The value expires `expires_in` seconds after the leader stores it, or at the unix time
     `expires_at`. With 0 for both, it never expires. If `is_chunked` is set, `value` is not the

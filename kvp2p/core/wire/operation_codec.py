@@ -70,9 +70,9 @@ from kvp2p.core.limits import (
     EXPIRES_IN_MAX,
     EXPLANATION_CHARS_MAX,
     KEY_BYTES_MAX,
-    METADATA_BYTES_MAX,
     NAMESPACE_TITLE_CHARS_MAX,
     OPS_PER_WRITE_MAX,
+    ROW_METADATA_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
     WRITE_BYTES_MAX,
 )
@@ -187,7 +187,7 @@ def _put_with_options(value: CborValue) -> Put | None:
         and (
             expiry is not None
             if metadata is None
-            else type(metadata) is bytes and len(metadata) <= METADATA_BYTES_MAX
+            else type(metadata) is bytes and len(metadata) <= ROW_METADATA_BYTES_MAX
         )
     ):
         expires_at, expires_in = _decode_expiry(expiry)
@@ -256,7 +256,9 @@ def _decode_operation(value: CborValue) -> Operation:
         return Put(
             *_row_key(namespace, key),
             value=blob(body, "value", ROW_VALUE_BYTES_MAX),
-            metadata=None if metadata is None else blob(metadata, "metadata", METADATA_BYTES_MAX),
+            metadata=None
+            if metadata is None
+            else blob(metadata, "metadata", ROW_METADATA_BYTES_MAX),
             expires_at=expires_at,
             condition=held,
             if_version=if_version,

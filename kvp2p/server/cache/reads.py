@@ -12,6 +12,7 @@ from io import BytesIO
 
 import trio
 
+from kvp2p.core.data.entry import ChunkList
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import ValueUnavailable
 from kvp2p.core.limits import HTTP_MISS_STREAMS_MAX
@@ -83,6 +84,15 @@ class CacheRead:
         self._reads, self._value, self._index = reads, value, index
         self._content: bytes | None = None
         self._is_counted, self._is_closed = is_counted, False
+
+    @property
+    def listed(self) -> ChunkList:
+        """All chunks of the value."""
+        return self._value.cipher.chunks
+
+    def limit_to(self, indexes: range) -> None:
+        """Read only these chunks. Call this before the first one."""
+        self._index, self.chunks = indexes.start, indexes.stop
 
     @property
     def is_hit(self) -> bool:

@@ -51,7 +51,7 @@ from kvp2p.store.reads.cached_values import (
     slot_of,
 )
 
-_REQUEST_BYTES_MAX: Final = 8 * 1024  # the longest key and row have 5 KiB
+_REQUEST_BYTES_MAX: Final = 8 * 1024  # the longest key and row have under 6 KiB
 # All of these are guesses.
 _SCAN_WAIT_SECONDS: Final = 1.0  # a fetch waits so long for the scan at the start
 _LINGER_SECONDS: Final = 1.0  # an edge reads a value in slices, each with a request of its own

@@ -66,13 +66,14 @@ _NO_PROXY: Final = (
 _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
     b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After, "
-    b"CF-Cache-Status\r\n"
+    b"CF-Cache-Status, KV-Headers, Accept-Ranges, Content-Range, Content-Encoding\r\n"
 )
 _PREFLIGHT: Final = (
     b"Access-Control-Allow-Methods: GET, HEAD, PUT, POST, DELETE\r\n"
     b"Access-Control-Allow-Headers: Authorization, Cache-Control, Content-Type, If-Match, "
     b"If-None-Match, Last-Event-ID, KV-Acknowledge, KV-Consistency, KV-Expires-At, KV-Expires-In, "
-    b"KV-Metadata, KV-Min-Version, KV-Wait\r\nAccess-Control-Max-Age: 600\r\n\r\n"
+    b"KV-Metadata, KV-Min-Version, KV-Wait, Content-Encoding, Range, If-Range\r\n"
+    b"Access-Control-Max-Age: 600\r\n\r\n"
 )
 
 
@@ -160,7 +161,10 @@ class Router:
                 if is_logged or exchange.authorization not in self._unlimited:
                     self._guard.begin(exchange, operation)
             if not exchange.fields.is_usual and exchange.method in _CHANGING:
-                exchange.fields.require_understood(is_native=exchange.route in _WITH_CONDITIONS)
+                exchange.fields.require_understood(
+                    is_native=exchange.route in _WITH_CONDITIONS,
+                    stores_headers=exchange.route is Route.KEY,
+                )
             response = handler(exchange)
         except REFUSALS as error:
             response = error_response_for(exchange, error)

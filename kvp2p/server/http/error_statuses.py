@@ -34,6 +34,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     # The request is invalid.
     "bad_key": ErrorStatus(400, "the key is empty, or has an invalid encoding"),
     "bad_metadata": ErrorStatus(400, "the metadata is not valid JSON"),
+    "bad_headers": ErrorStatus(400, "the headers of a value are invalid, or have over 512 bytes"),
     "bad_condition": ErrorStatus(400, "the condition of a write is invalid"),
     "bad_version": ErrorStatus(400, "a version is not 40 hex digits"),
     "bad_cursor": ErrorStatus(400, "the cursor is not one of this list"),
@@ -78,6 +79,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "prefix_too_long": ErrorStatus(414, "the prefix has over 512 bytes"),
     "url_too_long": ErrorStatus(414, "the URL is over its limit"),
     "unsupported_body": ErrorStatus(415, "the body is compressed, encoded or multipart"),
+    "range_not_satisfiable": ErrorStatus(416, "the range begins after the end of the value"),
     "expectation_failed": ErrorStatus(417, "`Expect` is not `100-continue`"),
     "namespace_not_held": ErrorStatus(421, "this edge does not hold the namespace; ask a member"),
     "member_required": ErrorStatus(421, "this edge does not administer, or is not writable"),

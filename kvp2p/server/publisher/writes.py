@@ -3,7 +3,7 @@
 Decides: which of them a gateway would have refused. The machine has checked the permissions, and
 the leader checks conditions, expiry and quotas. But a stolen edge skips its own gateway.
 Keeps true
-* Keys, metadata and the sizes of large values are valid, whatever an edge sends.
+* Keys, metadata, headers and the sizes of large values are valid, whatever an edge sends.
 * The address ranges and rates of a token hold, and the audit log names the edge.
 * I10: a write is sent once, and its deadline is never later than that of the edge.
 * I9: the chunks that edges have uploaded, and no write has used yet, are limited.
@@ -19,7 +19,13 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.entry import ChunkId, decode_chunk_list
+from kvp2p.core.data.entry import (
+    ChunkId,
+    decode_chunk_list,
+    decode_headers,
+    join_metadata,
+    split_metadata,
+)
 from kvp2p.core.data.operations import (
     Delete,
     Ending,
@@ -45,6 +51,7 @@ from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.server.http.error_statuses import ERROR_STATUSES, failure_of
 from kvp2p.server.http.json_text import compact_metadata, require_metadata_size
 from kvp2p.server.http.path_decoding import require_key
+from kvp2p.server.http.value_headers import encode_headers
 from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.server.unix_socket.node_client import NodeClient
 
@@ -205,8 +212,11 @@ def _checked(operation: Operation) -> Operation:
         operation = operation._replace(to_bucket=False)
     if isinstance(operation, Delete) or operation.metadata is None:
         return operation
+    custom, header_lines = split_metadata(operation.metadata)
     try:
-        compact = compact_metadata(operation.metadata)
+        compact = custom and compact_metadata(custom)
     except ValueError as error:
         raise RequestError("bad_metadata", "the metadata must be valid JSON in UTF-8") from error
-    return operation._replace(metadata=compact and require_metadata_size(compact))
+    header_lines = encode_headers(decode_headers(header_lines))
+    metadata = join_metadata(compact and require_metadata_size(compact), header_lines)
+    return operation._replace(metadata=metadata)

@@ -65,12 +65,16 @@ class OpenValue:
     __slots__ = ("_chunks", "_end", "_next", "_transaction")
 
     def __init__(
-        self, transaction: ReadTransaction, chunks: ChunkList, end: Callable[[], None]
+        self,
+        transaction: ReadTransaction,
+        chunks: ChunkList,
+        end: Callable[[], None],
+        first: int = 0,
     ) -> None:
         self._chunks = chunks
         self._transaction = transaction
         self._end: Callable[[], None] | None = end
-        self._next = 0
+        self._next = first
 
     def next_chunk(self) -> bytes:
         """Return the next chunk, or b"" at the end of the value. Raises StoreCorrupt."""

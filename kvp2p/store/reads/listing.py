@@ -29,6 +29,7 @@ from kvp2p.core.data.entry import (
     ROW_HEAD_BYTES,
     is_chunked,
     is_tombstone,
+    row_value_at,
 )
 from kvp2p.core.data.system_rows import namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
@@ -82,10 +83,10 @@ def is_hidden(row: bytes, now: Callable[[], float]) -> bool:
 
 
 def metadata_of(row: bytes) -> bytes | None:
-    """Return the metadata of a row."""
+    """Return the client's JSON in the metadata of a row."""
     if not row[1] & FLAG_METADATA:
         return None
-    return bytes(row[ROW_HEAD_BYTES : ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big")])
+    return bytes(row[ROW_HEAD_BYTES : row_value_at(row)]).partition(b"\n")[0] or None
 
 
 def require_namespace(transaction: ReadTransaction, namespace: NamespaceId) -> None:

@@ -36,10 +36,12 @@ from kvp2p.core.data.entry import (
     ROW_START,
     ChunkList,
     Kind,
+    decode_headers,
     is_chunked,
     is_object,
     row_checksum_holds,
     row_expires_at,
+    row_header_lines,
     row_value_at,
     row_value_bytes,
     row_version,
@@ -113,6 +115,19 @@ class StoredValue(NamedTuple):
     metadata: bytes | None
     expires_at: int
     version: Version
+    header_lines: bytes = b""
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The stored HTTP headers, such as `content-type`."""
+        return decode_headers(self.header_lines)
+
+
+def stored_value(row: bytes, value: bytes) -> StoredValue:
+    """Return a value with what its row says about it."""
+    return StoredValue(
+        value, metadata_of(row), row_expires_at(row), row_version(row), row_header_lines(row)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,11 +239,11 @@ class View:
                 return False
         return True
 
-    def open_value(self, chunks: ChunkList) -> OpenValue:
-        """Return a large value that is read chunk by chunk. Closing the value also ends this view,
-        so the caller must not end the view itself.
+    def open_value(self, chunks: ChunkList, first: int = 0) -> OpenValue:
+        """Return a large value that is read chunk by chunk, from the index `first`. Closing the
+        value also ends this view, so the caller must not end the view itself.
         """
-        return OpenValue(self.transaction, chunks, lambda: self.__exit__(None, None, None))
+        return OpenValue(self.transaction, chunks, lambda: self.__exit__(None, None, None), first)
 
 
 class Replica:
@@ -430,7 +445,7 @@ class Replica:
             except ValueUnavailable as error:
                 failure = row, error  # the key may have a newer value by now
             else:
-                return StoredValue(value, metadata_of(row), row_expires_at(row), row_version(row))
+                return stored_value(row, value)
         assert failure is not None, "each attempt has failed"
         raise failure[1]
 

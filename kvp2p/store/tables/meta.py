@@ -28,7 +28,7 @@ from kvp2p.store.tables.layout import TOTALS_BYTES, decode_totals, encode_totals
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 13  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 14  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"

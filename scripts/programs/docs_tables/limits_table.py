@@ -12,6 +12,7 @@ SECTIONS: Final = {
         "KEY_BYTES_MAX": "a key or a prefix, as UTF-8",
         "VALUE_BYTES_MAX": "a value",
         "METADATA_BYTES_MAX": "the metadata of a key, as compact JSON",
+        "VALUE_HEADERS_BYTES_MAX": "the headers that a value keeps, with their names",
         "TTL_SECONDS_MIN": "the time until a new value expires",
         "EXPIRES_AT_MAX": "a time of expiry, in unix seconds",
         "EXPIRES_IN_MAX": "a time to live, in seconds",

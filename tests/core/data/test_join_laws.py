@@ -37,7 +37,7 @@ from kvp2p.core.errors import ConfigError, RemoteProtocolError
 from kvp2p.core.ids import Version, next_stamp, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import (
     KEY_BYTES_MAX,
-    METADATA_BYTES_MAX,
+    ROW_METADATA_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
     STAMP_MAX,
     STAMP_OBSERVED_MAX,
@@ -122,7 +122,7 @@ BAD_ROWS: dict[str, Callable[[], tuple[bytes, bytes]]] = {
     "a chunked row": lambda: (b"k", _with_head(ASCII, 0, b"\2")),
     "long metadata": lambda: (
         b"k",
-        encode_row(Kind.VALUE, b"", b"m" * (METADATA_BYTES_MAX + 1), 0, Version(bytes(20))),
+        encode_row(Kind.VALUE, b"", b"m" * (ROW_METADATA_BYTES_MAX + 1), 0, Version(bytes(20))),
     ),
     "a long value": lambda: (
         b"k",

@@ -17,10 +17,10 @@ from kvp2p.core.limits import (
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     KEY_BYTES_MAX,
-    METADATA_BYTES_MAX,
     OPS_PER_WRITE_MAX,
     PULL_BYTES_MAX,
     RELAYS_MAX,
+    ROW_METADATA_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
     RUNS_MAX,
     SNAPSHOT_PARTS_MAX,
@@ -282,7 +282,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "put with a long key": (forward(put(key=bytes(KEY_BYTES_MAX + 1))), "key must be 1 to 512"),
     "put with a long value": (forward(put(value=bytes(ROW_VALUE_BYTES_MAX + 1))), "value must be"),
     "put with long metadata": (
-        forward(put(metadata=bytes(METADATA_BYTES_MAX + 1))),
+        forward(put(metadata=bytes(ROW_METADATA_BYTES_MAX + 1))),
         "metadata must be",
     ),
     **{

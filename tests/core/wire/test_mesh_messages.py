@@ -51,9 +51,9 @@ from kvp2p.core.limits import (
     ENTRY_POSITIONS_MAX,
     KEY_BYTES_MAX,
     MESH_MESSAGE_BYTES_MAX,
-    METADATA_BYTES_MAX,
     NAMESPACE_TITLE_CHARS_MAX,
     OPS_PER_WRITE_MAX,
+    ROW_METADATA_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
     STAMP_MAX,
     TERM_MAX,
@@ -157,7 +157,7 @@ AT_LIMITS: list[Message] = [
     SnapshotPart(0, (NAMESPACE, b"j"), (NAMESPACE, b"k"), (KEYED_ROW,), LAST),
     SnapshotRequest(0, (NAMESPACE, b"")),
     Forward(
-        0, 0, 0, (Put(NAMESPACE, b"k", bytes(ROW_VALUE_BYTES_MAX), bytes(METADATA_BYTES_MAX)),)
+        0, 0, 0, (Put(NAMESPACE, b"k", bytes(ROW_VALUE_BYTES_MAX), bytes(ROW_METADATA_BYTES_MAX)),)
     ),
     Forward(0, 0, 0, (Put(NAMESPACE, b"k", b"", b"", 0, Condition.VERSION_IS, VERSION),)),
     Forward(0, 0, 0, (DeleteNamespace(NAMESPACE),), Acknowledge.ALL),
@@ -235,7 +235,7 @@ FULL_WRITES: dict[str, Callable[[int], Operation]] = {
         NAMESPACE,
         b"k" * KEY_BYTES_MAX,
         bytes(WRITE_BYTES_MAX // 2 - 2_048),
-        b"m" * METADATA_BYTES_MAX,
+        b"m" * ROW_METADATA_BYTES_MAX,
     ),
     "deletes of long keys": lambda _: Delete(NAMESPACE, b"k" * 512),
     "namespaces with titles of 4-byte characters": lambda number: CreateNamespace(
@@ -299,7 +299,7 @@ def test_successive_plain_puts_share_a_list() -> None:
 
 def test_snapshot_part_with_the_largest_row_fits_into_one_message() -> None:
     key = (NEXT_NAMESPACE, b"k" * KEY_BYTES_MAX)
-    row = encode_row(Kind.VALUE, bytes(ROW_VALUE_BYTES_MAX), b"m" * METADATA_BYTES_MAX, 0, LAST)
+    row = encode_row(Kind.VALUE, bytes(ROW_VALUE_BYTES_MAX), b"m" * ROW_METADATA_BYTES_MAX, 0, LAST)
     part = SnapshotPart((1 << 64) - 1, (NAMESPACE, key[1]), key, ((*key, row),), LAST)
     assert unpack(pack([encode_message(part)])) == [part]
 

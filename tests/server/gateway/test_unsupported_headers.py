@@ -28,11 +28,8 @@ MINIFLARE: Write = ("PUT", f"/proxy/{ADMIN}/words", b"v", {"MF-URL": "https://fa
 @pytest.mark.parametrize(
     ("headers", "writes", "status"),
     [
-        (
-            {"Content-Encoding": "gzip", "Content-Transfer-Encoding": "base64"},
-            [*NATIVE, *OTHERS, MINIFLARE],
-            415,
-        ),
+        ({"Content-Encoding": "gzip"}, [NATIVE[-1], *OTHERS, MINIFLARE], 415),
+        ({"Content-Transfer-Encoding": "base64"}, [*NATIVE, *OTHERS, MINIFLARE], 415),
         (
             {"Content-Range": "bytes 0-0/4", "If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 GMT"}
             | dict.fromkeys(("Content-MD5", "Content-Digest", "Repr-Digest", "Digest"), "wrong")

@@ -151,7 +151,9 @@ async def test_stolen_edge_cannot_write_what_a_gateway_would_refuse(member: Memb
             (good._replace(key=b"\xff"), "bad_key"),
             (Delete(member.namespace, b".."), "bad_key"),
             (good._replace(metadata=b"{\r\nSet-Cookie: a"), "bad_metadata"),
-            (good._replace(expires_in=1), "bad_expiry"),
+            (good._replace(metadata=b"1\nSet-Cookie: a\r\n"), "bad_headers"),
+            (good._replace(metadata=b"\nContent-Type: text/html\r\n\r\n<script>"), "bad_headers"),
+            (good._replace(expires_at=1), "bad_expiry"),
         ):
             assert (await till.write(bad)).code == code
         assert (await till.write(good, seconds=-1)).code == "deadline_passed"

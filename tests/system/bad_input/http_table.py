@@ -107,9 +107,9 @@ VALUES: tuple[HttpRow | StoredRow, ...] = (
         says="is not supported",
     ),
     HttpRow(
-        what="a body with `Content-Encoding`, or a form as a value",
+        what="a body with `Content-Transfer-Encoding`, or a form as a value",
         sends=(
-            put("bad", ("Content-Encoding", "gzip")),
+            put("bad", ("Content-Transfer-Encoding", "base64")),
             put("bad", ("Content-Type", "multipart/form-data; boundary=B")),
         ),
         status=415,

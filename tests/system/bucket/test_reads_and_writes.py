@@ -97,6 +97,25 @@ def test_value_above_the_threshold_is_one_encrypted_object_in_every_protocol(
         assert {*reads[0].headers} == {*reads[2].headers}
 
 
+@pytest.mark.parametrize(
+    ("first", "last"), [(0, 9), (CHUNK_BYTES + 1, 2 * CHUNK_BYTES), (3 * CHUNK_BYTES,) * 2]
+)
+def test_range_of_an_object_is_served_with_its_type_and_fills_the_cache(
+    node: Node, first: int, last: int
+) -> None:
+    value, target = os.urandom(3 * CHUNK_BYTES + 1), f"/v1/menu/video-{first}"
+    node.http.put(target, content=value, headers={"Content-Type": "video/webm"})
+
+    def read() -> str:
+        got = node.http.get(target, headers={"Range": f"bytes={first}-{last}"})
+        assert (got.status_code, got.headers["Content-Type"]) == (206, "video/webm")
+        assert got.content == value[first : last + 1]
+        return got.headers[STATUS]
+
+    assert read() == "MISS"
+    wait_until(lambda: read() == "HIT")
+
+
 def test_small_values_and_those_of_local_namespaces_stay_in_the_store(node: Node) -> None:
     assert not node.put("small", bytes(THRESHOLD))
     assert not node.put("large", bytes(CHUNK_BYTES + 1), "secrets")

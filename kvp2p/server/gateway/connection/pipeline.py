@@ -48,13 +48,13 @@ from kvp2p.server.gateway.response.errors import error_response_for
 from kvp2p.server.gateway.response.event_stream import for_event_source
 from kvp2p.server.gateway.response.responses import (
     CONTINUE,
+    not_shared,
     with_close,
     with_lines,
     without_body,
 )
 from kvp2p.server.http.uploads import DRAINING, OVERLOADED, Upload
 
-_NOT_SHARED: Final = b"Cache-Control: private, no-cache\r\n"
 _STOPPING: Final = RequestError("unavailable", "this node is stopping; use another one, or retry")
 
 
@@ -403,8 +403,7 @@ class Pipeline:
         if exchange.method == b"HEAD":
             response = without_body(response)
         if exchange.has_url_token and not exchange.watcher:
-            # Without a header Authorization, a shared cache could keep the response.
-            response = with_lines(response, _NOT_SHARED)
+            response = not_shared(response)
         if exchange.route in EVENT_STREAMS:  # the counters and the audit log have the real status
             response = for_event_source(exchange, response)
         if exchange.fields.origin is not None:

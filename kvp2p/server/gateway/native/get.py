@@ -35,6 +35,7 @@ from kvp2p.server.gateway.response.responses import (
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
+from kvp2p.server.http.value_headers import raw_lines, served_lines
 from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.store.reads.listing import page_of
 
@@ -42,14 +43,25 @@ _LIST_PARAMETERS: Final = frozenset({b"prefix", b"limit", b"cursor", b"delimiter
 # the response to GET of a missing key, after the status line and the Date header
 _MISSING: Final = error_response("key_not_found", "the key does not exist")[len(HEADS[404]) :]
 NATIVE_FORMAT: Final = ValueFormat(
-    b"KV-Metadata: %b\r\n", b"KV-Expires-At: %d\r\n", b"", lambda _: HEADS[404] + _MISSING, True
+    b"KV-Metadata: %b\r\n",
+    b"KV-Expires-At: %d\r\n",
+    b"Accept-Ranges: bytes\r\n",
+    lambda _: HEADS[404] + _MISSING,
+    is_ascii=True,
+    headers=served_lines,
 )
+RAW_FORMAT: Final = NATIVE_FORMAT._replace(headers=raw_lines)
+# The queries that the GET of a key may have, besides a URL token.
+_FORMATS: Final[dict[bytes | None, ValueFormat]] = {
+    **dict.fromkeys((None, b"raw=false", b"raw=False"), NATIVE_FORMAT),
+    **dict.fromkeys((b"raw", b"raw=", b"raw=true", b"raw=True"), RAW_FORMAT),
+}
 
 
 def row_key(view: CurrentView, exchange: Exchange, permission: Permission) -> RowKey:
     """Return the namespace and the key of a request, after checking its permission."""
     try:
-        if exchange.query is not None:
+        if exchange.query is not None and (exchange.is_write or exchange.query not in _FORMATS):
             reject_query(exchange.query)
         key = decode_key(exchange.key)
     except RequestError:
@@ -67,7 +79,8 @@ class GetHandler:
 
     def value(self, exchange: Exchange) -> Response | None:
         """Answer GET of a key."""
-        return self.values.get(exchange, row_key(self.view, exchange, READ), NATIVE_FORMAT)
+        at = row_key(self.view, exchange, READ)
+        return self.values.get(exchange, at, _FORMATS[exchange.query])
 
     def keys(self, exchange: Exchange) -> Response:
         """Answer GET of a namespace: a page of its keys in byte order."""

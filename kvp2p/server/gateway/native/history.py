@@ -41,7 +41,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.server.audit.authors import LoggedAuthor, find_authors
 from kvp2p.server.gateway.current_view import READ, CurrentView
-from kvp2p.server.gateway.native.get import NATIVE_FORMAT
+from kvp2p.server.gateway.native.get import NATIVE_FORMAT, RAW_FORMAT
 from kvp2p.server.gateway.request.exchange import Exchange, Response
 from kvp2p.server.gateway.request.headers import parse_version
 from kvp2p.server.gateway.request.query import (
@@ -138,7 +138,9 @@ class HistoryHandler:
     def value(self, exchange: Exchange) -> Response | None:
         """Answer `?version=`: the value that a key had with this version."""
         row_key, _ = self.check(exchange)
-        version = parse_version(parse_query(exchange.query, frozenset({b"version"}))[b"version"])
+        query = parse_query(exchange.query, frozenset({b"version", b"raw"}))
+        version = parse_version(query[b"version"])
+        value_format = RAW_FORMAT if flag_of(query, b"raw") else NATIVE_FORMAT
         if version is None:
             raise RequestError("bad_version", "version must be 40 lower-case hex digits")
         view = self.view.open()
@@ -150,7 +152,7 @@ class HistoryHandler:
         elif not found.has_value:
             why = "it has expired, or it was replaced before this node had received all of it"
         else:
-            return self.values.respond(exchange, row_key, found.row, NATIVE_FORMAT)
+            return self.values.respond(exchange, row_key, found.row, value_format)
         # Not raised: the version may still arrive while the read waits for its KV-Min-Version.
         return error_response("version_not_found", f"this node has no value of this version: {why}")
 

@@ -10,6 +10,7 @@ import secrets
 from dataclasses import dataclass
 from typing import Any, Final
 
+from kvp2p.core.data.entry import join_metadata
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -42,6 +43,7 @@ from kvp2p.server.http.json_text import (
     strict_json,
 )
 from kvp2p.server.http.path_decoding import decode_title, require_key
+from kvp2p.server.http.value_headers import encode_headers
 from kvp2p.server.tokens.token_check import KEYS_LATER, member_required
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
@@ -64,10 +66,11 @@ class WriteHandler:
                 "the body is multipart, and would be stored with its boundaries; send only the "
                 "value, as `curl --data-binary @FILE` does, or use another Content-Type",
             )
+        header_lines = fields.value_headers()
         if not (fields.has_options or fields.has_conditions):
-            return Put(namespace, key, value)
+            return Put(namespace, key, value, join_metadata(None, header_lines))
         expires_at, expires_in = fields.expiry()
-        metadata = fields.metadata()
+        metadata = join_metadata(fields.metadata(), header_lines)
         condition, version = _condition(fields)
         return Put(namespace, key, value, metadata, expires_at, condition, version, expires_in)
 
@@ -140,10 +143,10 @@ def _condition(fields: HeaderFields) -> tuple[Condition, Version | None]:
 _DELETE_FIELDS: Final = ("op", "key", "if_version", "if_exists")
 _FIELDS: Final = {
     "delete": _DELETE_FIELDS,
-    "put": (*_DELETE_FIELDS, "value", "base64", "metadata", "expires_in", "expires_at"),
+    "put": (*_DELETE_FIELDS, "value", "base64", "metadata", "headers", "expires_in", "expires_at"),
 }
-# Each part of metadata takes at least one byte, and an operation has up to 30 parts besides.
-_PARTS_MAX: Final = ATOMIC_BYTES_MAX + 30 * ATOMIC_OPERATIONS_MAX
+# Each part of metadata takes at least one byte, and an operation has up to 40 parts besides.
+_PARTS_MAX: Final = ATOMIC_BYTES_MAX + 40 * ATOMIC_OPERATIONS_MAX
 
 
 def _atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delete, ...]:
@@ -213,7 +216,7 @@ def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
         namespace,
         key,
         value_of(item),
-        _metadata(item.get("metadata")),
+        join_metadata(_metadata(item.get("metadata")), encode_headers(item.get("headers"))),
         0 if expires_in else expires_at,
         condition,
         version,

@@ -23,6 +23,7 @@ from kvp2p.server.gateway.response.responses import HEADS, VALUE
 from kvp2p.server.http.cloudflare_errors import CloudflareError
 from kvp2p.server.http.error_statuses import value_too_large
 from kvp2p.server.http.json_text import ascii_metadata
+from kvp2p.server.http.value_headers import NO_TYPE
 from kvp2p.server.http.value_stream import ValueStream
 from kvp2p.server.tokens.shares import Holder
 
@@ -108,6 +109,7 @@ class ValueFormat(NamedTuple):
     `metadata` and `expiry` are the formats of their header lines; b"" sends none. `lines` are
     further header lines. `missing` returns the response for a key without a value. `is_outdated`
     returns whether the format may no longer be right for a request like the one that chose it.
+    `headers` turns the stored header lines of a value into those of the response.
     """
 
     metadata: bytes
@@ -116,18 +118,23 @@ class ValueFormat(NamedTuple):
     missing: Callable[[Exchange], bytes]
     is_ascii: bool = False  # whether the metadata must be escaped
     is_outdated: Callable[[], object] | None = None
+    headers: Callable[[bytes], bytes] | None = None
 
     def response(self, row: bytes, value_bytes: int | None = None) -> bytes:
         """Return the 200 for a row. With `value_bytes`, return only the head for such a value."""
         _, _, metadata_bytes, expires_at = ROW_START.unpack_from(row)
         version, value_at, lines = hexlify(row[12:32]), ROW_HEAD_BYTES + metadata_bytes, self.lines
+        kind = NO_TYPE
         if metadata_bytes and self.metadata:
-            metadata = row[ROW_HEAD_BYTES:value_at]
-            lines += self.metadata % (ascii_metadata(metadata) if self.is_ascii else metadata)
+            metadata, _, header_lines = row[ROW_HEAD_BYTES:value_at].partition(b"\n")
+            if metadata:
+                lines += self.metadata % (ascii_metadata(metadata) if self.is_ascii else metadata)
+            if header_lines and self.headers:
+                kind = self.headers(header_lines)
         if expires_at:
             lines += self.expiry % expires_at
         value = b"" if value_bytes else row[value_at:]
-        return VALUE % (HEADS[200], value_bytes or len(value), version, version, lines, value)
+        return VALUE % (HEADS[200], kind, value_bytes or len(value), version, version, lines, value)
 
 
 class Exchange:

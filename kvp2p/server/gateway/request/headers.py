@@ -12,9 +12,11 @@ Source: RFC 9112 (2022) sections 3.2 and 6; RFC 9110 sections 10.1.1 and 13.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from itertools import product
 from typing import Final
 
+from kvp2p.core.data.entry import VALUE_HEADERS
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version
@@ -26,15 +28,18 @@ from kvp2p.core.limits import (
 )
 from kvp2p.server.http.consistency import is_linearizable
 from kvp2p.server.http.json_text import compact_metadata, require_metadata_size
+from kvp2p.server.http.value_headers import encode_headers
 
 _CONDITIONS: Final = frozenset({b"if-match", b"if-none-match"})
+_RANGES: Final = frozenset({b"range", b"if-range"})
 _OPTIONS: Final = frozenset(
     b"kv-metadata kv-min-version kv-expires-in kv-expires-at kv-acknowledge kv-consistency"
     b" kv-wait".split()
 )
 _USUAL: Final = frozenset(
     b"host authorization content-length content-type connection x-kv-namespace cf-kv-metadata"
-    b" mf-url mf-header-cf-kv-metadata x-auth-key x-auth-user-service-key last-event-id".split()
+    b" mf-url mf-header-cf-kv-metadata x-auth-key x-auth-user-service-key last-event-id"
+    b" cache-control".split()
 )
 # Headers that change what a write means, and that kvp2p does not implement, each with its advice.
 _UNSUPPORTED: Final = {
@@ -43,7 +48,7 @@ _UNSUPPORTED: Final = {
         (b"content-range", "a write replaces the whole value, so send all of it"),
         (
             b"content-encoding content-transfer-encoding",
-            "nodes decode no body. Decode it, or leave out the header to store the encoded bytes",
+            "nodes decode no body, and only the PUT of a key under /v1 stores a Content-Encoding",
         ),
         (
             b"content-md5 content-digest repr-digest digest",
@@ -57,18 +62,23 @@ _UNSUPPORTED: Final = {
     )
     for name in names.split()
 }
+_VALUE_HEADERS: Final = tuple(name.encode() for name in VALUE_HEADERS)
 _NO_ENCODING: Final = frozenset({b"", b"identity", b"binary", b"8bit", b"7bit"})
 # Only the writes of the native API follow these headers.
 _NATIVE_ONLY: Final = (*sorted(_CONDITIONS), b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
 _KNOWN: Final = (
-    _USUAL | _CONDITIONS | _OPTIONS | {b"transfer-encoding", b"expect", b"origin", *_UNSUPPORTED}
+    _USUAL
+    | _CONDITIONS
+    | _RANGES
+    | _OPTIONS
+    | {b"transfer-encoding", b"expect", b"origin", *_UNSUPPORTED}
 )
 # The first four bytes of the known names, in every mix of upper and lower case.
 KNOWN_STARTS: Final = frozenset(
     bytes(start) for name in _KNOWN for start in product(*zip(name[:4], name.upper(), strict=False))
 )
-# These headers are lists (RFC 9110), or are rejected anyway. Repeated values are joined.
-_LISTS: Final = _CONDITIONS | {b"connection", *_UNSUPPORTED}
+# These headers are lists (RFC 9110), or are then rejected or ignored. Repeated values are joined.
+_LISTS: Final = _CONDITIONS | _RANGES | {b"connection", b"cache-control", *_UNSUPPORTED}
 
 # Numbers with more digits are rejected. They are out of range, unless they have many leading zeros.
 _SECONDS_DIGITS_MAX: Final = 32
@@ -81,6 +91,12 @@ def parse_version(text: bytes) -> Version | None:
     return Version(bytes.fromhex(text.decode("ascii"))) if _VERSION.fullmatch(text) else None
 
 
+@lru_cache(64)  # guess: the clients of a gateway send few combinations
+def _value_headers(*texts: bytes | None) -> bytes:
+    pairs = zip(VALUE_HEADERS, texts, strict=True)
+    return encode_headers({name: text.decode("latin-1") for name, text in pairs if text})
+
+
 def _quoted_version(text: bytes) -> Version | None:
     return parse_version(text[1:-1]) if text[:1] == text[-1:] == b'"' else None
 
@@ -89,7 +105,7 @@ class HeaderFields:
     """The known headers of one request. Raises RequestError if they are ambiguous."""
 
     origin: bytes | None = None
-    is_chunked = expects_continue = has_conditions = has_options = False
+    is_chunked = expects_continue = has_conditions = has_options = has_range = False
 
     def __init__(self, lines: list[bytes]) -> None:
         values: dict[bytes, bytes] = {}
@@ -124,6 +140,7 @@ class HeaderFields:
         self.expects_continue = b"expect" in values
         self.has_conditions = not _CONDITIONS.isdisjoint(values)
         self.has_options = not _OPTIONS.isdisjoint(values)
+        self.has_range = b"range" in values
         self.keeps_alive &= b"close" not in values.get(b"connection", b"").lower()
         if self.is_chunked and values[b"transfer-encoding"].lower() != b"chunked":
             raise RequestError("not_implemented", "the only supported transfer coding is chunked")
@@ -132,9 +149,11 @@ class HeaderFields:
                 "expectation_failed", "the only supported value of Expect is 100-continue"
             )
 
-    def require_understood(self, *, is_native: bool) -> None:
+    def require_understood(self, *, is_native: bool, stores_headers: bool) -> None:
         """Raise RequestError if a write has a header that would change it, but would be ignored."""
         for name, value in self.values.items():
+            if stores_headers and name == b"content-encoding":
+                continue
             is_encoding = name.endswith(b"-encoding")
             if name in _UNSUPPORTED and not (is_encoding and value.lower() in _NO_ENCODING):
                 raise RequestError(
@@ -265,6 +284,10 @@ class HeaderFields:
                 "no write is acknowledged before a majority of the voters has it",
             )
         return ACKNOWLEDGE_NAMES[text]
+
+    def value_headers(self) -> bytes:
+        """Return the header lines that a value keeps. Raises RequestError `bad_headers`."""
+        return _value_headers(*map(self.values.get, _VALUE_HEADERS))
 
     def metadata(self) -> bytes | None:
         """Return KV-Metadata as compact UTF-8 JSON, or None if it is null or missing.

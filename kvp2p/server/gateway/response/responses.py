@@ -16,7 +16,7 @@ from email.utils import formatdate
 from http import HTTPStatus
 from typing import Final
 
-from kvp2p.core.data.entry import row_expires_at, row_value_bytes
+from kvp2p.core.data.entry import row_expires_at, row_header_lines, row_value_bytes
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import EXPLANATION_CHARS_MAX
 from kvp2p.server.http.error_statuses import (
@@ -24,11 +24,14 @@ from kvp2p.server.http.error_statuses import (
     RETRY_AFTER_SECONDS,
 )
 from kvp2p.server.http.json_text import ascii_json, ascii_metadata
+from kvp2p.server.http.value_headers import headers_json
 from kvp2p.store.reads.listing import Page, metadata_of
 
 _STATUS_LINES: Final = {
     status: b"HTTP/1.1 %d %b\r\n" % (status, HTTPStatus(status).phrase.encode("ascii"))
-    for status in sorted({200, 201, 204, 304} | {one.status for one in ERROR_STATUSES.values()})
+    for status in sorted(
+        {200, 201, 204, 206, 304} | {one.status for one in ERROR_STATUSES.values()}
+    )
 }
 _RETRY_AFTER: Final = b"Retry-After: %d\r\n"
 _EXTRA: Final = {
@@ -41,13 +44,15 @@ CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 # The status line and the headers Date and KV-Lag of each status, each with its CRLF.
 HEADS: Final[dict[int, bytes]] = {}
 
-# The console has the same origin as the values. So a browser must never run one as a script.
-# The arguments are HEADS[200], the length, the version in hex (twice), more lines and the value.
+# The console has the same origin as the values. So a browser must never guess the type of one.
+# The arguments are HEADS[200], the lines of the type, the length, the version in hex (twice), more
+# lines and the value.
 VALUE: Final = (
-    b"%bContent-Type: application/octet-stream\r\nX-Content-Type-Options: nosniff\r\n"
+    b"%b%bX-Content-Type-Options: nosniff\r\n"
     b'Content-Length: %d\r\nETag: "%b"\r\nKV-Version: %b\r\n%b\r\n%b'
 )
 NO_STORE: Final = b"Cache-Control: no-store\r\n"
+_CACHE_CONTROL: Final = re.compile(rb"\r\nCache-Control: ([^\r]*)")
 _CONTROLS: Final = re.compile(rb"[\x00-\x1f\x7f]+")
 # the ASCII characters that need no escape in a JSON string
 _JSON_PLAIN: Final = bytes(set(range(0x20, 0x7F)) - set(b'"\\'))
@@ -168,6 +173,19 @@ def with_lines(response: bytes, lines: bytes) -> bytes:
     return response.replace(b"\r\n", b"\r\n" + lines, 1)
 
 
+def not_shared(response: bytes) -> bytes:
+    """Forbid shared caches to keep a response, unless its value was stored as `public`.
+
+    The header Authorization has this effect (RFC 9111, section 3.5), but a URL token does not.
+    """
+    found = _CACHE_CONTROL.search(response, 0, response.index(b"\r\n\r\n"))
+    if found is None:
+        return with_lines(response, b"Cache-Control: private, no-cache\r\n")
+    if {b"public", b"private"} & set(found[1].lower().replace(b",", b" ").split()):
+        return response
+    return b"%bprivate, %b" % (response[: found.start(1)], response[found.start(1) :])
+
+
 def with_lag(response: bytes) -> bytes:
     """Add the header KV-Lag, if there is a lag, to a response of the api process."""
     _status, _date, lag = HEADS[200].split(b"\r\n", 2)
@@ -182,11 +200,14 @@ def with_close(response: bytes) -> bytes:
 def row_members(row: bytes) -> bytes:
     """Return what watches and the history of a key say about a value.
 
-    These are `size`, `metadata` and `expiration`, as members of a JSON object, each after a comma.
+    These are `size`, `metadata`, `headers` and `expiration`, as members of a JSON object, each
+    after a comma.
     """
     members = b',"size":%d' % row_value_bytes(row)
     if (metadata := metadata_of(row)) is not None:
         members += b',"metadata":' + ascii_metadata(metadata)
+    if header_lines := row_header_lines(row):
+        members += b',"headers":' + headers_json(header_lines)
     if expires_at := row_expires_at(row):
         members += b',"expiration":%d' % expires_at
     return members

@@ -16,7 +16,10 @@ from typing import Final
 import structlog
 
 from kvp2p.core.data.entry import (
+    FLAG_METADATA,
     is_value,
+    row_header_lines,
+    row_value_at,
     row_value_bytes,
     row_version,
 )
@@ -33,6 +36,14 @@ from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.request.exchange import REFUSALS, Exchange, Response, ValueFormat
 from kvp2p.server.gateway.response.delayed import DelayedResponses
 from kvp2p.server.gateway.response.errors import error_response_for
+from kvp2p.server.gateway.response.ranges import (
+    RangeSource,
+    chunks_in,
+    cut,
+    not_satisfiable,
+    partial_head,
+    requested_range,
+)
 from kvp2p.server.gateway.response.responses import (
     HEADS,
     version_lines,
@@ -62,7 +73,9 @@ class ValueResponses:
     ) -> Response | None:
         """Answer GET or HEAD of a key. `at` is the namespace and the key. None: it waits."""
         row = (self.view.view or self.view.open()).visible_row(at[0], at[1])
-        if exchange.fields.has_conditions and (response := _unmet_condition(exchange, row)):
+        if exchange.fields.has_conditions and (
+            response := _unmet_condition(exchange, row, value_format)
+        ):
             return response
         exchange.read = (at[0], value_format, self.view.token_checker.generation)
         if row is None:
@@ -77,24 +90,34 @@ class ValueResponses:
         value_format: ValueFormat,
         attempt: int = CACHE_READ_ATTEMPTS_MAX,
     ) -> Response | None:
-        """Return a 200 with the value of a row, or None if it must be fetched first.
+        """Return the value of a row or a range of it, or None if it must be fetched first.
 
         If the fetch fails, an `attempt` before the last one tries the newer row of the key.
         """
+        span = requested_range(exchange, row) if exchange.fields.has_range else None
+        if span is not None and not span:
+            return not_satisfiable(row)
         if is_value(row):
-            return value_format.response(row)
+            if span is None:
+                return value_format.response(row)
+            value = row[row_value_at(row) :]
+            head = partial_head(value_format.response(row, len(value)), span, len(value))
+            return head + value[span.start : span.stop]
         view = self.view.open()
         try:
             if needs_cache(view.transaction, row):
-                return self._from_cache(exchange, at, row, value_format, attempt)
+                return self._from_cache(exchange, at, row, value_format, span, attempt)
             chunks = chunk_list_of(row)
             head = value_format.response(row, chunks.value_bytes)
             if exchange.method == b"HEAD":
                 return head
-            if len(chunks.ids) == 1:
-                return head + read_chunk(view.transaction, chunks, 0)
+            head, needed = partial_head(head, span, chunks.value_bytes), chunks_in(span, chunks)
+            if len(needed) == 1:
+                return head + cut(read_chunk(view.transaction, chunks, needed[0]), span, chunks)
             stream = self.streams.open(
-                self.view.holder(exchange.authorization), at, lambda: view.open_value(chunks)
+                self.view.holder(exchange.authorization),
+                at,
+                lambda: RangeSource(view.open_value(chunks, needed[0]), span, chunks),
             )
             self.view.hand_over()
             stream.read_ahead()
@@ -105,21 +128,27 @@ class ValueResponses:
             raise RequestError(
                 "unavailable", "this node's copy of the value is damaged; use another node"
             ) from error
-        stream.head, stream.body_bytes = head, chunks.value_bytes
+        stream.head, stream.body_bytes = head, len(span) if span else chunks.value_bytes
         return stream
 
     def _from_cache(
-        self, exchange: Exchange, at: RowKey, row: bytes, value_format: ValueFormat, attempt: int
+        self,
+        exchange: Exchange,
+        at: RowKey,
+        row: bytes,
+        value_format: ValueFormat,
+        span: range | None,
+        attempt: int,
     ) -> Response | None:
         if exchange.method == b"HEAD":
             return value_format.response(row, row_value_bytes(row))
-        read = self.view.cache.open(at, row)
+        read = self._open_cached(at, row, span)
         if read.try_hit():
-            return self._cached_response(exchange, at, row, value_format, read)
+            return self._cached_response(exchange, at, row, value_format, span, read)
         read.close()
 
         async def fetch() -> Response | None:
-            read = self.view.cache.open(at, row)
+            read = self._open_cached(at, row, span)
             self.view.close()
             try:
                 await read.wait()
@@ -131,27 +160,42 @@ class ValueResponses:
                 if may_retry and self.view.open().visible_row(*at) != row:
                     return self.get(exchange, at, value_format, attempt + 1)
                 raise
-            return self._cached_response(exchange, at, row, value_format, read)
+            return self._cached_response(exchange, at, row, value_format, span, read)
 
         self.delayed.wait_for(exchange, fetch)
         return None
 
+    def _open_cached(self, at: RowKey, row: bytes, span: range | None) -> CacheRead:
+        read = self.view.cache.open(at, row)
+        if span is not None:
+            read.limit_to(chunks_in(span, read.listed))
+        return read
+
     def _cached_response(
-        self, exchange: Exchange, at: RowKey, row: bytes, value_format: ValueFormat, read: CacheRead
+        self,
+        exchange: Exchange,
+        at: RowKey,
+        row: bytes,
+        value_format: ValueFormat,
+        span: range | None,
+        read: CacheRead,
     ) -> Response:
         """Return the response for a read that has its first chunk. This closes the read."""
-        head = cached_head(value_format, row, is_hit=read.is_hit)
+        chunks, size = read.listed, read.listed.value_bytes
+        head = partial_head(cached_head(value_format, row, is_hit=read.is_hit), span, size)
         try:
-            if read.chunks > 1:
+            if len(chunks_in(span, chunks)) > 1:
                 streams = self.streams if read.is_hit else self.view.cache.streams
-                stream = streams.open(self.view.holder(exchange.authorization), at, lambda: read)
-                stream.head, stream.body_bytes, stream.wait = head, row_value_bytes(row), read.wait
+                holder = self.view.holder(exchange.authorization)
+                stream = streams.open(holder, at, lambda: RangeSource(read, span, chunks))
+                stream.head, stream.wait = head, read.wait
+                stream.body_bytes = len(span) if span else size
                 return stream
         except REFUSALS:
             read.close()
             raise
         with closing(read):
-            return head + read.next_chunk()
+            return head + cut(read.next_chunk(), span, chunks)
 
     def document(self, exchange: Exchange, response: bytes) -> Response:
         """Return a JSON response, as a stream if it is more than a connection may hold.
@@ -182,13 +226,19 @@ class _Document(BytesIO):
         return self.read(CHUNK_BYTES)
 
 
-def _unmet_condition(exchange: Exchange, row: bytes | None) -> bytes | None:
+def _unmet_condition(
+    exchange: Exchange, row: bytes | None, value_format: ValueFormat
+) -> bytes | None:
     """Return the 412 for If-Match, the 304 for If-None-Match, or None."""
     expected, version = exchange.fields.if_match(), None if row is None else row_version(row)
     if expected is not None and (version is None or expected not in {True, version}):
         why = "has another version; see the KV-Version header" if version else "does not exist"
         error = RequestError("precondition_failed", f"the key {why}")
         return with_lines(error_response_for(exchange, error), version_lines(version))
-    if version is not None and exchange.fields.if_none_match(hexlify(version)):
-        return b"%b%b\r\n" % (HEADS[304], version_lines(version))
+    if row is not None and exchange.fields.if_none_match(hexlify(row_version(row))):
+        lines = version_lines(version)
+        if row[1] & FLAG_METADATA and value_format.headers:  # RFC 9110, section 15.4.5
+            served = value_format.headers(row_header_lines(row)).splitlines(keepends=True)
+            lines += b"".join(one for one in served if one.startswith((b"Cache-", b"Vary")))
+        return b"%b%b\r\n" % (HEADS[304], lines)
     return None
