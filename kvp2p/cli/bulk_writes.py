@@ -258,9 +258,9 @@ def report_tally(
         "last_key": tally.last_key,
     }
     if tally.expiring:
-        say(f"Skipped, because they expire within {TTL_SECONDS_MIN} seconds: {tally.expiring}")
+        say(f"Skipped, because they have expired meanwhile: {tally.expiring}")
     if deleted := tally.deleted_instead:
-        say(f"Deleted, because they would expire within {TTL_SECONDS_MIN} seconds: {deleted}")
+        say(f"Deleted, because their new values have expired meanwhile: {deleted}")
     say(
         f"{tally.acked} of {total} done, {tally.refused} refused, {tally.unknown} unknown, "
         f"{total - tally.begun} not sent"

@@ -6,6 +6,7 @@ The two classes are in `client.py`. They are not imported here, because httpx ta
 
 from kvp2p.client.documents import (
     AtomicDelete,
+    AtomicIncrement,
     AtomicPut,
     Author,
     Change,
@@ -26,6 +27,7 @@ from kvp2p.core.errors import ConfigError, KvError, RequestError, StoreError
 
 __all__ = [
     "AtomicDelete",
+    "AtomicIncrement",
     "AtomicPut",
     "Author",
     "Change",

@@ -19,8 +19,8 @@ import msgspec
 from kvp2p.client import steps
 from kvp2p.client.admin_documents import EdgeList, EdgeSettings, Health, ListedMember, NodeStatus
 from kvp2p.client.documents import (
-    AtomicDelete,
-    AtomicPut,
+    AtomicIncrement,
+    AtomicOperation,
     Change,
     Found,
     KeyInfo,
@@ -148,7 +148,7 @@ class Calls:
         FileChanged is raised.
 
         `metadata` is anything that JSON can express, up to 1024 bytes. The key expires in
-        `expires_in_s` (at least 60), or at the unix time `expires_at`. Raises ConditionFailed if
+        `expires_in_s` seconds, or at the unix time `expires_at`. Raises ConditionFailed if
         the key does not have the version `if_version`, or does not meet `if_exists`.
 
         `headers` may have `content-type`, `content-encoding` and `cache-control`. The value keeps
@@ -177,16 +177,29 @@ class Calls:
         headers = put_headers(None, if_version, if_exists, None, None)
         return _version((yield from self._write("DELETE", target_of(namespace, key), headers)))
 
-    def write(
-        self, namespace: str, operations: Iterable[AtomicPut | AtomicDelete]
-    ) -> Plan[WrittenVersion]:
-        """Apply all operations or none, and return their common version.
+    def write(self, namespace: str, operations: Iterable[AtomicOperation]) -> Plan[WrittenVersion]:
+        """Apply all operations or none, and return their common version, with the new `values` of
+        the counters.
 
         There may be 1 to 256 operations, with different keys and 192 KiB together. Raises
         ConditionFailed if one of the conditions is not met.
         """
         body = json.dumps([operation_document(one) for one in operations]).encode("ascii")
-        return _version((yield from self._write("POST", target_of(namespace), (), body)))
+        response = yield from self._write("POST", target_of(namespace), (), body)
+        version = _version(response)
+        version.values = json.loads(response.body).get("values", {})
+        return version
+
+    def increment(
+        self, namespace: str, key: str, by: int = 1, *, expires_in_s: int | None = None
+    ) -> Plan[int]:
+        """Add to a counter, and return its new value. The token must also be allowed to read.
+
+        An absent key counts as 0, and gets the lifetime `expires_in_s`. A counter that exists keeps
+        its expiry. Raises RequestFailed `not_a_counter` if the value is no whole number.
+        """
+        operation = AtomicIncrement(key, by, expires_in_s=expires_in_s)
+        return (yield from self.write(namespace, [operation])).values[key]
 
     def list(
         self, namespace: str, prefix: str = "", *, linearizable: bool = False

@@ -11,6 +11,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
+from types import MappingProxyType
 from typing import Any, Literal
 
 from kvp2p.client.steps import Response
@@ -20,10 +21,12 @@ EventKind = Literal["put", "delete", "expired", "skipped", "ready", "reset"]
 
 class WrittenVersion(str):  # noqa: SLOT000  a subclass of str can have no slot
     """The version of a write. `is_visible` is false if the node that took the write does not show
-    it yet. The client's own reads wait for it.
+    it yet. The client's own reads wait for it. `values` has the new value of each counter that the
+    write has incremented.
     """
 
     is_visible = True
+    values: Mapping[str, int] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +138,23 @@ class AtomicDelete:
 
 
 @dataclass(frozen=True, slots=True)
+class AtomicIncrement:
+    """A part of an atomic write. The fields work as in `Client.increment` and `Client.put`."""
+
+    key: str
+    by: int = 1
+    _: KW_ONLY
+    metadata: Any = None
+    expires_in_s: int | None = None
+    expires_at: int | None = None
+    if_version: str | None = None
+    if_exists: bool | None = None
+
+
+AtomicOperation = AtomicPut | AtomicDelete | AtomicIncrement
+
+
+@dataclass(frozen=True, slots=True)
 class Change:
     """One event of a watch.
 
@@ -240,7 +260,7 @@ class UrlToken:
     expires_at: int
 
 
-def operation_document(operation: AtomicPut | AtomicDelete) -> dict[str, Any]:
+def operation_document(operation: AtomicOperation) -> dict[str, Any]:
     """Return an operation as the body of an atomic write lists it."""
     document: dict[str, Any] = {
         "op": "delete",
@@ -254,8 +274,13 @@ def operation_document(operation: AtomicPut | AtomicDelete) -> dict[str, Any]:
             "op": "put",
             "value": value if isinstance(value, str) else b64encode(value).decode("ascii"),
             "base64": None if isinstance(value, str) else True,
-            "metadata": operation.metadata,
             "headers": dict(operation.headers or {}) or None,
+        }
+    if isinstance(operation, AtomicIncrement):
+        document |= {"op": "increment", "by": operation.by}
+    if not isinstance(operation, AtomicDelete):
+        document |= {
+            "metadata": operation.metadata,
             "expires_in": operation.expires_in_s,
             "expires_at": operation.expires_at,
         }

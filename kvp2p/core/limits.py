@@ -18,7 +18,8 @@ METADATA_BYTES_MAX: Final = 1024
 VALUE_HEADERS_BYTES_MAX: Final = 512
 ROW_METADATA_BYTES_MAX: Final = METADATA_BYTES_MAX + 1 + VALUE_HEADERS_BYTES_MAX
 VALUE_BYTES_MAX: Final = 26_214_400  # 25 MiB; a value of exactly this size is accepted
-TTL_SECONDS_MIN: Final = 60
+CLOUDFLARE_TTL_SECONDS_MIN: Final = 60
+TTL_SECONDS_MIN: Final = 1  # in the native API; a row has its expiry in whole seconds
 # unix seconds; the greatest integer that all JSON parsers read exactly
 EXPIRES_AT_MAX: Final = 2**53 - 1
 # Seconds from now. This is half of EXPIRES_AT_MAX, so that the current time and EXPIRES_IN_MAX
@@ -65,6 +66,7 @@ BULK_BYTES_HELD_MAX: Final = 2 * BULK_BODY_BYTES_MAX
 # With both limits, an atomic write fits into one log entry. So every node applies it in one step.
 ATOMIC_OPERATIONS_MAX: Final = 256
 ATOMIC_BYTES_MAX: Final = 192 * 1024  # its keys, values and metadata together
+COUNTER_MAX: Final = 2**53 - 1  # also below 0; all JSON parsers read it exactly
 # The default of `history_bytes_max`. Guess: 200 000 versions with values of 200 bytes.
 HISTORY_BYTES_DEFAULT: Final = 64 * 1024 * 1024
 ATOMIC_BODY_BYTES_MAX: Final = 2 * 1024 * 1024  # its JSON, in which a byte may take six
@@ -236,8 +238,7 @@ LEADER_CLOCK_MS_MAX: Final = WALL_MS_MAX - 2 * 366 * 86_400_000
 # A node logs a stamp that is this far ahead of its own clock. Guess: no maintained clock is an hour
 # wrong.
 STAMP_AHEAD_WARNING_MS: Final = 3_600_000
-# The default of `leader_skew_ms_max`. Guess: a time server keeps clocks much closer together, and
-# no value has a lifetime of less than 60 s.
+# The default of `leader_skew_ms_max`. Guess: a time server keeps clocks much closer together.
 LEADER_SKEW_MS_MAX: Final = 10_000
 # A leader without peers ignores a jump of its wall clock for this time. Guess: long enough to undo
 # a wrong `date`, short enough for a machine that gets the right time only after its start.

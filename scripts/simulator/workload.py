@@ -27,7 +27,7 @@ from kvp2p.core.data.operations import (
     operation_bytes,
 )
 from kvp2p.core.ids import NamespaceId, Version
-from kvp2p.core.limits import ATOMIC_BYTES_MAX, TTL_SECONDS_MIN, WRITE_DEADLINE_MS
+from kvp2p.core.limits import ATOMIC_BYTES_MAX, WRITE_DEADLINE_MS
 from scripts.simulator.chunked_uploads import CHUNK_BYTES, is_chunked
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.contending_clients import ContendingClients
@@ -385,10 +385,10 @@ class _Session:
             return Delete(namespace, key, condition, version)
         metadata = b'{"by":%d}' % self.number if random.random() < 0.3 else None
         expires_in_s = (
-            random.randint(TTL_SECONDS_MIN, plan.expires_in_s_max)
-            if random.random() < plan.expiry_share
-            else 0
+            random.randint(60, plan.expires_in_s_max) if random.random() < plan.expiry_share else 0
         )
+        if 60 <= expires_in_s < 64:  # some values expire while they are on their way
+            expires_in_s -= 59
         put = Put(namespace, key, self._value(), metadata, 0, condition, version, expires_in_s)
         if self._large.random() < plan.chunked_share:
             put = put._replace(value=self._large_value(put.value), is_chunked=True)

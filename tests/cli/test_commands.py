@@ -151,7 +151,7 @@ def test_missing_keys_namespaces_and_tokens_exit_with_1(kvp2p: Run) -> None:
         ["put", "settings", "k", "v", "--file", "f"],
         ["put", "settings", "k", "v", "--if-absent", "--if-match", "0" * 40],
         ["put", "settings", "k", "v", "--if-match", "XYZ"],
-        ["put", "settings", "k", "v", "--expires-in", "59"],
+        ["put", "settings", "k", "v", "--expires-in", "0"],
         ["put", "settings", "k", "v", "--expires-in", "soon"],
         ["put", "settings", "k", "v", "--expires-at", "0"],
         ["put", "settings", "k", "v", "--expires-at", str(2**63)],

@@ -149,8 +149,8 @@ def test_import_reads_stdin_for_a_dash(kvp2p: Run, node: Node) -> None:
         [{"key": "k", "value": "v", "expiration": 0}],
         [{"key": "k", "value": "v", "expiration": True}],
         [{"key": "k", "value": "v", "expiration": 2**63}],
-        [{"key": "k", "value": "v", "expiration_ttl": 59}],
-        [{"key": "k", "value": "v", "expiration_ttl": 59.9}],
+        [{"key": "k", "value": "v", "expiration_ttl": -1}],
+        [{"key": "k", "value": "v", "expiration_ttl": 0.9}],
         [{"key": "k", "value": "v", "expiration": float("nan")}],
     ],
     ids=lambda entries: repr(entries)[:80],
@@ -227,7 +227,7 @@ def test_keys_that_are_about_to_expire_are_counted_and_do_not_stop_the_import(
     entries = [{"key": f"k{number}", "value": "v", "expiration": CLOCK} for number in range(30)]
     result = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--parallel", "1")
     assert (result.status, len(node.writes())) == (0, 30)
-    assert result.err.startswith("Skipped, because they expire within 60 seconds: 30\n")
+    assert result.err.startswith("Skipped, because they have expired meanwhile: 30\n")
 
 
 def test_expiration_in_milliseconds_gets_a_warning(kvp2p: Run, tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def test_key_with_a_lease_is_skipped_kept_or_expires(
         (ETCD, "", "use --format etcd"),
         (ETCD, "--format consul", "use --format etcd"),
         (ETCD, "--format etcd", "1 key with a lease"),
-        (ETCD, "--format etcd --leases 59", "at least 60"),
+        (ETCD, "--format etcd --leases 0", "at least 1"),
         (CONSUL, "--format consul --leases keep", "only for --format etcd"),
         ([{"key": "k", "value": "dGV4"}], "--format consul", "did not write this file"),
         ([CONSUL[0] | {"namespace": "a"}], "--format consul", "unknown field 'namespace'"),

@@ -11,11 +11,14 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kvp2p import Client
 from kvp2p.cli.commands import undo
+from kvp2p.client import RequestFailed
+from kvp2p.client.bulk_client import BulkClient
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
 from tests.system.cluster.rig import Cluster, running_cluster
@@ -133,7 +136,8 @@ def test_undo_announces_the_delete_of_a_key_whose_earlier_value_is_about_to_expi
 ) -> None:
     before = kv.put(space, "session", "old", expires_in_s=60)
     kv.put(space, "session", "renewed")
-    time.sleep(2)  # an expiry is rounded to seconds
+    monkeypatch.setattr(undo, "expires_too_soon", bool)
+    monkeypatch.setattr(BulkClient, "put", Mock(side_effect=RequestFailed("bad_expiry", "")))
     questions: list[str] = []
     monkeypatch.setattr(undo, "confirm", lambda question, _: questions.append(question))
     done = run_command("undo", space, "--to", before)
@@ -187,7 +191,7 @@ def test_import_with_replace_makes_the_keys_equal_to_the_file(
     for key in ("a_kept", "a_extra", "a_expiring", "b"):
         kv.put(space, key, "old")
     entries = json.loads(as_file(a_kept="new", a_new="new", c="new"))
-    entries.append({"key": "a_expiring", "value": "new", "expiration": int(time.time()) + 50})
+    entries.append({"key": "a_expiring", "value": "new", "expiration": int(time.time())})
     file, command = json.dumps(entries).encode(), ("import", space, "-", "--prefix", "a")
     before = run_command("export", space).out
     preview = run_command(*command, "--replace", "--dry-run", "--json", stdin=file)

@@ -60,6 +60,15 @@ test("a compressed value keeps its bytes and only the given headers", async () =
   await assert.rejects(kv.put(space, "k", "", { headers: { expires: "0" } }), /not expires/);
 });
 
+test("increments at all nodes return each number once", async () => {
+  const counts = await Promise.all(urls.map((url) => connect(url).increment(space, "n")));
+  assert.deepEqual(counts.sort(), [1, 2, 3]);
+  assert.deepEqual((await kv.write(space, [{ op: "increment", key: "n", by: -4 }])).values, {
+    n: -1,
+  });
+  await assert.rejects(kv.increment(space, "n", { by: NaN }), /whole number/);
+});
+
 test("invalid requests are refused with a code", async () => {
   await assert.rejects(kv.delete(".", space), { code: "bad_namespace" });
   await assert.rejects(kv.delete(space, ".."), { code: "bad_key" });
@@ -90,7 +99,7 @@ test("conditions guard single and atomic writes", async () => {
   ]) {
     await assert.rejects(write, { code: "precondition_failed", applied: "no" });
   }
-  const both = await kv.write(space, [put, { op: "delete", key: "c", ifVersion }]);
+  const { version: both } = await kv.write(space, [put, { op: "delete", key: "c", ifVersion }]);
   const { version, bytes, metadata, expiration } = await kv.get(space, "d");
   assert.deepEqual([version, bytes, metadata, expiration > 0], [both, put.value, 0, true]);
   const page = await kv.history(space, "c", { limit: 2 });

@@ -30,6 +30,7 @@ from kvp2p.core.errors import ConfigError
 from tests.client.conftest import Connect
 from tests.client.rig import changes, until_ready
 from tests.system.cluster.rig import Cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -79,7 +80,7 @@ def test_refused_requests_raise_the_code_of_the_node(connect: Connect, space: st
         ("url_too_long", lambda: client.get(space, "k" * 70_000)),
         ("bad_position", lambda: next(client.watch(space, after="?"))),
         ("unauthorized", lambda: connect(token="kv_wrong").put(space, "k", "v")),
-        ("bad_expiry", lambda: client.put(space, "k", "v", expires_in_s=1)),
+        ("bad_expiry", lambda: client.put(space, "k", "v", expires_in_s=0)),
         ("bad_condition", lambda: client.delete(space, "k", if_exists=False)),
         # Without escapes, these two would delete the namespace.
         ("bad_key", lambda: client.delete(space, ".")),
@@ -304,3 +305,12 @@ def test_compressed_value_keeps_its_bytes_and_headers(connect: Connect, space: s
         assert [(one.value, one.headers) for one in changes(watch, 1)] == [(value, headers)]
     with pytest.raises(ValueError, match="but not 'Expires'"):
         client.put(space, "a", value, headers={"Expires": "0"})
+
+
+def test_counter_of_one_second_begins_again_at_another_node(
+    admin: Client, urls: list[str], space: str
+) -> None:
+    assert admin.increment(space, "n", 5, expires_in_s=1) == 5
+    with Client(urls[1]) as follower:
+        wait_until(lambda: follower.get(space, "n", linearizable=True) is None)
+        assert [follower.increment(space, "n") for _ in range(2)] == [1, 2]

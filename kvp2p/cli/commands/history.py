@@ -219,7 +219,7 @@ def restore_key(
 
 _RESTORE_ADVICE: Final = {
     "precondition_failed": "Nothing was written. `kvp2p history` shows the newer write.",
-    "bad_expiry": "The old version expires within a minute. Use --expires-in or --no-expiry.",
+    "bad_expiry": "The old version has just expired. Use --expires-in or --no-expiry.",
 }
 
 

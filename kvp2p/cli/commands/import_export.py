@@ -107,8 +107,8 @@ def import_file(
       base64          true if the value is encoded in base64
       metadata        any JSON
       headers         content-type, content-encoding and cache-control; Cloudflare lacks this field
-      expiration      unix time in seconds; with less than 60 s left, the entry counts as absent
-      expiration_ttl  seconds, at least 60; overrides expiration
+      expiration      unix time in seconds; an entry that has expired counts as absent
+      expiration_ttl  seconds; overrides expiration
 
     The format consul is the output of `consul kv export`. Flags other than 0 become the metadata
     {"flags": N}.

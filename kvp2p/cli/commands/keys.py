@@ -60,9 +60,7 @@ Linearizable = Annotated[
 Prefix = Annotated[str, typer.Option(help="Only keys with this prefix.")]
 ExpiresIn = Annotated[
     int | None,
-    typer.Option(
-        help="Seconds until the key expires, at least 60.", min=TTL_SECONDS_MIN, max=EXPIRES_IN_MAX
-    ),
+    typer.Option(help="Seconds until the key expires.", min=TTL_SECONDS_MIN, max=EXPIRES_IN_MAX),
 ]
 IfMatch = Annotated[
     str | None, typer.Option(help="Write only if the key has this version.", metavar="VERSION")
@@ -153,9 +151,7 @@ def put(
     expires_in: ExpiresIn = None,
     expires_at: Annotated[
         int | None,
-        typer.Option(
-            help="Unix time of expiry in seconds, at least 60 from now.", min=1, max=EXPIRES_AT_MAX
-        ),
+        typer.Option(help="Unix time of expiry in seconds.", min=1, max=EXPIRES_AT_MAX),
     ] = None,
     if_match: IfMatch = None,
     if_absent: Annotated[

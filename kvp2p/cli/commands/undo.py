@@ -103,7 +103,7 @@ def undo(
     if not session.as_json:
         _print_first(session, namespace, keys)
     if expiring := sum(1 for one in keys if one.then and not _after(one)):
-        say(f"Earlier values that expire within a minute, and do not return: {expiring}")
+        say(f"Earlier values that expire just now, and do not return: {expiring}")
     if is_dry_run:
         report(session, document, DRY_RUN_REMARK)
         return

@@ -53,7 +53,7 @@ export interface Attributes {
   headers?: ValueHeaders;
   /** Any JSON, up to 1024 bytes. */
   metadata?: unknown;
-  /** Seconds until the key expires, at least 60. */
+  /** Seconds until the key expires, at least 1. */
   expiresIn?: number;
   /** The unix time of the expiry, in seconds. */
   expiresAt?: number | null;
@@ -67,6 +67,7 @@ export type Content = string | ArrayBuffer | ArrayBufferView;
 
 export type Operation =
   | ({ op: "put"; key: string; value: Content } & Attributes & Condition)
+  | ({ op: "increment"; key: string; by?: number } & Attributes & Condition)
   | ({ op: "delete"; key: string } & Condition);
 
 export interface KeyInfo {
@@ -256,8 +257,22 @@ export class Client {
   /** Delete a key, also if it does not exist. Returns the version of the deletion. */
   delete(namespace: string, key: string, options?: Condition & WriteOptions): Promise<string>;
 
-  /** Apply 1 to 256 operations on different keys, all or none. Returns their common version. */
-  write(namespace: string, operations: Operation[], options?: WriteOptions): Promise<string>;
+  /** Apply 1 to 256 operations on different keys, all or none. `values` has the new counters. */
+  write(
+    namespace: string,
+    operations: Operation[],
+    options?: WriteOptions,
+  ): Promise<{ version: string; values: Record<string, number> }>;
+
+  /**
+   * Add to a counter (default: 1), and return its new value. An absent key counts as 0, and gets
+   * the expiry. A counter that exists keeps its own. The token must also be allowed to read.
+   */
+  increment(
+    namespace: string,
+    key: string,
+    options?: { by?: number } & Attributes & Condition & WriteOptions,
+  ): Promise<number>;
 
   /** Yield all keys with a prefix, in byte order. */
   list(

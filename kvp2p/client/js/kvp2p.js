@@ -104,9 +104,16 @@ export class Client {
     return this.#write({ method: "DELETE", path: keyPath(namespace, key), headers }, options);
   }
 
-  async write(namespace, operations, options = {}) {
+  async write(namespace, operations, { acknowledge, signal } = {}) {
     const body = bytesOf(JSON.stringify(operations.map(operationJson)));
-    return this.#write({ method: "POST", path: namespacePath(namespace), body }, options);
+    const request = { method: "POST", path: namespacePath(namespace), body, isWrite: true };
+    request.headers = { "KV-Acknowledge": acknowledge };
+    return { values: {}, ...(await this.#json(request, signal)) };
+  }
+
+  async increment(namespace, key, options = {}) {
+    const operation = { ...options, op: "increment", key };
+    return (await this.write(namespace, [operation], options)).values[key];
   }
 
   async listPage(namespace, { prefix, delimiter, limit, cursor, linearizable, signal } = {}) {
@@ -854,9 +861,12 @@ function valueHeaders({ headers }) {
 
 function operationJson({ op, key, value, ifVersion, ifExists, ...rest }) {
   const common = { op, key, if_version: ifVersion ?? undefined, if_exists: ifExists };
-  if (op !== "put") return common;
+  if (op === "delete") return common;
   const expiry = { expires_in: rest.expiresIn, expires_at: rest.expiresAt ?? undefined };
   const fields = { ...common, ...expiry, metadata: rest.metadata, headers: rest.headers };
+  // JSON would turn NaN into null, which means 1.
+  if (!Number.isSafeInteger(rest.by ?? 1)) throw new TypeError("by must be a whole number");
+  if (op !== "put") return { ...fields, by: rest.by };
   if (typeof value === "string") return { ...fields, value };
   const binary = Array.from(bytesOf(value), (byte) => String.fromCharCode(byte)).join("");
   return { ...fields, value: btoa(binary), base64: true };

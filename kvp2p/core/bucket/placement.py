@@ -45,7 +45,6 @@ from kvp2p.core.data.operations import Condition, Ending, Outcome, Put
 from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.errors import ArchiveError, ObjectDamaged, RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 
@@ -68,8 +67,7 @@ class _RowWork(ABC):
     def _needs_work(self, namespace: NamespaceId, row: bytes) -> bool: ...
 
     @abstractmethod
-    def _action(self, row_key: RowKey, row: bytes) -> KeeperAction | None:
-        """Return the request for a row, or None if the row must wait."""
+    def _action(self, row_key: RowKey, row: bytes) -> KeeperAction: ...
 
     @abstractmethod
     def _count(self, row: bytes) -> None: ...
@@ -125,10 +123,7 @@ class _RowWork(ABC):
             row = state.txn.row(*row_key)
             if row is None or not self._needs_work(row_key[0], checked(row)):
                 continue
-            if (action := self._action(row_key, row)) is None:
-                self._fail(row_key, "")
-                continue
-            batch.append((row_key, row, action))
+            batch.append((row_key, row, self._action(row_key, row)))
             if (size := size + row_value_bytes(row)) >= settings.batch_bytes:
                 break
         return batch
@@ -232,10 +227,8 @@ class NamespaceMove(_RowWork):
         has_expired = 0 < 1_000 * row_expires_at(row) <= self._state.now.wall_ms
         return is_object(row) != belongs_in_bucket and not has_expired
 
-    def _action(self, row_key: RowKey, row: bytes) -> MoveValue | None:
+    def _action(self, row_key: RowKey, row: bytes) -> MoveValue:
         entry = decode_row(*row_key, row)
-        if 0 < entry.expires_at < self._state.now.wall_ms // 1_000 + TTL_SECONDS_MIN:
-            return None  # the leader refuses such an expiry
         content = (entry.value, entry.metadata, entry.expires_at)
         put = Put(entry.namespace, entry.key, *content, Condition.VERSION_IS, entry.version)
         return MoveValue(

@@ -13,7 +13,7 @@ In and out: typed values in, (key, compact JSON) out, and back. An invalid row c
                          SubjectPublicKeyInfo (64 hex). With `no_vote`, the leader never makes the
                          member a voter.
     join/{64 hex}        `JoinTerms`: a join token, as the SHA-256 hash of its secret. The row
-                         expires a minute after the token: see `join_token_use`.
+                         expires with the token: see `join_token_use`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_expires_at, row_
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.system_rows import decode_value, encode_value, node_in_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.core.limits import TTL_SECONDS_MIN
 
 # A node that copies all rows gets them in the order of their keys. This key comes after `removed/`.
 # So such a node knows of all removals before it could pass on a new authority to a removed member.
@@ -170,20 +169,14 @@ def join_token_creation(
     secret: bytes, terms: JoinTerms = _ONE_MEMBER, seconds: int = JOIN_TOKEN_SECONDS
 ) -> Put:
     """Return the write that creates a join token, which lasts for `seconds`."""
-    key, lasts = join_token_key(secret), seconds + TTL_SECONDS_MIN
-    return Put(SYSTEM_NAMESPACE, key, encode_value(terms), expires_in=lasts)
-
-
-def join_token_expiry(row: bytes) -> int:
-    """Return when the join token with this row expires, in unix seconds."""
-    return row_expires_at(row) - TTL_SECONDS_MIN
+    return Put(SYSTEM_NAMESPACE, join_token_key(secret), encode_value(terms), expires_in=seconds)
 
 
 def join_token_use(key: bytes, row: bytes, terms: JoinTerms, admitted: Put) -> tuple[Put, Put]:
     """Return the write that counts a use of a join token, and stores the row of the new machine.
 
     The leader applies both operations or none, and none if the token's row has changed. It refuses
-    a row that lasts for less than TTL_SECONDS_MIN with `bad_expiry`. So its clock ends the token.
+    a row that has expired with `bad_expiry`. So its clock ends the token.
     """
     value = encode_value(structs.replace(terms, used=terms.used + 1))
     expires_at, version = row_expires_at(row), row_version(row)

@@ -13,12 +13,14 @@ times as long.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, ChunkId, decode_chunk_list
 from kvp2p.core.ids import AccountId, NamespaceId, Version
+from kvp2p.core.limits import COUNTER_MAX
 
 
 class Condition(IntEnum):
@@ -64,6 +66,9 @@ class Put(NamedTuple):
 
     Each operation of a write gets its own version, unless all have `is_atomic` set. Then they share
     one version, and every node applies them in one transaction.
+
+    With `is_increment`, which needs `is_atomic`, the leader adds `value` (`encode_amount`) to the
+    counter at the key, and stores the sum. A counter that exists keeps its expiry.
     """
 
     namespace: NamespaceId
@@ -78,6 +83,7 @@ class Put(NamedTuple):
     is_atomic: bool = False
     to_bucket: bool = False
     is_object: bool = False
+    is_increment: bool = False
 
 
 class Delete(NamedTuple):
@@ -142,6 +148,8 @@ Operation = Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace |
 Tokens = tuple[bytes, ...]
 TOKENS_PER_WRITE_MAX: Final = 2
 
+_COUNTER: Final = re.compile(rb"\s{0,16}-?\d{1,16}\s{0,2}")
+
 JURISDICTIONS = ("", "eu", "fedramp", "us")  # Cloudflare's names; "" means none
 MODES = ("", "instant")  # the same
 
@@ -193,6 +201,16 @@ def is_atomic(operation: Operation) -> bool:
     return isinstance(operation, Put | Delete) and operation.is_atomic
 
 
+def encode_amount(amount: int) -> bytes:
+    """Return the value of an increment. It is as long as any sum, so all limits of size hold."""
+    return b"%17d" % amount
+
+
+def decode_counter(value: bytes) -> int | None:
+    """Return the whole number that a value has in decimal digits, or None if it is no counter."""
+    return int(value) if _COUNTER.fullmatch(value) and abs(int(value)) <= COUNTER_MAX else None
+
+
 def is_large(operations: tuple[Operation, ...]) -> bool:
     """Return whether a write stores a value in chunks."""
     return any(isinstance(operation, Put) and operation.is_chunked for operation in operations)
@@ -235,13 +253,14 @@ class Outcome(NamedTuple):
     code        "" if acknowledged, else the reason, such as `precondition_failed`,
                 `namespace_not_found`, `no_leader`, `overloaded`, `deadline_passed`, `disk_full`,
                 `outcome_unknown`, `bad_request`, `bad_expiry`, `namespace_limit`, `title_taken`,
-                `too_many_writes` (to one key), `quota_exceeded`
+                `too_many_writes` (to one key), `quota_exceeded`, `not_a_counter`
     version     the greatest version of the write's operations; for `precondition_failed` the
                 current version of the key, None if the key does not exist
     namespace   for CreateNamespace: the id of the new or existing namespace
     created     for CreateNamespace: whether the namespace is new
     visible     False if readers of the client's node do not see the write yet
                 (`KV-Visible: pending`)
+    sums        the new values of the counters, in the order of the write's increments
     """
 
     ending: Ending
@@ -251,6 +270,7 @@ class Outcome(NamedTuple):
     namespace: NamespaceId | None = None
     created: bool = False
     visible: bool = True
+    sums: tuple[int, ...] = ()
 
 
 def refused(code: str, message: str, version: Version | None = None) -> Outcome:

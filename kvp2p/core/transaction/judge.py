@@ -7,6 +7,7 @@ Keeps true
 * A write is accepted completely or not at all, and all its rows are in one entry.
 * The rows of an atomic write all have the version of its last position.
 * I7: a row that has expired by the leader's clock counts as absent, as it does for readers.
+* An increment becomes a put of its sum. So the log has only values, and a join needs no addition.
 * B2: a row names only an object of this epoch that was uploaded after the cutoff.
 * A namespace of flags gets only valid flags, whichever way a write has taken.
 * A hidden namespace counts as deleted, except for an undelete and for a delete that is final.
@@ -36,7 +37,9 @@ from kvp2p.core.data.entry import (
     is_tombstone,
     is_value,
     object_uploaded_ms,
+    row_checksum_holds,
     row_expires_at,
+    row_value_at,
     row_version,
 )
 from kvp2p.core.data.flags import why_not_a_flag
@@ -53,6 +56,8 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     Tokens,
     UndeleteNamespace,
+    decode_counter,
+    encode_amount,
     is_atomic,
     is_large,
     not_applied,
@@ -76,12 +81,12 @@ from kvp2p.core.ids import (
 from kvp2p.core.limits import (
     ACCESS_CACHED_MAX,
     ATOMIC_OPERATIONS_MAX,
+    COUNTER_MAX,
     EDGES_MAX,
     ENTRY_BYTES_MAX,
     GROUP_FLAG_BYTES_MAX,
     MEMBERS_MAX,
     NAMESPACES_PER_ACCOUNT_MAX,
-    TTL_SECONDS_MIN,
 )
 from kvp2p.core.transaction.batches import PurgeLimits
 from kvp2p.core.transaction.garbage_collection import plan_purge
@@ -195,6 +200,14 @@ class _Judge:
         refusal = _shape_refusal(operations)
         for operation in operations:
             refusal = refusal or self._refusal(operation, group)
+        sums: list[int] = []
+        for index, operation in enumerate(() if refusal else operations):
+            if type(operation) is Put and operation.is_increment:
+                put = self._put_of_sum(operation)
+                if isinstance(put, Outcome):
+                    return put
+                operations = (*operations[:index], put, *operations[index + 1 :])
+                sums.append(int(put.value))
         namespaces = dict.fromkeys([one.namespace for one in operations])
         refusal = refusal or self._limit_refusal(operations, namespaces, tokens)
         if refusal is not None:
@@ -217,7 +230,28 @@ class _Judge:
                 self._quotas.on_row(*rows[-1][:2])
         if rows:
             self._add(rows)
-        return Outcome(Ending.ACKED, version=greatest, namespace=namespace, created=created)
+        return Outcome(
+            Ending.ACKED, version=greatest, namespace=namespace, created=created, sums=tuple(sums)
+        )
+
+    def _put_of_sum(self, increment: Put) -> Put | Outcome:
+        """Return the put that an increment amounts to, or a refusal. An absent key counts as 0."""
+        amount = decode_counter(increment.value)
+        if amount is None or increment.value != encode_amount(amount):
+            return not_applied("bad_request", "the amount of an increment is invalid")
+        row, put = self._row(increment.namespace, increment.key), increment
+        key = increment.key.decode(errors="replace")
+        count: int | None = 0
+        if row is not None and not row_checksum_holds(row):  # a repair would not find the wrong sum
+            return not_applied("unavailable", f"the leader's row of {key!r} is damaged; scrub it")
+        if row is not None and _is_visible(row, self._group.wall_ms):
+            count = decode_counter(row[row_value_at(row) :]) if is_value(row) else None
+            put = put._replace(expires_at=row_expires_at(row), expires_in=0)
+        if count is None or abs(count + amount) > COUNTER_MAX:
+            what = "value" if count is None else "new value"
+            limits = f"a whole number from -{COUNTER_MAX} to {COUNTER_MAX}"
+            return not_applied("not_a_counter", f"the {what} of {key!r} is not {limits}")
+        return put._replace(value=b"%d" % (count + amount), is_increment=False)
 
     def _limit_refusal(
         self, operations: tuple[Operation, ...], namespaces: dict[NamespaceId, None], tokens: Tokens
@@ -636,19 +670,11 @@ def _has_flags(key: bytes, row: bytes) -> bool:
 
 
 def _expiry_refusal(operation: Put, wall_ms: int) -> Outcome | None:
-    """Return a refusal if the value would expire too soon by the leader's clock, or else None."""
-    if operation.expires_in:
-        is_early = operation.expires_in < TTL_SECONDS_MIN
-    else:
-        is_early = 0 < operation.expires_at < wall_ms // 1000 + TTL_SECONDS_MIN
-    if not is_early:
+    """Return a refusal if the value has expired already by the leader's clock, or else None."""
+    if operation.expires_in or not 0 < operation.expires_at <= wall_ms // 1000:
         return None
-    if operation.expires_in:
-        when, limit = f"in {operation.expires_in} s", f"{TTL_SECONDS_MIN} s"
-    else:
-        earliest = wall_ms // 1000 + TTL_SECONDS_MIN
-        when, limit = f"at {operation.expires_at}", f"{earliest}, {TTL_SECONDS_MIN} s from now"
-    return not_applied("bad_expiry", f"the value would expire {when}; the minimum is {limit}")
+    times = f"{operation.expires_at}, but the time is {wall_ms // 1000} already"
+    return not_applied("bad_expiry", f"the value would expire at {times}")
 
 
 def _is_visible(row: bytes, wall_ms: int) -> bool:

@@ -9,6 +9,7 @@ kind. A number behind the name of a field is the length of the field in bytes.
     Put of an object [13, …]  the value names the object
     Delete           [1, namespace 16, key, condition]
     atomic Put       [8, …]  the fields of a Put
+    increment        [14, …]  the same; the value is the amount in 17 characters
     atomic Delete    [9, …]  the fields of a Delete
     CreateNamespace  [2, namespace 16, account 16, title]
                      [6, namespace 16, account 16, title, jurisdiction, mode]  one may be ""
@@ -18,7 +19,7 @@ kind. A number behind the name of a field is the length of the field in bytes.
     several Puts     [7, namespace 16, key, value, key, value, …]  in one namespace, without
                      metadata, expiry and condition
     Outcome          [ending, code, message, version 20 | null, namespace 16 | null, created,
-                     visible]
+                     visible, [sum + COUNTER_MAX, …]]
 
     condition        null: no condition | version 20: the key has this version |
                      false: the key does not exist | true: the key exists
@@ -65,7 +66,9 @@ from kvp2p.core.ids import (
     Version,
 )
 from kvp2p.core.limits import (
+    ATOMIC_OPERATIONS_MAX,
     CODE_CHARS_MAX,
+    COUNTER_MAX,
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     EXPLANATION_CHARS_MAX,
@@ -79,14 +82,15 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.garbage_collection import is_purge_key
 from kvp2p.core.wire.cbor import CborValue, blob, fixed, flag, items, number, record, text
 
-# The flags of each kind of Put: is_chunked, is_atomic, to_bucket, is_object.
+# The flags of each kind of Put: is_chunked, is_atomic, to_bucket, is_object, is_increment.
 _PUT_FLAGS = {
-    0: (False, False, False, False),
-    4: (True, False, False, False),
-    8: (False, True, False, False),
-    11: (False, False, True, False),
-    12: (True, False, True, False),
-    13: (False, False, False, True),
+    0: (False, False, False, False, False),
+    4: (True, False, False, False, False),
+    8: (False, True, False, False, False),
+    11: (False, False, True, False, False),
+    12: (True, False, True, False, False),
+    13: (False, False, False, True, False),
+    14: (False, True, False, False, True),
 }
 _PUT_KINDS: dict[tuple[object, ...], int] = {flags: kind for kind, flags in _PUT_FLAGS.items()}
 _PLAIN_PUTS = 7
@@ -98,7 +102,7 @@ _CREATE = ("kind", "namespace", "account", "title")
 _CREATE_IN = (*_CREATE, "jurisdiction", "mode")
 _RENAME = ("kind", "namespace", "title")
 _DROP = ("kind", "namespace", "undoable")
-_OUTCOME = ("ending", "code", "message", "version", "namespace", "created", "visible")
+_OUTCOME = ("ending", "code", "message", "version", "namespace", "created", "visible", "sums")
 _ENDINGS = tuple(Ending)  # by number: indexing is faster than calling the Enum
 _ACKNOWLEDGE = tuple(Acknowledge)
 _ALWAYS, _VERSION_IS = Condition.ALWAYS, Condition.VERSION_IS  # faster than Enum attributes
@@ -192,7 +196,7 @@ def _put_with_options(value: CborValue) -> Put | None:
     ):
         expires_at, expires_in = _decode_expiry(expiry)
         fields = (namespace, key, body, metadata, expires_at, _ALWAYS, None, expires_in)
-        return tuple.__new__(Put, (*fields, False, False, False, False))
+        return tuple.__new__(Put, (*fields, False, False, False, False, False))
     return None
 
 
@@ -249,7 +253,7 @@ def _decode_operation(value: CborValue) -> Operation:
         _, namespace, key, body, metadata, expiry, condition = record(value, "a Put", _PUT)
         held, if_version = _decode_condition(condition)
         expires_at, expires_in = _decode_expiry(expiry)
-        is_chunked, is_atomic, to_bucket, is_object = _PUT_FLAGS[kind]
+        is_chunked, is_atomic, to_bucket, is_object, is_increment = _PUT_FLAGS[kind]
         if is_chunked or is_object:
             decode = decode_chunk_list if is_chunked else decode_object
             decode(blob(body, "value", ROW_VALUE_BYTES_MAX))
@@ -267,6 +271,7 @@ def _decode_operation(value: CborValue) -> Operation:
             is_atomic=is_atomic,
             to_bucket=to_bucket,
             is_object=is_object,
+            is_increment=is_increment,
         )
     if kind in (1, _ATOMIC_DELETE):
         _, namespace, key, condition = record(value, "a Delete", _DELETE)
@@ -328,12 +333,13 @@ def encode_outcome(outcome: Outcome) -> list[CborValue]:
         outcome.namespace,
         outcome.created,
         outcome.visible,
+        [one + COUNTER_MAX for one in outcome.sums],
     ]
 
 
 def decode_outcome(value: CborValue) -> Outcome:
     """Decode an outcome."""
-    ending, code, message, written, namespace, created, visible = record(
+    ending, code, message, written, namespace, created, visible, sums = record(
         value, "an Outcome", _OUTCOME
     )
     return Outcome(
@@ -344,7 +350,12 @@ def decode_outcome(value: CborValue) -> Outcome:
         namespace=None if namespace is None else _namespace(namespace),
         created=flag(created, "created"),
         visible=flag(visible, "visible"),
+        sums=tuple(map(_decode_sum, items(sums, "sums", ATOMIC_OPERATIONS_MAX))),
     )
+
+
+def _decode_sum(value: CborValue) -> int:
+    return number(value, "a sum", 2 * COUNTER_MAX) - COUNTER_MAX
 
 
 def decode_acknowledge(value: CborValue) -> Acknowledge:

@@ -18,11 +18,11 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
     CACHE_TTL_SECONDS_MIN,
+    CLOUDFLARE_TTL_SECONDS_MIN,
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     KEY_BYTES_MAX,
     METADATA_BYTES_MAX,
-    TTL_SECONDS_MIN,
 )
 from kvp2p.server.http.json_text import compact_metadata
 from kvp2p.server.http.path_decoding import InvalidKey, key_too_long
@@ -79,10 +79,10 @@ def expiry_of(query: Mapping[bytes, bytes], clock: Callable[[], float]) -> tuple
             raise _bad_expiry(
                 f"Invalid expiration_ttl of {shown}. Please specify integer greater than 0."
             )
-        if seconds < TTL_SECONDS_MIN:
+        if seconds < CLOUDFLARE_TTL_SECONDS_MIN:
             raise _bad_expiry(
                 f"Invalid expiration_ttl of {shown}. "
-                f"Expiration TTL must be at least {TTL_SECONDS_MIN}."
+                f"Expiration TTL must be at least {CLOUDFLARE_TTL_SECONDS_MIN}."
             )
         return 0, min(seconds, EXPIRES_IN_MAX)
     raw = query.get(b"expiration")
@@ -94,10 +94,11 @@ def expiry_of(query: Mapping[bytes, bytes], clock: Callable[[], float]) -> tuple
             f"Invalid expiration of {shown}. Please specify integer greater than "
             "the current number of seconds since the UNIX epoch."
         )
-    if seconds < int(now) + TTL_SECONDS_MIN:
+    if seconds < int(now) + CLOUDFLARE_TTL_SECONDS_MIN:
         raise _bad_expiry(
             f"Invalid expiration of {shown}. "
-            f"Expiration times must be at least {TTL_SECONDS_MIN} seconds in the future."
+            f"Expiration times must be at least {CLOUDFLARE_TTL_SECONDS_MIN} seconds "
+            "in the future."
         )
     return min(seconds, EXPIRES_AT_MAX), 0
 
@@ -113,7 +114,7 @@ def number_of(raw: bytes) -> tuple[int, str]:
 
 
 def _bad_expiry(text: str) -> RequestError:
-    return RequestError("bad_expiry", text, TTL_SECONDS_MIN)
+    return RequestError("bad_expiry", text, CLOUDFLARE_TTL_SECONDS_MIN)
 
 
 def cache_ttl_of(query: Mapping[bytes, bytes]) -> int | None:

@@ -49,7 +49,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "bad_context": ErrorStatus(400, "the context for the evaluation of a flag is invalid"),
     "too_many_flags": ErrorStatus(400, "the flags are too many to evaluate them together"),
     "malformed_request": ErrorStatus(400, "the request is not valid HTTP"),
-    "bad_expiry": ErrorStatus(400, "the expiry is invalid, or less than 60 s away"),
+    "bad_expiry": ErrorStatus(400, "the expiry is invalid, or too soon"),
     "namespace_limit": ErrorStatus(400, "no more namespaces can be created"),
     "member_limit": ErrorStatus(400, "no more members can join"),
     "edge_limit": ErrorStatus(400, "no more edges can join"),
@@ -71,6 +71,9 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "request_timeout": ErrorStatus(408, "the request did not arrive in time", retryable=True),
     "last_admin_token": ErrorStatus(409, "the last admin token cannot be revoked"),
     "title_taken": ErrorStatus(409, "another namespace has this title"),
+    "not_a_counter": ErrorStatus(
+        409, "an increment finds no whole number, or would exceed 2^53 - 1"
+    ),
     "history_too_short": ErrorStatus(410, "the history of this node does not reach back that far"),
     "precondition_failed": ErrorStatus(412, "a key does not meet its condition"),
     "value_too_large": ErrorStatus(413, "the value or the body is over its limit"),

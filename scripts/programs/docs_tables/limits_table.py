@@ -14,6 +14,8 @@ SECTIONS: Final = {
         "METADATA_BYTES_MAX": "the metadata of a key, as compact JSON",
         "VALUE_HEADERS_BYTES_MAX": "the headers that a value keeps, with their names",
         "TTL_SECONDS_MIN": "the time until a new value expires",
+        "CLOUDFLARE_TTL_SECONDS_MIN": "the same in Cloudflare's protocols",
+        "COUNTER_MAX": "a counter, above and below 0",
         "EXPIRES_AT_MAX": "a time of expiry, in unix seconds",
         "EXPIRES_IN_MAX": "a time to live, in seconds",
         "CACHE_TTL_SECONDS_MIN": "`cacheTtl`",

@@ -23,6 +23,7 @@ from kvp2p.core.data.operations import (
     Put,
     RenameNamespace,
     UndeleteNamespace,
+    encode_amount,
 )
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import (
@@ -42,6 +43,7 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.limits import (
+    COUNTER_MAX,
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     STAMP_MAX,
@@ -234,9 +236,15 @@ class ValueGenerator:
         operations = [self._operation() for _ in range(self.one_of(0, 1, 1, 1, 2, 3))]
         share = self.one_of(0.0, 0.0, 0.5, 1.0)  # only a write that is all atomic is valid
         return tuple(
-            one._replace(is_atomic=self.chance(share)) if _may_be_atomic(one) else one
+            self._atomic(one) if _may_be_atomic(one) and self.chance(share) else one
             for one in operations
         )
+
+    def _atomic(self, operation: Put | Delete) -> Operation:
+        if isinstance(operation, Put) and self.chance(0.3):
+            amount = self.one_of(encode_amount(-1), encode_amount(COUNTER_MAX), operation.value)
+            operation = operation._replace(value=amount, is_increment=True)
+        return operation._replace(is_atomic=True)
 
     def _operation(self) -> Operation:
         condition = self.one_of(

@@ -115,12 +115,12 @@ def test_moves_of_two_namespaces_take_turns() -> None:
     assert b"STST" in b"".join(key[:1] for key in moves(world))
 
 
-def test_move_waits_for_a_value_that_expires_within_a_minute() -> None:
+def test_move_skips_a_value_that_has_expired() -> None:
     world = World()
     world.put_object(b"a", world.log.clock_ms // 1_000 + TTL_SECONDS_MIN)
     world.run(2)
     world.set_storage(0)
-    assert TTL_SECONDS_MIN - 5 < world.until(world.has_moved) < TTL_SECONDS_MIN + 5
+    assert world.until(world.has_moved) < 5
     assert (moves(world), world.notices) == ([], [])
 
 

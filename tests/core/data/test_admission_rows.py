@@ -15,12 +15,11 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
     join_token_creation,
-    join_token_expiry,
     join_token_use,
     key_hash,
 )
 from kvp2p.core.data.edges import EdgeRow, EdgeTerms, decode_row_value
-from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.data.entry import Kind, encode_row, row_expires_at
 from kvp2p.core.data.operations import Condition
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.ids import VERSION_ZERO, NodeId
@@ -68,12 +67,12 @@ def test_write_that_admits_a_machine_counts_a_use_and_keeps_the_expiry() -> None
     assert b"secret" not in created.key + created.value
     row = encode_row(Kind.VALUE, created.value, None, 1_000 + created.expires_in, VERSION_ZERO)
     assert decode_row_value(row, JoinTerms) == terms
-    assert join_token_expiry(row) == 1_100
+    assert row_expires_at(row) == 1_100
     use, admit = join_token_use(created.key, row, terms, admission(NODE, b"public key"))
     assert (use.key, use.condition) == (created.key, Condition.VERSION_IS)
     used = encode_row(Kind.VALUE, use.value, None, use.expires_at, VERSION_ZERO)
     assert decode_row_value(used, JoinTerms) == JoinTerms(uses=3, used=1, edge=terms.edge)
-    assert join_token_expiry(used) == 1_100
+    assert row_expires_at(used) == 1_100
     assert admit.key == admitted_key(NODE)
 
 

@@ -70,6 +70,7 @@ from kvp2p.core.limits import (
     CHUNK_PART_BYTES,
     CHUNK_PART_BYTES_MIN,
     CLOCK_OFFSET_MS_MAX,
+    COUNTER_MAX,
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     PULL_BYTES_MAX,
@@ -254,6 +255,7 @@ outcomes = st.builds(
     namespace=st.none() | namespaces,
     created=st.booleans(),
     visible=st.booleans(),
+    sums=st.lists(st.integers(-COUNTER_MAX, COUNTER_MAX), max_size=3).map(tuple),
 )
 epochs = st.builds(Epoch, epoch_ids, st.sets(positions, max_size=3).map(sorted).map(tuple))
 digests = st.builds(

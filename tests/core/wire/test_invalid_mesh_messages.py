@@ -94,7 +94,7 @@ def row_at(stamp: int) -> list[Any]:
 LATE = at(STAMP_MAX + 1)
 ROW_KEY = [NAMESPACE, b"m"]
 MEMBER = [b"i" * 16, 1, "n1", "ws://a:1", "http://a:2"]
-OUTCOME = [0, "", "", None, None, False, True]
+OUTCOME = [0, "", "", None, None, False, True, []]
 
 INVALID: dict[str, tuple[list[Any], str]] = {
     "empty message": ([], "a message must be an array"),
@@ -240,7 +240,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "empty equal range": (equal(ROW_KEY, ROW_KEY), "do not ascend within"),
     "equal ranges that overlap": (equal(None, ROW_KEY, None, ROW_KEY), "do not ascend within"),
     "equal range beyond its part": (equal(None, [NAMESPACE, b"zz"]), "do not ascend within"),
-    "operation of an unknown kind": (forward([14, NAMESPACE]), "unknown kind"),
+    "operation of an unknown kind": (forward([15, NAMESPACE]), "unknown kind"),
     "unknown jurisdiction": (
         forward([6, NAMESPACE, bytes(16), "t", "moon", ""]),
         "unknown jurisdiction",

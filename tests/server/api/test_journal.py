@@ -163,7 +163,7 @@ async def test_metadata_and_expiry_stay_and_unusable_values_are_skipped(opening:
     async with opening as journal:
         later = int(time.time()) + 3_600
         journal.add(NAMESPACE, b"kept", b"v", metadata=b'{"a":1}', at=later)
-        journal.add(NAMESPACE, b"over", b"v", at=int(time.time()) + 10)
+        journal.add(NAMESPACE, b"over", b"v", at=int(time.time()) + 2)
         chunks = encode_chunk_list(ChunkList(1, 1, (chunk_id(b"x"),)))
         journal.add(NAMESPACE, b"large", chunks, kind=Kind.CHUNKED)
         assert results_of(await journal.step()) == [

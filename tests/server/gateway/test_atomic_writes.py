@@ -84,7 +84,7 @@ async def test_atomic_write_at_its_limits_is_stored(short_tmp_path: Path) -> Non
         ({**PUT, "key": "\ud800"}, "bad_key"),
         ({**PUT, "key": "x" * 513}, "key_too_long"),
         ({**PUT, "metadata": "x" * 1023}, "metadata_too_large"),
-        ({**PUT, "expires_in": 59}, "bad_expiry"),
+        ({**PUT, "expires_in": 0}, "bad_expiry"),
         ({**PUT, "expires_at": True}, "bad_expiry"),
         ({**PUT, "if_version": "1"}, "bad_condition"),
         ({**PUT, "if_version": "0" * 40, "if_exists": True}, "bad_condition"),
@@ -108,3 +108,18 @@ async def test_invalid_body_and_headers_without_effect_are_rejected(short_tmp_pa
         for name in ("If-Match", "KV-Expires-In"):
             assert (await r.ask("POST", "/v1/words", body, headers={name: "*"})).status == 400
         assert r.node.submitted == []
+
+
+async def test_increment_returns_its_sum_to_a_token_that_may_read(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+
+        async def add(**fields: object) -> Reply:
+            body = json.dumps([PUT, {"op": "increment", "key": "é", **fields}]).encode()
+            return await r.ask("POST", "/v1/words", body)
+
+        assert (await add()).json["values"] == {"é": 1}
+        assert (await add(by=-3)).json["values"] == {"é": -2}
+        assert [(await add(by=by)).status for by in (1.5, "1", True, 2**53)] == [400] * 4
+        assert (await add(by=1 - 2**53)).status == 409
+        assert (await post(r, {"op": "increment", "key": "é"})).status == 403
+        assert (await r.ask("GET", "/v1/words/%C3%A9")).body == b"-2"

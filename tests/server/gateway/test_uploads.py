@@ -218,7 +218,7 @@ REJECTED: list[tuple[str, str | None, dict[str, str], int, str]] = [
     ("/v1/words/%zz", WRITER, {}, 400, "bad_key"),
     ("/v1/words/k?x", WRITER, {}, 400, "bad_query"),
     ("/v1/words/k", WRITER, {"KV-Metadata": "{"}, 400, "bad_metadata"),
-    ("/v1/words/k", WRITER, {"KV-Expires-In": "59"}, 400, "bad_expiry"),
+    ("/v1/words/k", WRITER, {"KV-Expires-In": "0"}, 400, "bad_expiry"),
     ("/v1/words/k", WRITER, {"If-Match": "odd"}, 400, "bad_condition"),
     ("/v1/words/k", WRITER, {"KV-Acknowledge": "most"}, 400, "bad_request"),
     ("/v1/words", WRITER, {}, 403, "forbidden"),

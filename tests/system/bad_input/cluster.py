@@ -365,7 +365,6 @@ def _fill(cluster: Cluster) -> None:
         "admin_id": hash_token(admin).hex()[:16].encode(),
         "cursor": encode_cursor(WORDS, b"good").encode(),
         "past": b"%d" % (now - 10),
-        "soon": b"%d" % (now + 30),
         "later": b"%d" % (now + 86_400),
     }
     deadline = time.monotonic() + WAIT_S

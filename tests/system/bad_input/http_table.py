@@ -227,14 +227,14 @@ METADATA: tuple[HttpRow | StoredRow, ...] = (
 
 EXPIRY: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
-        what="`KV-Expires-In` of 59, 0, −1, 60.5 or `soon`, or without a value",
+        what="`KV-Expires-In` of 0, −1, 60.5 or `soon`, or without a value",
         sends=tuple(
             put("bad", ("KV-Expires-In", ttl))
-            for ttl in ("59", "0", "-1", "60.5", "soon", "1e3", "٦٠", "")
+            for ttl in ("0", "-1", "60.5", "soon", "1e3", "٦٠", "")
         ),
         status=400,
         code="bad_expiry",
-        limit=60,
+        limit=1,
     ),
     HttpRow(
         what="`KV-Expires-In` of 2^63",
@@ -244,8 +244,8 @@ EXPIRY: tuple[HttpRow | StoredRow, ...] = (
         limit=(1 << 52) - 1,
     ),
     HttpRow(
-        what="`KV-Expires-At` in the past or less than a minute ahead",
-        sends=tuple(put("bad", ("KV-Expires-At", at)) for at in ("1", "$past", "$soon")),
+        what="`KV-Expires-At` in the past",
+        sends=tuple(put("bad", ("KV-Expires-At", at)) for at in ("1", "$past")),
         status=400,
         code="bad_expiry",
     ),
@@ -268,7 +268,7 @@ EXPIRY: tuple[HttpRow | StoredRow, ...] = (
     ),
     HttpRow(
         what="a valid `KV-Expires-At` with an invalid `KV-Expires-In`, which has precedence",
-        sends=(put("bad", ("KV-Expires-In", "59"), ("KV-Expires-At", "$later")),),
+        sends=(put("bad", ("KV-Expires-In", "0"), ("KV-Expires-At", "$later")),),
         status=400,
         code="bad_expiry",
         limit=60,

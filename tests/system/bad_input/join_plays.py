@@ -15,9 +15,9 @@ from kvp2p.core.data.admission import (
     JoinTerms,
     admitted_key,
     join_token_creation,
-    join_token_expiry,
 )
 from kvp2p.core.data.edges import EdgeTerms
+from kvp2p.core.data.entry import row_expires_at
 from kvp2p.core.data.messages import Pull
 from kvp2p.core.data.operations import Delete
 from kvp2p.core.data.system_rows import removed_key
@@ -115,7 +115,7 @@ async def token_used_by_many_at_once(cluster: Cluster) -> str:
 async def expired_token(cluster: Cluster) -> str:
     row = cluster.row("n1", SYSTEM_NAMESPACE, EXPIRING_KEY)
     assert row is not None, "the token is still stored"
-    await trio.sleep(max(0, join_token_expiry(row) + 1 - time.time()))
+    await trio.sleep(max(0, row_expires_at(row) + 1 - time.time()))
     return await _answer(_token(cluster, EXPIRING_SECRET))
 
 

@@ -26,10 +26,9 @@ from kvp2p.core.data.admission import (
     JOIN_TOKEN_SECONDS,
     JoinTerms,
     join_token_creation,
-    join_token_expiry,
 )
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value, matches
-from kvp2p.core.data.entry import ROW_HEAD_BYTES
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_expires_at
 from kvp2p.core.data.operations import Delete
 from kvp2p.core.data.system_rows import Permission, decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
@@ -143,7 +142,7 @@ def _usable(txn: ReadTransaction, fingerprint: bytes) -> Iterator[JoinTokenInfo]
         terms = decode_row_value(row, JoinTerms)
         if terms is None or terms.used >= terms.uses or not terms.is_for(fingerprint):
             continue
-        expires_at = join_token_expiry(row)
+        expires_at = row_expires_at(row)
         if terms.parent:
             parent_key = token_key(bytes.fromhex(terms.parent))
             parent_row = txn.row(SYSTEM_NAMESPACE, parent_key) or b""

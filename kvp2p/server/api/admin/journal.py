@@ -204,7 +204,7 @@ class RowJudge:
         if current is not None and is_beaten:
             return _lost_to(current, is_deleted=is_tombstone(current))
         if 0 < row_expires_at(row) < self._now_s + _LIFE_SECONDS_MIN:
-            return Verdict(Result.EXPIRED, "it has expired, or will within about a minute")
+            return Verdict(Result.EXPIRED, "it has expired, or will within a few seconds")
         if current is None and stamp_of(row) <= self._horizon:
             return Verdict(Result.PRESENT) if is_tombstone(row) else _TOO_OLD
         # A delete is written even if the key is absent. So it wins against the journals of others.

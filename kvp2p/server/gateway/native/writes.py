@@ -17,6 +17,7 @@ from kvp2p.core.data.operations import (
     Delete,
     DeleteNamespace,
     Put,
+    encode_amount,
 )
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
@@ -25,11 +26,12 @@ from kvp2p.core.limits import (
     ATOMIC_BODY_BYTES_MAX,
     ATOMIC_BYTES_MAX,
     ATOMIC_OPERATIONS_MAX,
+    COUNTER_MAX,
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
     TTL_SECONDS_MIN,
 )
-from kvp2p.server.gateway.current_view import WRITE, CurrentView
+from kvp2p.server.gateway.current_view import READ, WRITE, CurrentView
 from kvp2p.server.gateway.native.get import row_key
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.headers import HeaderFields, parse_version
@@ -94,6 +96,9 @@ class WriteHandler:
             raise _too_large(f"the body is {exchange.body_bytes} bytes")
         operations = _atomic_operations(namespace, exchange.value())
         self.view.require_keys(exchange.authorization, (one.key for one in operations))
+        exchange.counters = [one.key for one in operations if type(one) is Put and one.is_increment]
+        if exchange.counters:  # the response reveals their values
+            self.view.authorize(exchange.authorization, exchange.namespace, READ, exchange.counters)
         return operations
 
     def _token_for_namespace(self, exchange: Exchange) -> Token:
@@ -141,16 +146,18 @@ def _condition(fields: HeaderFields) -> tuple[Condition, Version | None]:
 
 
 _DELETE_FIELDS: Final = ("op", "key", "if_version", "if_exists")
+_VALUE_FIELDS: Final = (*_DELETE_FIELDS, "metadata", "headers", "expires_in", "expires_at")
 _FIELDS: Final = {
+    "put": (*_VALUE_FIELDS, "value", "base64"),
     "delete": _DELETE_FIELDS,
-    "put": (*_DELETE_FIELDS, "value", "base64", "metadata", "headers", "expires_in", "expires_at"),
+    "increment": (*_VALUE_FIELDS, "by"),
 }
 # Each part of metadata takes at least one byte, and an operation has up to 40 parts besides.
 _PARTS_MAX: Final = ATOMIC_BYTES_MAX + 40 * ATOMIC_OPERATIONS_MAX
 
 
 def _atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delete, ...]:
-    """Return the operations of an atomic write, whose body is a JSON list of puts and deletes.
+    """Return the operations of an atomic write, whose body is a JSON list of them.
 
     Each operation has the limits and errors of a single write; the RequestError names the invalid
     one. [I9] The write fits into one log entry, so every node applies it in one transaction.
@@ -199,8 +206,10 @@ def _size(operation: Put | Delete) -> int:
 
 
 def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
-    if not isinstance(item, dict) or item.get("op") not in ("put", "delete"):
-        raise RequestError("bad_request", 'it must be an object with "op": "put" or "delete"')
+    if not isinstance(item, dict) or item.get("op") not in tuple(_FIELDS):
+        raise RequestError(
+            "bad_request", 'it must be an object with "op": "put", "delete" or "increment"'
+        )
     known = _FIELDS[item["op"]]
     for name in item:
         if name not in known:
@@ -212,17 +221,27 @@ def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
         return Delete(namespace, key, condition, version, is_atomic=True)
     expires_in = _seconds(item, "expires_in", TTL_SECONDS_MIN, EXPIRES_IN_MAX)
     expires_at = _seconds(item, "expires_at", 1, EXPIRES_AT_MAX)
+    is_increment = item["op"] == "increment"
     return Put(
         namespace,
         key,
-        value_of(item),
+        _amount(item.get("by")) if is_increment else value_of(item),
         join_metadata(_metadata(item.get("metadata")), encode_headers(item.get("headers"))),
         0 if expires_in else expires_at,
         condition,
         version,
         expires_in,
         is_atomic=True,
+        is_increment=is_increment,
     )
+
+
+def _amount(by: object) -> bytes:
+    amount = 1 if by is None else by
+    if type(amount) is not int or abs(amount) > COUNTER_MAX:
+        message = f"by must be a whole number from -{COUNTER_MAX} to {COUNTER_MAX}"
+        raise RequestError("bad_request", message, COUNTER_MAX)
+    return encode_amount(amount)
 
 
 def _key(text: object) -> bytes:

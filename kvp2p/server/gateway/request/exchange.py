@@ -164,6 +164,7 @@ class Exchange:
     error: RequestError | CloudflareError | None = None  # found while the body arrived
     keys: Sequence[bytes] = ()  # of a bulk get, or those that an atomic write puts
     deleted_keys: Sequence[bytes] = ()
+    counters: Sequence[bytes] = ()  # the keys that an atomic write increments
     version: Version | None = None  # of a write that was acknowledged
     # What the GET of a key has used: its namespace, its format, and `TokenChecker.generation`.
     read: tuple[NamespaceId, ValueFormat, int] | None = None

@@ -89,6 +89,10 @@ def outcome_response_for(
         return rest_response(b"{}", version_lines(version, visible=outcome.visible))
     if operation is None and exchange.method != b"DELETE" and route not in BINDING:
         assert version is not None, "a put has a version"
+        if outcome.sums:
+            values = dict(zip(map(bytes.decode, exchange.counters), outcome.sums, strict=False))
+            body = ascii_json({"version": version.hex(), "values": values})
+            return json_response(body, lines=version_lines(version, visible=outcome.visible))
         return stored_response(version, visible=outcome.visible)
     lines = version_lines(version, visible=outcome.visible)
     if route in BINDING:

@@ -82,21 +82,12 @@ def test_lifetime_starts_at_the_leaders_clock_and_is_rounded_up() -> None:
         assert leader.expires_at() == expires_at
 
 
-def test_lifetime_below_a_minute_is_refused() -> None:
+def test_expiry_that_has_passed_is_refused() -> None:
     leader = Leader()
-    for seconds in (1, TTL_SECONDS_MIN - 1, -5):
-        outcome = leader.put(expires_in=seconds)
-        assert (outcome.ending, outcome.code) == (Ending.REFUSED, "bad_expiry")
-        assert f"in {seconds} s; the minimum is 60 s" in outcome.message
-    assert all_rows(leader.store) == []
-
-
-def test_expiry_less_than_a_minute_ahead_is_refused() -> None:
-    leader = Leader()
-    for at in (1, NOW_S - 1, NOW_S, NOW_S + TTL_SECONDS_MIN - 1):
+    for at in (1, NOW_S - 1, NOW_S):
         outcome = leader.put(expires_at=at)
         assert (outcome.ending, outcome.code) == (Ending.REFUSED, "bad_expiry")
-        assert f"at {at}; the minimum is {NOW_S + 60}" in outcome.message
+        assert f"at {at}, but the time is {NOW_S} already" in outcome.message
     assert all_rows(leader.store) == []
     assert leader.put(expires_at=NOW_S + TTL_SECONDS_MIN).ending is Ending.ACKED
     assert leader.expires_at() == NOW_S + TTL_SECONDS_MIN
@@ -120,7 +111,7 @@ def test_value_without_an_expiry_never_expires() -> None:
 
 def test_write_with_one_bad_expiry_changes_nothing() -> None:
     leader = Leader()
-    good, bad = put(b"good"), Put(SYSTEM_NAMESPACE, b"bad", b"v", expires_in=59)
+    good, bad = put(b"good"), Put(SYSTEM_NAMESPACE, b"bad", b"v", expires_at=1)
     assert leader.write(good, bad).code == "bad_expiry"
     assert all_rows(leader.store) == []
 
@@ -210,7 +201,7 @@ def test_leaders_clock_decides_for_forwarded_writes_too() -> None:
     cluster.settle()
     assert b.replies[request].ending is Ending.ACKED
     assert stored_expiry(a) == stored_expiry(b) == NOW_S + 60
-    too_near = b.write(Put(SYSTEM_NAMESPACE, KEY, b"v", expires_at=NOW_S + 59))
+    too_near = b.write(Put(SYSTEM_NAMESPACE, KEY, b"v", expires_at=NOW_S))
     cluster.settle()
     assert b.replies[too_near].code == "bad_expiry"
 
