@@ -201,6 +201,15 @@ def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path:
     )
     assert 'KV-Metadata: {"unit":"EUR"}' in printed
     assert '"name":"coffee/large"' in printed
+    for heading, expected in (
+        ("Many values in one request", '"value":"dark"'),
+        ("Files for browsers", "\n\ncolor: teal"),
+        ("Counters", '"values":{"requests/ada":1}'),
+    ):
+        (requests,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", heading)
+        own = "kvp2p namespace create own; kvp2p put own theme dark\n"
+        own += requests.replace("settings", "own").replace("curl ", "curl -sS --fail ")
+        assert expected in run_shell(own, tmp_path, five_minutes.environment)
 
 
 @pytest.mark.long

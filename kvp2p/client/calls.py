@@ -43,6 +43,7 @@ from kvp2p.core.data.entry import VALUE_HEADERS
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
+_GET_MANY_ATTEMPTS = 5  # guess: large values seldom change
 
 
 class Calls:
@@ -86,6 +87,40 @@ class Calls:
             if failure.code in ("key_not_found", "version_not_found"):
                 return None
             raise
+
+    def get_many(
+        self, namespace: str, keys: Iterable[str], *, linearizable: bool = False
+    ) -> Plan[dict[str, KeyInfo]]:
+        """Return those of up to 100 keys that exist, each with its `value`, as of one moment.
+
+        Each large value takes a request of its own. If one has changed by then, the call begins
+        again, and after a few attempts raises Unavailable. `linearizable` works as in `get`.
+        """
+        if isinstance(keys, str):
+            raise TypeError("keys must be a list of keys, not one text")
+        if not (query := "&".join(f"key={quote(key, safe='')}" for key in keys)):
+            return {}
+        for _ in range(_GET_MANY_ATTEMPTS):
+            target = f"{target_of(namespace)}?{query}"
+            response = yield from self._nodes.read(target, linearizable=linearizable)
+            found = {}
+            for key in key_page(_document(response)).keys:
+                whole = yield from self._with_value(namespace, key)
+                if whole is None or whole.version != key.version:
+                    break
+                found[key.name] = whole
+            else:
+                return found
+        raise Unavailable("changed_meanwhile", "large values changed while they were read; retry")
+
+    def _with_value(self, namespace: str, key: KeyInfo) -> Plan[KeyInfo | None]:
+        """Return a listed key with its value. For a large value, this may be a newer state."""
+        if key.value is not None:
+            return key
+        one = yield from self.find(namespace, key.name, min_version=key.version)
+        if one is None:
+            return None
+        return KeyInfo(key.name, one.version, one.metadata, one.expires_at, one.headers, one.value)
 
     def download(
         self,
@@ -202,19 +237,22 @@ class Calls:
         return (yield from self.write(namespace, [operation])).values[key]
 
     def list(
-        self, namespace: str, prefix: str = "", *, linearizable: bool = False
+        self, namespace: str, prefix: str = "", *, values: bool = False, linearizable: bool = False
     ) -> Series[KeyInfo]:
         """Yield all keys with a prefix, in byte order.
 
+        `values` adds the values; each large one takes a request of its own.
         `linearizable` works as in `get`, for each page of 1000 keys by itself.
         """
         cursor = None
         while True:
             page: KeyPage = yield from self.list_page(
-                namespace, prefix, cursor=cursor, linearizable=linearizable
+                namespace, prefix, cursor=cursor, values=values, linearizable=linearizable
             )
             for key in page.keys:
-                yield steps.Deliver(key)
+                whole = (yield from self._with_value(namespace, key)) if values else key
+                if whole is not None:
+                    yield steps.Deliver(whole)
             if (cursor := page.cursor) is None:
                 return
 
@@ -226,15 +264,16 @@ class Calls:
         delimiter: str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
+        values: bool = False,
         linearizable: bool = False,
     ) -> Plan[KeyPage]:
         """Return up to `limit` keys (at most 1000). Pass the page's `cursor` for the next page.
 
         With a `delimiter` such as "/", keys that have it after `prefix` are grouped in `prefixes`.
-        `linearizable` works as in `get`.
+        `values` adds all but large values. `linearizable` works as in `get`.
         """
         query = {"prefix": prefix, "delimiter": delimiter, "limit": limit, "cursor": cursor}
-        target = target_of(namespace, **query)
+        target = target_of(namespace, **query, values=values)
         return key_page(_document((yield from self._nodes.read(target, linearizable=linearizable))))
 
     def history(self, namespace: str, key: str) -> Series[PastVersion]:

@@ -376,6 +376,7 @@ class Client(_Base[httpx.Client]):
 
     get = _blocking(Calls.get)
     find = _blocking(Calls.find)
+    get_many = _blocking(Calls.get_many)
     download = _blocking(Calls.download)
     put = _blocking(Calls.put)
     delete = _blocking(Calls.delete)
@@ -460,6 +461,7 @@ class AsyncClient(_Base[httpx.AsyncClient]):
 
     get = _awaited(Calls.get)
     find = _awaited(Calls.find)
+    get_many = _awaited(Calls.get_many)
     download = _awaited(Calls.download)
     put = _awaited(Calls.put)
     delete = _awaited(Calls.delete)

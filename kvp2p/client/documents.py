@@ -81,13 +81,14 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class KeyInfo:
-    """One key of a list."""
+    """One key of a list. Only a list with values sets `headers` and `value`."""
 
     name: str
     version: str
     metadata: Any = None
     expires_at: int | None = None
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
+    value: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,11 +106,24 @@ class KeyPage:
 def key_page(document: dict[str, Any]) -> KeyPage:
     """Return the page in the response to a list."""
     keys = tuple(
-        KeyInfo(key["name"], key["version"], key.get("metadata"), key.get("expiration"))
+        KeyInfo(
+            key["name"],
+            key["version"],
+            key.get("metadata"),
+            key.get("expiration"),
+            key.get("headers", {}),
+            _value_of(key),
+        )
         for key in document["keys"]
     )
-    cursor = None if document["list_complete"] else document["cursor"]
-    return KeyPage(keys, cursor, tuple(document.get("prefixes", ())))
+    return KeyPage(keys, document.get("cursor"), tuple(document.get("prefixes", ())))
+
+
+def _value_of(data: dict[str, Any]) -> bytes | None:
+    text: str | None = data.get("value")
+    if text is None:
+        return None
+    return b64decode(text) if data.get("base64") else text.encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,14 +305,11 @@ def change_of(
     kind: EventKind, data: dict[str, Any], position: str | None, *, has_more: bool
 ) -> Change:
     """Return the event with this name and data."""
-    value = data.get("value")
-    if value is not None:
-        value = b64decode(value) if data.get("base64") else value.encode()
     return Change(
         kind,
         data.get("key", ""),
         data.get("version", ""),
-        value,
+        _value_of(data),
         data.get("size"),
         data.get("metadata"),
         data.get("expiration"),

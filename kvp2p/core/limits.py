@@ -50,6 +50,9 @@ LIST_KEYS_MAX: Final = 1_000  # keys on one page
 LIST_ROWS_SCANNED_MAX: Final = 5_000
 # `?deleted` looks for the value of a key behind so many deletes in a row. Guess.
 DELETES_SEARCHED_MAX: Final = 16
+# A page with values, or a GET of many keys, takes no more rows once it has this many bytes. Guess:
+# as much as the metadata of a full page.
+LIST_VALUES_BYTES_MAX: Final = 1024 * 1024
 BULK_GET_KEYS_MAX: Final = 100
 # 100 of the longest keys, with each byte escaped, take 300 KiB.
 BULK_GET_BODY_BYTES_MAX: Final = 512 * 1024

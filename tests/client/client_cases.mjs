@@ -69,6 +69,15 @@ test("increments at all nodes return each number once", async () => {
   await assert.rejects(kv.increment(space, "n", { by: NaN }), /whole number/);
 });
 
+test("many keys and lists have their values, also large ones", async () => {
+  const stored = [["many/a&b +", ""], ["many/large", "é".repeat(20_000)]];
+  for (const [key, value] of stored) await kv.put(space, key, value);
+  const pairs = (keys) => [...keys].map((one) => [one.name, one.value]);
+  const many = await kv.getMany(space, ["many/none", ...stored.map(([key]) => key)]);
+  assert.deepEqual(pairs(many.values()), stored);
+  assert.deepEqual(pairs(await all(kv.list(space, { prefix: "many/", values: true }))), stored);
+});
+
 test("invalid requests are refused with a code", async () => {
   await assert.rejects(kv.delete(".", space), { code: "bad_namespace" });
   await assert.rejects(kv.delete(space, ".."), { code: "bad_key" });

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, assert_type
 
 import anyio
@@ -19,6 +20,7 @@ import trio
 from kvp2p import AsyncClient, Client
 from kvp2p.client import (
     AtomicDelete,
+    AtomicIncrement,
     AtomicPut,
     Change,
     ConditionFailed,
@@ -314,3 +316,25 @@ def test_counter_of_one_second_begins_again_at_another_node(
     with Client(urls[1]) as follower:
         wait_until(lambda: follower.get(space, "n", linearizable=True) is None)
         assert [follower.increment(space, "n") for _ in range(2)] == [1, 2]
+
+
+def test_many_keys_and_lists_have_their_values(connect: Connect, space: str) -> None:
+    client = connect()
+    stored = {key: key.encode() for key in ODD_KEYS} | {"empty": b"", "large": os.urandom(40_000)}
+    for key, value in stored.items():
+        client.put(space, key, value)
+    many = client.get_many(space, [*stored, "missing"], linearizable=True)
+    assert {key: one.value for key, one in many.items()} == stored
+    assert {one.name: one for one in client.list(space, values=True)} == many
+
+
+def test_many_keys_never_show_half_of_an_atomic_write(
+    admin: Client, urls: list[str], space: str
+) -> None:
+    transfer = [AtomicIncrement("from", -1), AtomicIncrement("to")]
+    with Client(urls[1]) as follower, ThreadPoolExecutor(3) as pool:
+        writes = [pool.submit(admin.write, space, transfer) for _ in range(100)]
+        while not writes[-1].done():
+            both = follower.get_many(space, ["from", "to"]).values()
+            assert sum(int(one.value or b"") for one in both) == 0
+    assert sorted(one.result().values["to"] for one in writes) == list(range(1, 101))

@@ -30,6 +30,8 @@ export interface ReadOptions extends Abortable {
 export interface GetOptions extends ReadOptions {
   /** Return this version from the history, or null if the node no longer has its value. */
   version?: string;
+  /** The node first waits until it has this write, such as one of another client. */
+  minVersion?: string;
   /** Wait up to so long (1 to 300) until the key exists, or differs from `unlessVersion`. */
   waitSeconds?: number;
 }
@@ -74,8 +76,15 @@ export interface KeyInfo {
   name: string;
   version: string;
   metadata?: unknown;
-  headers?: ValueHeaders;
   expiration?: number;
+}
+
+export interface KeyWithValue extends KeyInfo {
+  size: number;
+  headers?: ValueHeaders;
+  bytes: Uint8Array;
+  /** The same as text, if it is UTF-8. */
+  value?: string;
 }
 
 export interface PageOptions extends Abortable {
@@ -86,7 +95,7 @@ export interface PageOptions extends Abortable {
 }
 
 export interface KeyPage {
-  keys: KeyInfo[];
+  keys: (KeyInfo & Partial<KeyWithValue>)[];
   /** With a delimiter: the "folders" below the prefix. Their keys are not in `keys`. */
   prefixes: string[];
   cursor: string | null;
@@ -246,6 +255,16 @@ export class Client {
   /** Return the value, or null if the key does not exist. */
   get(namespace: string, key: string, options?: GetOptions): Promise<Value | null>;
 
+  /**
+   * Return those of up to 100 keys that exist, as of one moment. Each large value takes a request
+   * of its own. If these keep changing meanwhile, the call fails with `changed_meanwhile`.
+   */
+  getMany(
+    namespace: string,
+    keys: string[],
+    options?: ReadOptions,
+  ): Promise<Map<string, KeyWithValue>>;
+
   /** Store a value, and return its version. */
   put(
     namespace: string,
@@ -274,15 +293,22 @@ export class Client {
     options?: { by?: number } & Attributes & Condition & WriteOptions,
   ): Promise<number>;
 
+  /** Like the next form, with the values. Each large one takes a request of its own. */
+  list(
+    namespace: string,
+    options: { prefix?: string; values: true } & ReadOptions,
+  ): AsyncGenerator<KeyWithValue, void>;
   /** Yield all keys with a prefix, in byte order. */
   list(
     namespace: string,
     options?: { prefix?: string } & ReadOptions,
   ): AsyncGenerator<KeyInfo, void>;
 
+  /** `values` adds all but large values. `preview` adds only so many bytes of each. */
   listPage(
     namespace: string,
-    options?: { prefix?: string; delimiter?: string } & PageOptions & ReadOptions,
+    options?: { prefix?: string; delimiter?: string; values?: boolean; preview?: number } &
+      PageOptions & ReadOptions,
   ): Promise<KeyPage>;
 
   /** Return the versions of a key, newest first. */

@@ -9,6 +9,7 @@ const SILENCE_MS_MAX = 25_000; // nodes send a heartbeat every 10 s
 const PAUSE_MS_MIN = 100;
 const PAUSE_MS_MAX = 2_000;
 const SETTLE_SECONDS = 10; // twice the deadline of a write; a node adds 1 s for each MiB
+const GET_MANY_ATTEMPTS = 5; // guess: large values seldom change
 const INCOMPLETE = "0"; // the position of a watch until all existing keys are sent
 // For mirrors; mirror.py has the reasons.
 const MIRROR_BYTES_MAX = 64 * 2 ** 20;
@@ -70,7 +71,8 @@ export class Client {
     this.#retryMs = retrySeconds * 1000;
   }
 
-  async get(namespace, key, { version, waitSeconds, unlessVersion, linearizable, signal } = {}) {
+  async get(namespace, key, options = {}) {
+    const { version, minVersion, waitSeconds, unlessVersion, linearizable, signal } = options;
     const request = {
       path: keyPath(namespace, key),
       query: { version, raw: true }, // else fetch would decode a compressed value
@@ -78,6 +80,7 @@ export class Client {
       waitMs: (waitSeconds ?? 0) * 1000,
       linearizable,
     };
+    if (minVersion > this.#written) request.headers["KV-Min-Version"] = minVersion;
     try {
       const { status, headers, bytes } = await this.#send(request, signal);
       return status === 304 ? "unchanged" : new Value(bytes, headers);
@@ -116,17 +119,50 @@ export class Client {
     return (await this.write(namespace, [operation], options)).values[key];
   }
 
-  async listPage(namespace, { prefix, delimiter, limit, cursor, linearizable, signal } = {}) {
-    const query = { prefix, delimiter, limit, cursor };
-    const page = await this.#json({ path: namespacePath(namespace), query, linearizable }, signal);
-    return { keys: page.keys, prefixes: page.prefixes ?? [], cursor: page.cursor ?? null };
+  async getMany(namespace, keys, { linearizable, signal } = {}) {
+    if (!Array.isArray(keys)) throw new TypeError("keys must be an array");
+    if (keys.length === 0) return new Map();
+    const request = { path: namespacePath(namespace), query: { key: keys }, linearizable };
+    for (let attempt = 0; attempt < GET_MANY_ATTEMPTS; attempt++) {
+      const listed = (await this.#json(request, signal)).keys.map(withBytes);
+      const found = new Map();
+      for (const key of listed) {
+        const whole = await this.#withValue(namespace, key, signal);
+        if (whole?.version !== key.version) break;
+        found.set(key.name, whole);
+      }
+      if (found.size === listed.length) return found;
+    }
+    const message = "large values changed while they were read; retry";
+    throw new KvError("changed_meanwhile", message, { retryable: true });
   }
 
-  async *list(namespace, { prefix, linearizable, signal } = {}) {
+  // Return a listed key with its value. For a large value, this may be a newer state, or null.
+  async #withValue(namespace, key, signal) {
+    if (key.bytes) return key;
+    const found = await this.get(namespace, key.name, { minVersion: key.version, signal });
+    if (!found) return null;
+    const { bytes, version, metadata, headers, expiration } = found;
+    const rest = { version, metadata, headers, expiration: expiration ?? undefined };
+    return { name: key.name, ...rest, size: bytes.length, ...textField(bytes), bytes };
+  }
+
+  async listPage(namespace, { linearizable, signal, ...options } = {}) {
+    const { prefix, delimiter, limit, cursor, values, preview } = options;
+    const query = { prefix, delimiter, limit, cursor, values, preview };
+    const page = await this.#json({ path: namespacePath(namespace), query, linearizable }, signal);
+    const keys = page.keys.map(withBytes);
+    return { keys, prefixes: page.prefixes ?? [], cursor: page.cursor ?? null };
+  }
+
+  async *list(namespace, { prefix, values, linearizable, signal } = {}) {
     let cursor = null;
     do {
-      const page = await this.listPage(namespace, { prefix, cursor, linearizable, signal });
-      yield* page.keys;
+      const page = await this.listPage(namespace, { prefix, cursor, values, linearizable, signal });
+      for (const key of page.keys) {
+        const whole = values ? await this.#withValue(namespace, key, signal) : key;
+        if (whole) yield whole;
+      }
       cursor = page.cursor;
     } while (cursor);
   }
@@ -299,7 +335,7 @@ export class Client {
       for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
         if (type === "end") throw new KvError(data.code, data.message, data);
         state.hasEvents = true;
-        if (type !== "heartbeat") group.push(eventOf(type, data));
+        if (type !== "heartbeat") group.push({ type, ...withBytes(data) });
         if (data.more) continue;
         const before = state.position;
         state.position = id ?? before;
@@ -392,8 +428,8 @@ export class Client {
     const token = typeof this.#token === "function" ? await this.#token() : this.#token;
     if (typeof token !== "string") throw new TypeError("the token must be a string");
     const isForUrl = token.startsWith("kvu_");
-    const parameters = present({ ...query, token: isForUrl && token }).map(([name, value]) =>
-      value === true ? name : `${name}=${encodeURIComponent(value)}`,
+    const parameters = present({ ...query, token: isForUrl && token }).flatMap(([name, value]) =>
+      [value].flat().map((one) => (one === true ? name : `${name}=${encodeURIComponent(one)}`)),
     );
     const fields = present({ ...headers, Authorization: !isForUrl && `Bearer ${token}` });
     // With "no-store", fetch adds a Cache-Control to the request, and the value would keep it.
@@ -633,7 +669,7 @@ class MirrorFile {
     try {
       const saved = JSON.parse(await this.#fs.readFile(this.path, "utf8"));
       if (saved.namespace !== this.namespace || saved.prefix !== this.prefix) return null;
-      const values = saved.keys.map((data) => [data.key, valueOf(eventOf("put", data))]);
+      const values = saved.keys.map((data) => [data.key, valueOf({ type: "put", ...withBytes(data) })]);
       this.isSaved = true;
       this.#savedAt = saved.current_at;
       return { values, currentAt: saved.current_at };
@@ -742,10 +778,10 @@ async function* serverSentEvents(body, timer) {
   }
 }
 
-function eventOf(type, { base64, value, ...data }) {
-  if (value === undefined) return { type, ...data };
-  if (!base64) return { type, ...data, value, bytes: bytesOf(value) };
-  return { type, ...data, bytes: Uint8Array.from(atob(value), (char) => char.charCodeAt(0)) };
+function withBytes({ base64, value, ...data }) {
+  if (value === undefined) return data;
+  if (!base64) return { ...data, value, bytes: bytesOf(value) };
+  return { ...data, bytes: Uint8Array.from(atob(value), (char) => char.charCodeAt(0)) };
 }
 
 function textField(bytes) {

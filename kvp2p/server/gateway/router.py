@@ -109,6 +109,7 @@ class Router:
             (Route.NAMESPACE, b"PUT", submit(writes.create), audit_log.CREATE_NAMESPACE),
             (Route.NAMESPACE, b"DELETE", submit(writes.remove), audit_log.DELETE_NAMESPACE),
             (Route.NAMESPACE, b"POST", submitter.atomic_handler(writes.atomic), PUT_KEY),
+            (Route.KEYS, b"GET HEAD", costly(partial(reads.read, reads.get_handler.many)), GET_KEY),
             (Route.PAST, b"GET HEAD", reads.read_past, LIST_KEYS),
             (Route.DELETED, b"GET HEAD", costly(partial(reads.read, deleted)), LIST_KEYS),
             (Route.WATCH, b"GET", watchers.watch, audit_log.WATCH_KEYS),

@@ -119,11 +119,13 @@ def page_of(
     cursor: str | None,
     now: Callable[[], float],
     delimiter: bytes = b"",
+    row_bytes_max: int | None = None,
 ) -> Page:
     """Return the next page: up to `limit` keys with the prefix, after the cursor.
 
     If a key has the `delimiter` after the prefix, its start up to there is listed once, in place of
     all keys with this start. `now` returns the current time in unix seconds, by which rows expire.
+    The page also ends when the rows of its keys have `row_bytes_max`.
     The transaction may return memoryviews instead of bytes. Raises RequestError
     `namespace_not_found` or `bad_cursor`.
     """
@@ -169,6 +171,8 @@ def page_of(
                 break
             keys.append(listed)
             last_listed = key
+            if row_bytes_max is not None and (row_bytes_max := row_bytes_max - len(row)) <= 0:
+                limit = 0
         else:
             return page(None)
 

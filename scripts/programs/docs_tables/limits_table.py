@@ -49,7 +49,8 @@ SECTIONS: Final = {
     },
     "One request": {
         "LIST_KEYS_MAX": "keys or versions on one page",
-        "BULK_GET_KEYS_MAX": "keys of a bulk get",
+        "LIST_VALUES_BYTES_MAX": "values on one page, or in a GET of many keys, without the last",
+        "BULK_GET_KEYS_MAX": "keys of a bulk get, or of a GET of many keys",
         "BULK_GET_BODY_BYTES_MAX": "the body of a bulk get",
         "BULK_GET_JSON_LEVELS_MAX": "levels of a value that a bulk get returns as JSON",
         "BULK_ITEMS_MAX": "keys of a bulk write or delete",

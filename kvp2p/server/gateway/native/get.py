@@ -8,18 +8,27 @@ The handlers raise RequestError and StoreError.
 
 from __future__ import annotations
 
+from binascii import hexlify
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from kvp2p.core.data.entry import is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import VERSION_ZERO
-from kvp2p.core.limits import LIST_KEYS_MAX, PENDING_VERSIONS_MAX
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId
+from kvp2p.core.limits import (
+    LIST_KEYS_MAX,
+    LIST_VALUES_BYTES_MAX,
+    PENDING_VERSIONS_MAX,
+)
 from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.server.gateway.current_view import READ, CurrentView
 from kvp2p.server.gateway.request.exchange import Exchange, Response, Route, ValueFormat
 from kvp2p.server.gateway.request.query import (
+    flag_of,
+    keys_of,
     limit_of,
     parse_query,
     prefix_of,
@@ -31,6 +40,8 @@ from kvp2p.server.gateway.response.responses import (
     json_response,
     keys_json,
     page_json,
+    row_members,
+    value_members,
 )
 from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.http.json_text import ascii_json
@@ -39,7 +50,9 @@ from kvp2p.server.http.value_headers import raw_lines, served_lines
 from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.store.reads.listing import page_of
 
-_LIST_PARAMETERS: Final = frozenset({b"prefix", b"limit", b"cursor", b"delimiter"})
+_LIST_PARAMETERS: Final = frozenset(
+    {b"prefix", b"limit", b"cursor", b"delimiter", b"values", b"preview"}
+)
 # the response to GET of a missing key, after the status line and the Date header
 _MISSING: Final = error_response("key_not_found", "the key does not exist")[len(HEADS[404]) :]
 NATIVE_FORMAT: Final = ValueFormat(
@@ -92,18 +105,50 @@ class GetHandler:
         self.view.require_keys(exchange.authorization, [prefix])
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
         limit = limit_of(query, LIST_KEYS_MAX)
-        if exchange.fields.is_linearizable():
-            # `Replica.list` is faster, but opens a transaction that `why_incomplete` has not seen.
-            transaction = self.view.open().transaction
-            page = page_of(transaction, namespace, prefix, limit, cursor, replica.now, delimiter)
+        preview = _preview_of(query)
+        has_values = flag_of(query, b"values") or preview is not None
+        if has_values or exchange.fields.is_linearizable():
+            # `Replica.list` is faster, but opens another transaction than the view has.
+            txn, now_s = self.view.open().transaction, replica.now()
+            size = LIST_VALUES_BYTES_MAX if has_values else None
+            page = page_of(txn, namespace, prefix, limit, cursor, lambda: now_s, delimiter, size)
         else:
             page = replica.list(namespace, prefix, limit, cursor, delimiter)
         end = b""
         if delimiter:
             prefixes = [one.decode("utf-8", "replace") for one in page.prefixes]
             end = b',"prefixes":' + ascii_json(prefixes)
-        body = page_json(page, keys_json(page, has_versions=True), end)
-        return self.values.document(exchange, json_response(body))
+        if has_values:
+            listed = self._with_values(namespace, (one.key for one in page.keys), preview)
+        else:
+            listed = keys_json(page, has_versions=True)
+        return self.values.document(exchange, json_response(page_json(page, listed, end)))
+
+    def many(self, exchange: Exchange) -> Response:
+        """Answer `?key=a&key=b`: those of the keys that exist, from one transaction."""
+        listed = self._with_values(self._namespace_of_many(exchange), exchange.keys, None)
+        return self.values.document(exchange, json_response(b'{"keys":%b}' % listed))
+
+    def _namespace_of_many(self, exchange: Exchange) -> NamespaceId:
+        self.view.token(exchange.authorization)
+        exchange.keys = keys_of(exchange.query)
+        return self.view.authorize(exchange.authorization, exchange.namespace, READ, exchange.keys)
+
+    def _with_values(
+        self, namespace: NamespaceId, keys: Iterable[bytes], preview: int | None
+    ) -> bytes:
+        """Return a JSON list of keys, with the values that are in their rows and fit [I9]."""
+        view, room, items = self.view.open(), LIST_VALUES_BYTES_MAX, []
+        for key in keys:
+            if (row := view.visible_row(namespace, key)) is None:
+                continue
+            members = row_members(row)
+            if is_value(row) and room > 0:
+                members += value_members(row[row_value_at(row) :], preview)
+                room -= len(row)
+            name, version = ascii_json(key.decode("utf-8", "replace")), hexlify(row_version(row))
+            items.append(b'{"name":%b,"version":"%b"%b}' % (name, version, members))
+        return b"[%b]" % b",".join(items)
 
     def namespaces(self, exchange: Exchange) -> Response:
         """Answer GET of /v1: the namespaces that the token may see, in the order of their ids."""
@@ -132,6 +177,11 @@ class GetHandler:
             stored = transaction.row(*row_key(self.view, exchange, READ))
             is_pending = stored is not None and shown_of(transaction, stored) is not stored
             return "it is still receiving a large value of this key" if is_pending else ""
+        if exchange.route is Route.KEYS:
+            namespace = self._namespace_of_many(exchange)
+            rows = filter(None, (transaction.row(namespace, key) for key in exchange.keys))
+            is_pending = any(shown_of(transaction, row) is not row for row in rows)
+            return "it is still receiving a large value of these keys" if is_pending else ""
         if exchange.route is not Route.NAMESPACE:
             return ""
         namespace = self.view.authorize(
@@ -143,3 +193,12 @@ class GetHandler:
             if is_listed or count == PENDING_VERSIONS_MAX:
                 return "it is still receiving a large value that the list may contain"
         return ""
+
+
+def _preview_of(query: dict[bytes, bytes]) -> int | None:
+    text = query.get(b"preview")
+    if text is None:
+        return None
+    if not (text.isdigit() and len(text) <= 9):
+        raise RequestError("bad_query", "preview must be a number of bytes, of up to 9 digits")
+    return int(text)

@@ -27,7 +27,7 @@ from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.tokens.url_tokens import UrlTokenClaims
 
 _PARAMETERS: Final = frozenset({b"url_token", b"prefix", b"expires_in"})
-_ROUTES: Final = frozenset({Route.KEY, Route.NAMESPACE, Route.WATCH, Route.FLAG_EVENTS})
+_ROUTES: Final = frozenset({Route.KEY, Route.KEYS, Route.NAMESPACE, Route.WATCH, Route.FLAG_EVENTS})
 
 
 def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:

@@ -15,7 +15,6 @@ Source: WHATWG, *HTML Standard*, section 9.2, "Server-sent events".
 
 from __future__ import annotations
 
-import base64
 import json
 from binascii import hexlify
 from collections import Counter
@@ -54,7 +53,7 @@ from kvp2p.server.gateway.response.event_stream import (
     retry_line,
     stream_head,
 )
-from kvp2p.server.gateway.response.responses import row_members
+from kvp2p.server.gateway.response.responses import row_members, value_members
 from kvp2p.server.tokens.shares import NO_TOKEN
 from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.tokens.token_limits import TokenRules
@@ -533,13 +532,6 @@ def _data(event: Event, has_values: bool, more: bytes) -> bytes:
         return _DATA_WITHOUT_KEY[event.kind]
     members = row_members(event.row) if event.row else b""
     if has_values and (value := event.small_value) is not None:
-        members += _value_members(value)
+        members += value_members(value)
     key = json.dumps(event.key.decode("utf-8", "replace")).encode("ascii")
     return b'{"key":%b,"version":"%b"%b%b}' % (key, hexlify(event.version), members, more)
-
-
-def _value_members(value: bytes) -> bytes:
-    try:
-        return b',"value":%b' % json.dumps(value.decode("utf-8")).encode("ascii")
-    except UnicodeDecodeError:
-        return b',"value":"%b","base64":true' % base64.b64encode(value)

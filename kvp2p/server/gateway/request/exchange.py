@@ -39,6 +39,7 @@ class Route(Enum):
     HISTORY = auto()  # a key with `?history`
     VERSION = auto()  # a key with `?version=`
     NAMESPACE = auto()
+    KEYS = auto()  # a namespace with `?key=`
     PAST = auto()  # a namespace with `?at=`
     DELETED = auto()  # a namespace with `?deleted`
     WATCH = auto()  # a namespace with `?watch`

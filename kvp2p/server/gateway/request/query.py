@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import KEY_BYTES_MAX, LIST_KEYS_MAX
-from kvp2p.server.http.path_decoding import percent_decode
+from kvp2p.core.limits import BULK_GET_KEYS_MAX, KEY_BYTES_MAX, LIST_KEYS_MAX
+from kvp2p.server.http.path_decoding import percent_decode, require_key
 
 
 def parse_query(raw: bytes | None, names: frozenset[bytes] | None = None) -> dict[bytes, bytes]:
@@ -24,6 +24,16 @@ def parse_query(raw: bytes | None, names: frozenset[bytes] | None = None) -> dic
             raise RequestError("bad_query", f"{fault} query parameter {shown!r}")
         result[name] = percent_decode(raw_value, "bad_query", "query")
     return result
+
+
+def keys_of(raw: bytes | None) -> list[bytes]:
+    """Return the keys of a query that has only the parameter `key`, each once and in its order."""
+    parts = [part for part in (raw or b"").split(b"&") if part]
+    if len(parts) > BULK_GET_KEYS_MAX:
+        message = f"the query names {len(parts)} keys; the limit is {BULK_GET_KEYS_MAX}"
+        raise RequestError("bad_query", message, BULK_GET_KEYS_MAX)
+    names = frozenset({b"key"})
+    return list(dict.fromkeys(require_key(parse_query(part, names)[b"key"]) for part in parts))
 
 
 def prefix_of(query: dict[bytes, bytes]) -> bytes:

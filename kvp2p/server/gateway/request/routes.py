@@ -39,6 +39,7 @@ _NAMESPACE_ROUTES: Final = {
     b"url_token": Route.URL_TOKEN,
     b"at": Route.PAST,
     b"deleted": Route.DELETED,
+    b"key": Route.KEYS,
 }
 # Everything after `values/` is the key, because some SDKs do not escape its slashes.
 _REST: Final = re.compile(

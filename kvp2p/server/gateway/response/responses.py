@@ -9,6 +9,8 @@ Source: RFC 9110 (2022) for `Allow`, `Date`, `Retry-After` and `WWW-Authenticate
 
 from __future__ import annotations
 
+import base64
+import codecs
 import json
 import re
 from binascii import hexlify
@@ -211,3 +213,13 @@ def row_members(row: bytes) -> bytes:
     if expires_at := row_expires_at(row):
         members += b',"expiration":%d' % expires_at
     return members
+
+
+def value_members(value: bytes, bytes_max: int | None = None) -> bytes:
+    """Return the JSON members for a value, or for its start. A text is cut between characters."""
+    start = value[:bytes_max]
+    try:
+        text, _ = codecs.utf_8_decode(start, "strict", len(start) == len(value))
+    except UnicodeDecodeError:
+        return b',"value":"%b","base64":true' % base64.b64encode(start)
+    return b',"value":%b' % json.dumps(text).encode("ascii")
