@@ -11,6 +11,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.server.api.cloudflare.tokens import (
     ACCOUNT_RESOURCE,
     ADMIN_GROUP,
+    METRICS_GROUP,
     NAMESPACE_RESOURCE,
     READ_GROUP,
     WRITE_GROUP,
@@ -45,7 +46,12 @@ async def test_permission_groups_permit_reading_writing_or_administration(
         rest.put(b"k", b"v")
         whole = ACCOUNT_RESOURCE + rest.account.hex()
         groups = await rest.result("GET", f"{USER_TOKENS}/permission_groups")
-        assert {one["id"] for one in groups} == {READ_GROUP, WRITE_GROUP, ADMIN_GROUP}
+        assert {one["id"] for one in groups} == {
+            READ_GROUP,
+            WRITE_GROUP,
+            ADMIN_GROUP,
+            METRICS_GROUP,
+        }
         for group, allowed in (
             (READ_GROUP, (200, 403, 403)),
             (WRITE_GROUP, (200, 200, 403)),
