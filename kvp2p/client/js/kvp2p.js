@@ -669,7 +669,7 @@ class MirrorFile {
     try {
       const saved = JSON.parse(await this.#fs.readFile(this.path, "utf8"));
       if (saved.namespace !== this.namespace || saved.prefix !== this.prefix) return null;
-      const values = saved.keys.map((data) => [data.key, valueOf({ type: "put", ...withBytes(data) })]);
+      const values = saved.keys.map((data) => [data.key, valueOf(withBytes(data))]);
       this.isSaved = true;
       this.#savedAt = saved.current_at;
       return { values, currentAt: saved.current_at };
