@@ -36,7 +36,7 @@ MAY_NOT_IMPORT = {
     "server/api": ("server.gateway", "server.node"),
     "server/node": ("server.gateway", "server.api"),
 }
-MODULES_MAX = 333
+MODULES_MAX = 335
 
 # The core has no clock, no randomness, no I/O and no logging. So it must not import these modules.
 NOT_IN_CORE = {

@@ -5,45 +5,7 @@ Keeps true: while the node process is down, this process still serves all docume
 from the store. Requests for other documents get 503.
 In and out: Starlette's requests in, responses out. `NodeClient` connects to the node, and `Replica`
 reads the store.
-
-    path                                      permission  response
-    GET    /, /console/...                    none        the console; see `console_files.py`
-    GET    /kvp2p.js                          none        the client for browsers
-    GET    /metrics                           metrics     the metrics of all processes of this node
-    GET    /admin/v1/status                   admin       the node's status, and all namespaces
-    GET    /admin/v1/cluster                  admin       the status of all nodes, also in words
-    GET    /admin/v1/traffic                  admin       reads and writes of the last hour
-    GET    /admin/v1/self                     any         the token, and what it may see and do
-    any    /admin/v1/nodes/{node_id}/...      admin       sends a request on to another node
-    GET    /admin/v1/members                  admin       the members that this node knows
-    DELETE /admin/v1/members/{node_id}        admin       removes a member
-    GET    /admin/v1/edges                    admin       the edges, with their last reports
-    PUT    /admin/v1/edges/{edge}             admin       changes an edge; DELETE removes it
-    POST   /admin/v1/rewind-edges             admin       lets edges drop writes of an old epoch
-    POST   /admin/v1/adopt-edges              admin       lets edges follow a restored cluster
-    GET    /admin/v1/leader                   admin       the last leader that the node knows
-    POST   /admin/v1/leader/move              admin       hands over; only the leader does it
-    POST   /admin/v1/leader/force             admin       makes this node lead without a majority
-    POST   /admin/v1/leader/rejoin            admin       changes this node to the epoch of a peer
-    GET    /admin/v1/leader/journal           admin       rows that this node lost with an epoch
-    POST   /admin/v1/leader/journal/merge     admin       writes the oldest of them again
-    POST   /admin/v1/leader/journal/forget    admin       removes rows from the journal
-    GET    /admin/v1/settings                 admin       settings of the cluster; PUT changes them
-    GET    /admin/v1/accounts                 admin       all accounts; POST creates one
-    PUT    /admin/v1/accounts/{id}/quota      admin       changes the quota of an account
-    GET    /admin/v1/deleted-namespaces       admin       the namespaces that can be undeleted
-    POST   /admin/v1/namespaces/{id}/undelete admin       brings a deleted namespace back
-    DELETE /admin/v1/namespaces/{id}          admin       deletes a namespace forever
-    GET    /admin/v1/tokens                   admin       all tokens; POST creates one
-    DELETE /admin/v1/tokens/{token_id}        admin       revokes a token
-    POST   /admin/v1/join-tokens              admin       creates a join token
-    GET    /admin/v1/authority                admin       the certificates that clients must trust
-    POST   /admin/v1/authority/rotate         admin       replaces the certificate authority
-    PUT    /admin/v1/archive                  admin       starts the archive; DELETE stops it
-    GET    /admin/v1/bucket                   admin       the state of the bucket; PUT sets it
-    PUT    /admin/v1/namespaces/{id}/storage  admin       moves values to the bucket, or back
-    PUT    /admin/v1/namespaces/{id}/flags    admin       makes it a namespace of flags, or not
-    any    /client/v4/...                     varies      see `cloudflare/route_table.py`
+`openapi/document.py` describes the routes, and `cloudflare/route_table.py` has those of Cloudflare.
 """
 
 from __future__ import annotations
@@ -146,6 +108,7 @@ class Api:
             route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, SHOW_CLUSTER)),
             route(CONSOLE_PATH + "{name:path}", GET=(console_files.console, SHOW_CLUSTER)),
             route("/kvp2p.js", GET=(console_files.client, None)),
+            route("/openapi.json", GET=(console_files.openapi, None)),
             route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
             route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
             route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),

@@ -1,4 +1,4 @@
-"""Serves the files of the console, and the client for browsers.
+"""Serves the files of the console, the client for browsers, and the OpenAPI document.
 
 Decides: the content security policy.
 Keeps true: only files of a fixed list are served, so no path of a request reaches the file system.
@@ -61,6 +61,14 @@ async def client(request: Request) -> Response:  # async is required by Endpoint
     """Return the client for browsers. Pages of all origins may import it."""
     headers = {"Access-Control-Allow-Origin": "*"}
     return _file_response(request, _client_file(), _TYPES[".js"], headers)
+
+
+async def openapi(request: Request) -> Response:  # async is required by Endpoints
+    """Return the OpenAPI document. Pages of all origins may read it."""
+    from kvp2p.server.api.openapi.document import openapi_json  # most nodes never need it
+
+    headers = {"Access-Control-Allow-Origin": "*"}
+    return _file_response(request, openapi_json(), "application/json", headers)
 
 
 @cache

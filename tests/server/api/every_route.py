@@ -62,7 +62,7 @@ class Example:
     @property
     def body(self) -> bytes:
         """A valid body for reads. Other requests get one that changes nothing but a value."""
-        if self.method in {"GET", "HEAD", "OPTIONS"}:
+        if self.method in {"GET", "HEAD", "OPTIONS"} or "?url_token" in self.target:
             return b""
         return json.dumps({"keys": [KEY]}).encode()
 

@@ -25,7 +25,7 @@ NOW_NS = 5 * SECOND_NS
 RATE = 1_000
 # These routes need no token, so they check none. A new route must not be added without a reason.
 PUBLIC = ("/healthz", "/readyz")
-FILES = ("/", "/console", "/console/{name:path}", "/kvp2p.js")
+FILES = ("/", "/console", "/console/{name:path}", "/kvp2p.js", "/openapi.json")
 REVOCATION = Example("DELETE", "/admin/v1/tokens/0123456789abcdef")
 
 

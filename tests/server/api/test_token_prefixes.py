@@ -21,6 +21,7 @@ TOKENS = "/admin/v1/tokens"
 # The ends of the paths that show no key, and that every token may read.
 FOR_ALL = (
     *("/healthz", "/readyz", "/console/{name:path}", "/kvp2p.js", "/self", "/verify"),
+    "/openapi.json",
     *("/permission_groups", "/v4/accounts", "/accounts/{account}", "/memberships", "/user"),
 )
 ABOUT_NAMESPACES = ("/v1", "/namespaces", "/namespaces/{namespace}")
@@ -137,6 +138,27 @@ async def test_no_cursor_delimiter_or_url_token_leads_out_of_the_prefix(
         in_url = (await client.post("/v1/words?url_token&prefix=own/a/")).json()["token"]
         for name, status in (("own/a/k", 200), ("own/k", 403), ("b-secret/k", 403)):
             assert (await client.get(f"/v1/words/{name}?token={in_url}")).status_code == status
+
+
+async def test_many_keys_deleted_keys_and_counters_stay_within_the_prefix(
+    short_tmp_path: Path,
+) -> None:
+    async with serving_rest(short_tmp_path) as rest:
+        client, token = rest.client, await new_token(rest, "read", "write", prefixes=["own/"])
+        for key in ("b-secret", "own/old", "z-secret"):
+            rest.put(key.encode(), b"1")
+            await client.delete(f"/v1/words/{key}")
+        client.headers["Authorization"] = f"Bearer {token}"
+        deleted = f"/v1/words?deleted&prefix=own/&cursor={encode_cursor(NAMESPACE, b'a')}"
+        assert [one["name"] for one in (await client.get(deleted)).json()["keys"]] == ["own/old"]
+        in_url = "&token=" + (await client.post("/v1/words?url_token&prefix=own/")).json()["token"]
+        assert (await client.get(deleted + in_url)).status_code == 403
+        for key, status in (("own/n", 200), ("other", 403)):
+            write = [{"op": "increment", "key": key}]
+            assert (await client.post("/v1/words", json=write)).status_code == status
+            for query in (f"key=own/k&key={key}", f"values&prefix={key}"):
+                for end in ("", in_url):
+                    assert (await client.get(f"/v1/words?{query}{end}")).status_code == status
 
 
 async def test_invalid_prefixes_create_no_token(short_tmp_path: Path) -> None:

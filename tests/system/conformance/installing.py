@@ -28,6 +28,7 @@ NPM = "npm"
 AXE = "axe"  # checks the accessibility of the console
 STORES = "stores"  # Consul and etcd, whose dumps `kvp2p import` reads
 SEAWEEDFS = "seaweedfs"  # an S3 server
+SCHEMATHESIS = "schemathesis"  # tests a node against its /openapi.json
 CONDA_FILES = {STORES: "conda-stores.txt", SEAWEEDFS: "conda-seaweedfs.txt"}
 SSE_NPM, SSE_PYTHON = "sse-npm", "sse-python"  # libraries that read server-sent events
 OPENFEATURE_NPM, OPENFEATURE_PYTHON = "openfeature-npm", "openfeature-python"
@@ -46,6 +47,7 @@ REQUIREMENTS = {
     **SDKS,
     SSE_PYTHON: "requirements-sse-python.txt",
     OPENFEATURE_PYTHON: "requirements-openfeature-python.txt",
+    SCHEMATHESIS: "requirements-schemathesis.txt",
 }
 
 

@@ -92,9 +92,9 @@ class EdgeCluster:
     `token` may read and write all namespaces, but is no admin token.
     """
 
-    def __init__(self, directory: Path, stack: ExitStack) -> None:
+    def __init__(self, directory: Path, stack: ExitStack, settings: Mapping[str, object]) -> None:
         self._directory, self._stack = directory, stack
-        created = create_cluster(directory / "n1", "n1", {**_ports(), "gateways": 1})
+        created = create_cluster(directory / "n1", "n1", {**_ports(), "gateways": 1, **settings})
         self.account = created.account_id.hex()
         self.member = Served(created.directory, created.admin_token)
         stack.callback(self.member.stop)
@@ -162,6 +162,8 @@ def _ports() -> dict[str, object]:
 
 
 @contextmanager
-def edge_cluster(directory: Path) -> Iterator[EdgeCluster]:
+def edge_cluster(
+    directory: Path, settings: Mapping[str, object] | None = None
+) -> Iterator[EdgeCluster]:
     with ExitStack() as stack:
-        yield EdgeCluster(directory, stack)
+        yield EdgeCluster(directory, stack, settings or {})

@@ -180,6 +180,12 @@ def test_redirects_stay_under_the_path(site: Site) -> None:
             assert (page.status_code, str(page.url)) == (200, f"{site.url}/console/")
 
 
+def test_openapi_document_leads_to_the_path(site: Site) -> None:
+    with site.http() as http:
+        answer = http.get(f"{site.url}/openapi.json")
+    assert [answer.url.join(one["url"]) for one in answer.json()["servers"]] == [f"{site.url}/"]
+
+
 def test_watch_with_a_url_token_gets_each_event_at_once(site: Site, kv: Client, space: str) -> None:
     token = kv.url_token(space, "flags/").token
     with site.http() as http:

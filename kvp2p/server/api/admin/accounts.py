@@ -60,7 +60,7 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 
 # The fields of a quota, and their greatest values.
-_QUOTAS: Final = {
+QUOTAS: Final = {
     "bytes": QUOTA_MAX,
     "keys": QUOTA_MAX,
     "tokens": TOKENS_MAX - TOKENS_RESERVED,
@@ -126,16 +126,16 @@ class AdminAccounts:
 
 def _parse_quota(fields: Mapping[str, object], quota: Quota) -> Quota:
     """Return a quota with the changes of a request. null restores the default of a field."""
-    unknown = sorted(set(fields) - set(_QUOTAS))
+    unknown = sorted(set(fields) - set(QUOTAS))
     if unknown or not fields:
         wrong = f"unknown field {unknown[0][:80]!r}" if unknown else "the request has no field"
-        raise RequestError("bad_request", f"{wrong}; a quota has {', '.join(_QUOTAS)}")
+        raise RequestError("bad_request", f"{wrong}; a quota has {', '.join(QUOTAS)}")
     for name, value in fields.items():
-        if value is not None and (type(value) is not int or not 0 <= value <= _QUOTAS[name]):
+        if value is not None and (type(value) is not int or not 0 <= value <= QUOTAS[name]):
             raise RequestError(
                 "bad_request",
-                f"{name} must be a whole number from 0 to {_QUOTAS[name]}, or null for the default",
-                _QUOTAS[name],
+                f"{name} must be a whole number from 0 to {QUOTAS[name]}, or null for the default",
+                QUOTAS[name],
             )
         given = getattr(DEFAULT_QUOTA, name) if value is None else value
         quota = structs.replace(quota, **{name: given})
@@ -147,7 +147,7 @@ def account_info(view: View, account: Account) -> AccountInfo:
     usage, quota = view.transaction.usage(account.account), structs.asdict(account.quota)
     if account.account == view.transaction.identity.account:
         quota["tokens"] = None
-    used = {name: getattr(usage, name) for name in _QUOTAS}
+    used = {name: getattr(usage, name) for name in QUOTAS}
     return AccountInfo(id=account.account.hex(), name=account.name, usage=used, quota=quota)
 
 

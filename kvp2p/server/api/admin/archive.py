@@ -51,7 +51,9 @@ _Retention = Annotated[
 ]
 
 
-class _ArchiveRequest(Struct, forbid_unknown_fields=True):
+class ArchiveRequest(Struct, forbid_unknown_fields=True):
+    """The body of a request that starts the archive."""
+
     url: str
     key: Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}\Z")]
     retention_s: _Retention | None = None
@@ -90,7 +92,7 @@ class AdminArchive:
             return archive_put(archive, row_version(row) if row and is_value(row) else None)
 
         try:
-            asked = msgspec.convert(await read_object(request), _ArchiveRequest)
+            asked = msgspec.convert(await read_object(request), ArchiveRequest)
             url, key = checked_url(asked.url), bytes.fromhex(asked.key)
             guarded(request).subject = url
             with self._permissions.replica.view() as view:

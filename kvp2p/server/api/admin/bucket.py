@@ -61,12 +61,16 @@ _Threshold = Annotated[int, Meta(ge=BUCKET_THRESHOLD_BYTES_MIN, le=BUCKET_THRESH
 _T = TypeVar("_T")
 
 
-class _BucketRequest(Struct, forbid_unknown_fields=True):
+class BucketRequest(Struct, forbid_unknown_fields=True):
+    """The body of a request that sets the bucket."""
+
     url: str
     keep_s: _Keep | None = None
 
 
-class _StorageRequest(Struct, forbid_unknown_fields=True):
+class StorageRequest(Struct, forbid_unknown_fields=True):
+    """The body of a request that moves the values of a namespace."""
+
     storage: Literal["local", "bucket"]
     threshold_bytes: _Threshold | None = None
 
@@ -93,7 +97,7 @@ class AdminBucket:
         from kvp2p.server.bucket.object_store import checked_url
 
         self._permissions.require(request, Permission.ADMIN)
-        asked = await _read(request, _BucketRequest, "settings of a bucket")
+        asked = await _read(request, BucketRequest, "settings of a bucket")
         await self._node.read_index()
         with self._replica.view() as view:
             probed = bucket_of(view.transaction) or BucketRow("")
@@ -125,7 +129,7 @@ class AdminBucket:
         text = request.path_params["namespace_id"]
         namespace = NamespaceId(parse_hex(text, ID_BYTES, "namespace id"))
         guarded(request).namespace = namespace.hex()
-        asked = await _read(request, _StorageRequest, "storage of a namespace")
+        asked = await _read(request, StorageRequest, "storage of a namespace")
         guarded(request).subject = asked.storage
 
         def used(txn: ReadTransaction) -> Put:
@@ -170,7 +174,7 @@ def _namespace(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredName
 
 
 def _with_storage(
-    txn: ReadTransaction, found: StoredNamespace, asked: _StorageRequest
+    txn: ReadTransaction, found: StoredNamespace, asked: StorageRequest
 ) -> StoredNamespace:
     """Return a namespace that moves its values, even if its storage stays the same."""
     if found.has_flags and asked.storage != "local":

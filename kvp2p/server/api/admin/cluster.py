@@ -45,7 +45,7 @@ from kvp2p.store.reads.replica import View
 
 _REPLACE_AFTER_S_MAX: Final = 365 * 86_400  # guess: a year is longer than any useful setting
 # The settings in seconds, with their least and their greatest values.
-_SECONDS: Final = {
+SETTINGS_IN_SECONDS: Final = {
     "replace_after_s": (1, _REPLACE_AFTER_S_MAX),
     "keep_deleted_s": (0, KEEP_DELETED_S_MAX),
 }
@@ -99,6 +99,9 @@ class AdminCluster:
     async def rejoin(self, request: Request) -> Response:
         """Change this node to the epoch of a peer. The journal keeps the rows that it loses."""
         peer = await self._named_node(request)
+        with self._permissions.replica.view() as view:
+            if peer == view.transaction.identity.node:
+                raise RequestError("bad_request", "a node cannot rejoin itself; name a peer")
         return await self._admin_command(request, lambda number: LocalRejoin(number, peer))
 
     async def _named_node(self, request: Request) -> NodeId:
@@ -177,7 +180,7 @@ def parse_settings(
     fields: Mapping[str, object], settings: ClusterSettings, members: set[NodeId]
 ) -> ClusterSettings:
     """Return the settings with the changes of a request. Raises RequestError for a wrong field."""
-    names = ("acknowledge", "voters", *_SECONDS)
+    names = ("acknowledge", "voters", *SETTINGS_IN_SECONDS)
     unknown = sorted(set(fields) - set(names))
     if unknown or not fields:
         wrong = f"unknown setting {unknown[0][:80]!r}" if unknown else "the request has no setting"
@@ -199,7 +202,7 @@ def parse_settings(
 
 
 def _parse_seconds(fields: Mapping[str, object], name: str, present: int) -> int:
-    seconds, (least, most) = fields.get(name, present), _SECONDS[name]
+    seconds, (least, most) = fields.get(name, present), SETTINGS_IN_SECONDS[name]
     if type(seconds) is not int or not least <= seconds <= most:
         raise RequestError("bad_request", f"{name} must be a whole number from {least} to {most}")
     return seconds

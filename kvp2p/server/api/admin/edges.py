@@ -86,7 +86,9 @@ class _MemberContacts(NamedTuple):
     contacts: ContactPage | None
 
 
-class _EdgeChange(Struct, forbid_unknown_fields=True):
+class EdgeChangeRequest(Struct, forbid_unknown_fields=True):
+    """The body of a request that changes an edge."""
+
     namespaces: Patterns | UnsetType = UNSET
     writable: bool | UnsetType = UNSET
     forget_after_s: Annotated[int, Meta(ge=0, le=EDGE_JOIN_TOKEN_SECONDS_MAX)] | UnsetType = UNSET
@@ -434,7 +436,7 @@ def _parse_change(fields: Mapping[str, object]) -> dict[str, object]:
         f"forget_after_s (0 for never, or at least {EDGE_FORGET_SECONDS_MIN})"
     )
     try:
-        change = msgspec.convert(fields, _EdgeChange)
+        change = msgspec.convert(fields, EdgeChangeRequest)
     except ValueError as error:
         raise RequestError("bad_request", f"{str(error)[:200]}; {advice}") from error
     if not fields:

@@ -53,7 +53,7 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 _ID_DIGITS: Final = 16  # the id of a join token is the start of its hash
 
 
-class _Wanted(Struct, forbid_unknown_fields=True):
+class JoinTokenRequest(Struct, forbid_unknown_fields=True):
     """The body of a request that creates a join token."""
 
     uses: int = 1
@@ -167,12 +167,12 @@ def _usable(txn: ReadTransaction, fingerprint: bytes) -> Iterator[JoinTokenInfo]
             )
 
 
-def _parse(body: bytes) -> _Wanted:
+def _parse(body: bytes) -> JoinTokenRequest:
     """Return the fields of a request. Raises RequestError if one is invalid."""
     try:
-        wanted = convert(parse_object(body) if body else {}, _Wanted)
+        wanted = convert(parse_object(body) if body else {}, JoinTokenRequest)
     except (ValidationError, UnicodeError) as error:
-        fields = ", ".join(_Wanted.__struct_fields__)
+        fields = ", ".join(JoinTokenRequest.__struct_fields__)
         message = f"invalid body: {str(error)[:200]}; the fields are {fields}"
         raise RequestError("bad_request", message) from error
     if not wanted.edge:

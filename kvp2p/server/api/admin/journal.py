@@ -328,7 +328,7 @@ class JournalRoutes:
         fields = await read_object(request)
         self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
         includes_old, skipped = fields.get("include_old", False), fields.get("skip", [])
-        if not isinstance(skipped, list):
+        if not isinstance(skipped, list) or not all(isinstance(one, str) for one in skipped):
             raise RequestError("bad_request", "skip must be a list of the ids of rows")
         if not isinstance(includes_old, bool):
             raise RequestError("bad_request", "include_old must be true or false")

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from kvp2p import AsyncClient
 
 # The requests below /admin/v1 that only one particular node can answer.
-_RELAYED: Final = re.compile(
+RELAYED: Final = re.compile(
     r"GET (status|members|traffic|leader/journal)|DELETE members/\w+"
     r"|POST leader/(move|force|rejoin|journal/merge|journal/forget)",
     re.ASCII,
@@ -82,7 +82,7 @@ class OwnNodeMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope.get("path", "").startswith(self._prefix):
             route = scope["path"].removeprefix(self._prefix)
-            if _RELAYED.fullmatch(f"{scope['method']} {route}"):
+            if RELAYED.fullmatch(f"{scope['method']} {route}"):
                 scope["path"] = f"/admin/v1/{route}"
                 scope["raw_path"] = scope["path"].encode()
         await self._app(scope, receive, send)
@@ -198,7 +198,7 @@ class AdminNodes:
         """Send a request on to the member whose id is in the path, and return its response."""
         _, others = self._members(request)
         node_id, route = request.path_params["node_id"], request.path_params["route"]
-        if not _RELAYED.fullmatch(f"{request.method} {route}"):
+        if not RELAYED.fullmatch(f"{request.method} {route}"):
             raise RequestError(
                 "route_not_found",
                 "only these requests are sent on to a node: GET status, members, traffic and "

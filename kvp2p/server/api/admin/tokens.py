@@ -73,7 +73,7 @@ _FIELDS: Final = frozenset(
 )
 # The limit for `expires_at`, in unix seconds. Up to this limit, clients that parse JSON numbers as
 # floating-point numbers read the exact value.
-_EXPIRES_AT_MAX: Final = 1 << 40
+TOKEN_EXPIRES_AT_MAX: Final = 1 << 40
 _REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
 
 
@@ -394,7 +394,7 @@ def _parse_rate(fields: Mapping[str, object], name: str, rate_max: int) -> int:
 def _parse_expires_at(value: object) -> int:
     if value is None:
         return 0
-    if type(value) is not int or not time.time() < value < _EXPIRES_AT_MAX:
+    if type(value) is not int or not time.time() < value < TOKEN_EXPIRES_AT_MAX:
         raise RequestError(
             "bad_request", "expires_at must be a time in the future, in unix seconds"
         )

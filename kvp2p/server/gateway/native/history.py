@@ -126,6 +126,7 @@ class HistoryHandler:
     def _page(self, exchange: Exchange) -> _Page:
         row_key, may_write = self.check(exchange)
         query = parse_query(exchange.query, _PARAMETERS)
+        flag_of(query, b"history")  # rejects an invalid value
         limit = limit_of(query, HISTORY_PAGE_DEFAULT)
         newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else LAST_POSITION
         if newest is None:
@@ -188,6 +189,7 @@ class HistoryHandler:
         query, txn = parse_query(exchange.query, _DELETED_PARAMETERS), view.open().transaction
         prefix, limit = prefix_of(query), limit_of(query, LIST_KEYS_MAX)
         view.require_keys(authorization, [prefix])
+        flag_of(query, b"deleted")  # rejects an invalid value
         exchange.fields.require_local("a list of deleted keys")
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace")
         after = decode_cursor(namespace, cursor) if cursor else None

@@ -18,6 +18,7 @@ from kvp2p.core.limits import (
 from kvp2p.server.gateway.current_view import READ, CurrentView
 from kvp2p.server.gateway.request.exchange import Exchange, Route
 from kvp2p.server.gateway.request.query import (
+    flag_of,
     parse_query,
     prefix_of,
 )
@@ -35,6 +36,11 @@ def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
     parent = view.token(exchange.authorization)
     namespace = view.authorize(exchange.authorization, exchange.namespace, READ, KEYS_LATER)
     query = parse_query(exchange.query, _PARAMETERS)
+    flag_of(query, b"url_token")  # rejects an invalid value
+    if exchange.body_bytes:  # it may have a prefix, or an atomic write
+        raise RequestError(
+            "bad_request", "this request takes no body; send prefix and expires_in in the query"
+        )
     view.require_keys(exchange.authorization, [prefix_of(query)])
     text = query.get(b"expires_in", b"%d" % URL_TOKEN_SECONDS_DEFAULT)
     seconds = int(text) if text.isdigit() and len(text) <= 9 else 0

@@ -207,6 +207,7 @@ class Watchers:
         self._view.token(authorization)
         namespace = self._view.authorize(authorization, exchange.namespace, READ, KEYS_LATER)
         query = parse_query(exchange.query, _PARAMETERS)
+        flag_of(query, b"watch")  # rejects an invalid value
         self._view.require_keys(authorization, [prefix_of(query)])
         # An EventSource reconnects with its first URL and the header, and its polyfills add
         # `lastEventId` instead. So these are newer than `after`.

@@ -30,7 +30,7 @@ _FIXED: Final = {
     b"/healthz": Route.HEALTH,
     b"/readyz": Route.READINESS,
     b"/v1": Route.NAMESPACES,
-    **dict.fromkeys((b"/", b"/console", b"/kvp2p.js", b"/metrics"), Route.ADMIN),
+    **dict.fromkeys((b"/", b"/console", b"/kvp2p.js", b"/metrics", b"/openapi.json"), Route.ADMIN),
 }
 # Query parameters that select another route.
 _KEY_ROUTES: Final = {b"history": Route.HISTORY, b"version": Route.VERSION}
@@ -41,6 +41,10 @@ _NAMESPACE_ROUTES: Final = {
     b"deleted": Route.DELETED,
     b"key": Route.KEYS,
 }
+# Generated clients may send these. They are the same as no parameter.
+_SWITCHED_OFF: Final = frozenset(
+    {b"history=false", b"watch=false", b"deleted=false", b"url_token=false"}
+)
 # Everything after `values/` is the key, because some SDKs do not escape its slashes.
 _REST: Final = re.compile(
     rb"/client/v4/accounts/([^/]*+)/(?:storage/kv|workers)/namespaces/([^/]*+)/"
@@ -129,10 +133,10 @@ def _path_of(target: bytes) -> bytes:
 
 def _read_native_query(exchange: Exchange, query: bytes, routes: dict[bytes, Route]) -> None:
     """Set the query of a request, the route that it selects, and the URL token in it."""
-    parts = query.split(b"&")
+    parts = [one for one in query.split(b"&") if one.lower() not in _SWITCHED_OFF]
     names = (part.partition(b"=")[0] for part in parts)
     exchange.route = next((routes[name] for name in names if name in routes), exchange.route)
-    exchange.query = query
+    exchange.query = b"&".join(parts) if parts else None
     if exchange.route is Route.URL_TOKEN:
         exchange.is_write = False  # a POST, but nothing is stored
     if token := next((part for part in parts if part.startswith(b"token=")), None):

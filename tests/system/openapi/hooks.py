@@ -1,0 +1,133 @@
+"""What schemathesis must know about a node. This runs in its environment, in a temporary folder.
+
+Keeps true: the only URLs that the node gets are in this folder. It sends requests on only to
+members, and the cluster has no second one.
+In and out: `real.json` has things that exist. `served.txt` gets the requests that have succeeded.
+"""
+
+import json
+import re
+from collections import Counter
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+REAL = json.loads(Path("real.json").read_text())
+# Correct refusals of requests that the schema allows, as parts of the error.
+REFUSALS = (
+    # They depend on the data, the clock or the cluster.
+    "precondition_failed|history_too_short|the value would expire|in the future|no account has",
+    "is the leader|not a member|rejoin itself|present epoch|the epoch is|was not restored",
+    "range_not_satisfiable|bad_archive|first account has no quota",
+    "not_a_counter|bad_flag|cannot be in the bucket",
+    # Only the node can make a cursor or a position.
+    "bad_cursor|bad_position",
+    # One parameter or field limits another.
+    "unknown query parameter|no query parameters|KV-Wait|cannot be linearizable",
+    "not both|without if_exists|the same key|only for (edges|members)|only the storage|base64",
+    "(uses|expires_in|forget_after_s|number of namespaces).* must be from|limited to prefixes",
+    # JSON Schema counts characters, and not bytes.
+    "_too_long|_too_large|bytes of UTF-8|bytes with their names",
+    # Rules for texts and numbers that generators of clients could not use.
+    "printable|bad_metadata|invalid address range|must not (be|look)|be odd|is too short",
+)
+# Correct answers of 503: a retry may succeed when the named version or peer has appeared.
+UNAVAILABLE = "did not reach KV-Min-Version|this node cannot reach [0-9a-f]{32}"
+_calls: Counter[str] = Counter()
+
+
+def before_load_schema(_context: Any, raw_schema: Any) -> None:
+    """Clients must accept new fields. But here, each field that the document lacks is a finding."""
+    for name, schema in raw_schema["components"]["schemas"].items():
+        if "properties" in schema and not name.endswith("Request"):
+            schema["additionalProperties"] = False
+    # No value of this test is stored as JSON, so each such response must be a history.
+    key = raw_schema["paths"]["/v1/{namespace}/{key}"]
+    del key["put"]["requestBody"]["content"]["*/*"]
+    key["get"]["responses"]["200"]["content"]["application/json"]["schema"]["anyOf"].remove({})
+    _split_forms(raw_schema["paths"])
+
+
+def _split_forms(paths: Any) -> None:
+    """Make an operation of each form. Otherwise most requests would mix forms, and get 400."""
+    for line, forms in REAL["forms"].items():
+        method, path = line.lower().split()
+        merged = paths[path][method]
+        for selector, names in forms.items():
+            wanted = {selector, *names}
+            own = [
+                one for one in merged["parameters"] if one["in"] == "path" or one["name"] in wanted
+            ]
+            form = merged | {"parameters": own, "operationId": merged["operationId"] + selector}
+            if selector:
+                form.pop("requestBody", None)
+            elif len(forms) > 1 and "requestBody" in form:
+                form["requestBody"]["required"] = True
+            paths.setdefault(f"{path}#{selector}".removesuffix("#"), {})[method] = form
+
+
+def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
+    """Keep a request harmless. Let most requests name things that exist."""
+    case.path, _, selector = case.operation.path.partition("#")
+    if selector and selector not in case.query:
+        case.query[selector] = REAL["selectors"].get(selector, "true")
+    body, label = case.body, case.operation.label
+    if isinstance(body, dict) and isinstance(body.get("url"), str):
+        body["url"] = (Path.cwd() / label.rpartition("/")[2]).as_uri()
+    elif isinstance(body, bytes) and b"url" in body:
+        case.body = b""
+    if case.path_parameters.get("token_id") == REAL["own_token"]:
+        case.path_parameters["token_id"] = "0" * 16
+    wait_s = str(case.headers.get("KV-Wait")).strip()
+    if re.fullmatch(r"[0-9]{1,9}", wait_s) and 1 < int(wait_s) <= REAL["wait_s_max"]:
+        case.headers["KV-Wait"] = "1"
+    _calls[label] += 1
+    if _calls[label] % 4 and case.meta and case.meta.phase.name != "stateful":  # that has real ids
+        real = REAL["values"] | REAL["by_operation"].get(label, {})
+        for given in (case.path_parameters, case.query, case.headers, body):
+            for name, value in real.items() if hasattr(given, "keys") else ():
+                if _is_like(given.get(name), value, is_in_path=given is case.path_parameters):
+                    given[name] = value
+
+
+def _is_like(given: object, real: str, *, is_in_path: bool) -> bool:
+    if re.fullmatch(r"[0-9a-f]{8,}", real):
+        return isinstance(given, str) and bool(re.fullmatch(f"[0-9a-f]{{{len(real)}}}", given))
+    return is_in_path and isinstance(given, str) and 0 < len(given) < 100
+
+
+def after_call(_context: Any, case: Any, response: Any) -> None:
+    if response.status_code < 300 and case.operation.label.startswith(case.method):
+        with Path("served.txt").open("a") as served:
+            served.write(case.operation.label.replace("#", "?") + "\n")
+
+
+def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> bool:
+    """Return whether a failed check is a finding."""
+    kind, text, sent = type(failure).__name__, response.content.decode("latin-1"), response.request
+    if kind in {"AllowHeaderMismatch", "UnsupportedMethodResponse"}:
+        return "/nodes/" not in case.path  # one route serves all paths below it
+    if response.status_code == 503 and kind in {"ServerError", "AcceptedNegativeData"}:
+        return sent.method != "HEAD" and not re.search(UNAVAILABLE, text)
+    if kind == "AcceptedNegativeData":
+        if "" in map(case.query.get, REAL["switches"]):
+            return False  # a switch without a value is on
+        # HTTP ignores unknown headers. Administration also ignores unknown query parameters.
+        places = "header|query" if "/admin/" in case.path else "header"
+        return not re.search(f"in ({places}) - object with unexpected", failure.message)
+    if kind == "RejectedPositiveData":
+        # A HEAD gets no message. And this If-Match is invalid, though schemathesis calls it valid.
+        if sent.method == "HEAD" or sent.headers.get("If-Match") == "0":
+            return False
+        if "url_token=false" in sent.url:
+            return False  # this is an atomic write without its body
+        # For JSON Schema, 5.0 is an integer. The document says that a node rejects it.
+        is_float = re.search(r"whole number|`float`", text) and re.search(
+            rb"\d\.0\b|\de\+", sent.body or b""
+        )
+        return not (is_float or re.search("|".join(REFUSALS), text))
+    return True
+
+
+for function in (before_load_schema, before_call, after_call, filter_failure):
+    import_module("schemathesis").hook(function)

@@ -1,0 +1,102 @@
+"""schemathesis sends valid and invalid requests to a real member, and checks the responses.
+
+For a wider search, set SCHEMATHESIS_OPTIONS, for example to
+`--seed 7 --max-examples 100 --phases fuzzing,stateful`.
+"""
+
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import httpx
+import pytest
+
+from kvp2p.core.limits import KEY_WAIT_SECONDS_MAX
+from kvp2p.server.api.openapi.document import openapi_json, request_forms
+from kvp2p.server.api.openapi.schemas import PARAMETERS
+from tests.system.conformance.installing import SCHEMATHESIS, installed
+from tests.system.edges.rig import EdgeCluster, edge_cluster
+
+pytestmark = pytest.mark.long
+
+HERE = Path(__file__).parent
+# Below /nodes, this member answers with the same handlers. So one such route is enough.
+LEFT_OUT = "/nodes/.*/(members|traffic|leader)"
+OPTIONS = f"--seed 34 --max-examples 3 --phases coverage,fuzzing --exclude-path-regex {LEFT_OUT}"
+# These need a second member, a second epoch or a restore. Their successes have no body.
+NEVER_SERVED = "/members/|/rejoin|/adopt-edges"
+
+
+def real_things(cluster: EdgeCluster) -> dict[str, object]:
+    """Create what the requests shall name, and return it as `hooks.py` expects it."""
+    client, status = cluster.admin, cluster.member.status()
+    version = client.put("menu", "tea/green", "2.50", metadata={"unit": "EUR"})
+    client.put("menu", "deleted", b"\xff", headers={"content-type": "image/png"})
+    client.delete("menu", "deleted")
+    ids = {title: client.create_namespace(title).id for title in ("old", "gone", "back", "large")}
+    client.delete_namespace("back")
+    client.admin("PUT", "/bucket", {"url": cluster.member.directory.with_name("bucket").as_uri()})
+    token = client.admin("POST", "/tokens", {"name": "spare", "permissions": ["read"]})
+    forms: dict[str, dict[str, list[str]]] = {}
+    for whole, form in request_forms():
+        line, _, selector = whole.partition("?")
+        forms.setdefault(line, {})[selector] = [
+            one.partition(".")[0] for one in form.parameters.split()
+        ]
+    namespace = "/admin/v1/namespaces/{namespace_id}"
+    return {
+        "forms": forms,
+        "selectors": {"version": version, "at": version, "key": ["tea/green", "missing"]},
+        "switches": [name for name, (kind, _) in PARAMETERS.items() if kind is bool],
+        "wait_s_max": KEY_WAIT_SECONDS_MAX,
+        "own_token": client.admin("GET", "/self")["token"]["id"],
+        "values": {
+            **dict.fromkeys(("version", "at", "KV-Min-Version"), version),
+            **dict.fromkeys(("at_node", "node_id"), status["node_id"]),
+            "namespace": "menu",
+            "namespace_id": cluster.secrets,
+            "key": "tea%2Fgreen",
+            "edge": "till",
+            "epoch": status["epoch"],
+            "account_id": client.admin("POST", "/accounts", {"name": "shop"})["id"],
+            "token_id": token["id"],
+        },
+        "by_operation": {
+            "DELETE /v1/{namespace}": {"namespace": "old"},
+            "DELETE /v1/{namespace}/{key}": {"key": "other"},
+            f"DELETE {namespace}": {"namespace_id": ids["gone"]},
+            f"POST {namespace}/undelete": {"namespace_id": ids["back"]},
+            f"PUT {namespace}/storage": {"namespace_id": ids["large"]},
+            "DELETE /admin/v1/join-tokens/{token_id}": {
+                "token_id": client.admin("POST", "/join-tokens", {})["id"]
+            },
+        },
+    }
+
+
+def test_schemathesis_has_no_finding(tmp_path: Path) -> None:
+    program, options = installed(SCHEMATHESIS) / "bin/st", os.environ.get("SCHEMATHESIS_OPTIONS")
+    with edge_cluster(tmp_path, {"http.min_version_wait_ms": 1}) as cluster:
+        member, edge = cluster.member, cluster.add_edge("till")
+        assert httpx.get(f"{edge.url}/openapi.json", trust_env=False).content == openapi_json()
+        edge.stop()
+        (tmp_path / "real.json").write_text(json.dumps(real_things(cluster)))
+        done = subprocess.run(
+            [
+                *(program, "--config-file", HERE / "schemathesis.toml", "run"),
+                *(f"{member.url}/openapi.json", "-H", f"Authorization: Bearer {member.token}"),
+                *(options or OPTIONS).split(),
+            ],
+            cwd=tmp_path,
+            env={"SCHEMATHESIS_HOOKS": str(HERE / "hooks.py"), "PYTHONHASHSEED": "0"},
+            check=False,
+        )
+        assert done.returncode == 0, "the output has the findings"
+        assert "Traceback" not in member.log()
+    wanted = {
+        line for line, _ in request_forms() if not re.search(f"{LEFT_OUT}|{NEVER_SERVED}", line)
+    }
+    missing = wanted - set((tmp_path / "served.txt").read_text().splitlines())
+    assert options or not missing, f"no success was checked for {missing}"
