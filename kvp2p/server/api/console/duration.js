@@ -4,7 +4,7 @@ import { el } from "./dom.js";
 import { dateTime } from "./format.js";
 import { field, input, select } from "./widgets.js";
 
-export const UNITS = [[60, "minutes"], [3_600, "hours"], [86_400, "days"]];
+export const UNITS = [[1, "seconds"], [60, "minutes"], [3_600, "hours"], [86_400, "days"]];
 
 // `kept` is a present expiry in unix seconds, which the person may keep.
 export function expiryField({ kept = null, chosen = kept ? "kept" : "never" } = {}) {

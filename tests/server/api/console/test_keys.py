@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import re
 import time
@@ -13,6 +14,7 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import Page, Route, expect
 
+from kvp2p import Client
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import HOSTILE, LOGO, USUAL, Node, many_keys
 from tests.server.api.console.person import (
@@ -29,6 +31,7 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.long
 
 EXACT = '{"id":12345678901234567890}'  # JavaScript would round this number
+HEADERS = {"content-type": "text/css", "content-encoding": "gzip", "cache-control": "max-age=999"}
 
 
 def open_keys(page: Page, node: Node, namespace: str, key: str = "") -> None:
@@ -183,6 +186,7 @@ def test_invalid_file_is_rejected_before_any_key_is_imported(
     for entry, encoding, message in (
         ({"key": "café", "value": "1"}, "latin-1", "not UTF-8"),
         ({"key": "port", "flags": 0, "value": "ODA4MA=="}, "utf-8", "unknown field flags"),
+        ({"key": "k", "value": "", "headers": {"etag": "1"}}, "utf-8", "headers may have only"),
         ({"key": "é" * 300, "value": "1"}, "utf-8", "the key is 600 bytes"),
         ({"key": "k", "value": "1", "metadata": "m" * 1_023}, "utf-8", "metadata is 1025 bytes"),
     ):
@@ -357,6 +361,9 @@ def test_console_and_command_line_read_each_others_files(
     node.put(namespace, "large", bytes(range(256)) * 1_000, metadata=EXACT, expires_in="7200")
     node.put(namespace, "small", "", metadata=EXACT, expires_in="7200")
     node.put(namespace, "usual", "", metadata='{"by":["Zo\\u00eb",1.5]}', expires_in="7200")
+    for size in (1, 100_000):
+        packed = gzip.compress(Random(1).randbytes(size))
+        node.http.put(f"/v1/{namespace}/{size}", content=packed, headers=HEADERS).raise_for_status()
     exported = cluster.printed_by("export", namespace)
     count = len(json.loads(exported))
     node.create_namespace("imported")
@@ -594,3 +601,49 @@ def test_deleted_keys_are_listed_and_restored_but_never_over_a_new_value(
     expect(page.get_by_text("No deleted keys")).to_be_visible()
     assert [node.get(namespace, key).text for key in ("b", "b2")] == ["new", "old b2"]
     assert node.get(namespace, "c").headers["KV-Metadata"] == EXACT
+
+
+def test_each_action_keeps_the_headers_and_the_compressed_bytes_of_a_value(
+    page: Page, node: Node, namespace: str, tmp_path: Path
+) -> None:
+    def require(key: str, value: bytes, headers: dict[str, str]) -> str:
+        with Client(node.data_url, node.token) as client:
+            assert (found := client.find(namespace, key))
+        assert (found.value, found.headers) == (value, headers)
+        return found.version
+
+    packed = gzip.compress(b"p {}")
+    node.http.put(f"/v1/{namespace}/k", content=packed, headers=HEADERS).raise_for_status()
+    node.delete(namespace, "k")
+    open_keys(page, node, namespace, "k")
+    button(page, "Restore its last value").click()
+    finish_job(page, "Restore", "1 of 1 key restored.")
+    expect(page.get_by_text("max-age=999")).to_be_visible()
+    button(page, "Edit").click()
+    confirm(page, "Save")
+    page.get_by_label("Select k", exact=True).check()
+    button(page, "Expire").click()
+    finish_job(page, "Change", "1 of 1 key changed.")
+    before = require("k", packed, HEADERS)
+
+    expect(page.get_by_text(before)).to_be_visible()
+    button(page, "Edit").click()
+    (tmp_path / "logo.svg").write_text(LOGO)
+    page.get_by_label("Value from a file").set_input_files(tmp_path / "logo.svg")
+    confirm(page, "Save")
+    require("k", LOGO.encode(), {"content-type": "image/svg+xml", "cache-control": "max-age=999"})
+    button(page, "Undo").click()
+    page.get_by_label("Or go back to a version").fill(before)
+    button(page, "Preview").click()
+    finish_job(page, "Undo", "1 of 1 key undone.")
+    page.get_by_label("Select k", exact=True).check()
+    button(page, "Copy").click()
+    page.get_by_label("New prefix").fill("copy-")
+    finish_job(page, "Copy", "1 of 1 key copied.")
+    require("copy-k", packed, HEADERS)
+
+    page.get_by_label("Select k", exact=True).check()
+    button(page, "Expire").click()
+    page.get_by_label("Unit of time").select_option("seconds")
+    finish_job(page, "Change", "1 of 1 key changed.")
+    expect(page.get_by_text("This key does not exist")).to_be_visible()

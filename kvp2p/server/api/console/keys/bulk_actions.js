@@ -123,7 +123,7 @@ export async function copyKeys(namespace, selection) {
         () => null,
         skipping({
           precondition_failed: "Keys that exist already were skipped.",
-          bad_expiry: "Keys that expire within a minute were skipped.",
+          bad_expiry: "Keys that expired meanwhile were skipped.",
         }),
       );
     });
@@ -137,7 +137,7 @@ export async function expireKeys(namespace, selection) {
     body: [
       listOf(namespace, selection),
       expiryField({ chosen: "in" }),
-      note("Each key is written again, with its value and its metadata."),
+      note("Each key is written again, with its value, metadata and headers."),
     ],
     action: "Change",
     submit: (form) => ({ expiresIn: expiresIn(form), expiresAt: null }),

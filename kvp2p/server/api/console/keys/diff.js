@@ -6,7 +6,7 @@
 import { el } from "../dom.js";
 import { count, dateTime, size } from "../format.js";
 import { note } from "../widgets.js";
-import { formatJson, jsonProblem, metadataText, textOf } from "./values.js";
+import { formatJson, headerLines, jsonProblem, metadataText, textOf } from "./values.js";
 
 // Guesses: more would take the browser noticeable time.
 const VALUE_BYTES_MAX = 256 * 1024;
@@ -42,6 +42,7 @@ function valueDiff(values) {
 
 function attributesOf(value) {
   return [
+    ...headerLines(value),
     value.metadataText && `metadata: ${metadataText(value)}`,
     value.expiration && `expires: ${dateTime(value.expiration * 1000)}`,
   ].filter(Boolean);

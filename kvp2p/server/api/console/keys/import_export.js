@@ -1,5 +1,5 @@
 // `kvp2p import` and `export`, with the same files: a JSON array of
-// {"key", "value", "base64"?, "metadata"?, "expiration"?, "expiration_ttl"?}.
+// {"key", "value", "base64"?, "metadata"?, "headers"?, "expiration"?, "expiration_ttl"?}.
 //
 // Keeps true: the whole file is checked before the first write. An incomplete export is not saved.
 
@@ -9,11 +9,13 @@ import { number, shown } from "../format.js";
 import { session } from "../session.js";
 import { field } from "../widgets.js";
 import { allowedParts, batchesOf, oneByOne, runJob } from "./job.js";
-import { base64Of, byteLength, keptOf, parseExact, textOf } from "./values.js";
+import {
+  HEADERS, base64Of, byteLength, headerLines, keptOf, parseExact, textOf,
+} from "./values.js";
 
-const FIELDS = ["key", "value", "base64", "metadata", "expiration", "expiration_ttl"];
-const TTL_SECONDS_MIN = 60;
-const BYTES_MAX = { key: 512, metadata: 1024 };
+const FIELDS = ["key", "value", "base64", "metadata", "headers", "expiration", "expiration_ttl"];
+const TTL_SECONDS_MIN = 1;
+const BYTES_MAX = { key: 512, metadata: 1024, headers: 512 };
 const BATCHED_BYTES_MAX = 16 * 1024;
 const HINT = "In the format of `kvp2p export` and of Cloudflare. Keys that exist are overwritten.";
 
@@ -32,7 +34,7 @@ export function exportKeys(namespace, selection) {
       const [key] = batch;
       const value = await session.client.get(namespace.id, key);
       if (!value) return "Keys that were deleted meanwhile were skipped.";
-      lines.set(key, lineOf(key, value.bytes, keptOf(value).metadata, value.expiration));
+      lines.set(key, lineOf(key, value.bytes, keptOf(value)));
     });
     const name = `${namespace.title}.json`;
     job.notes.push(job.isComplete ? `The file is ${shown(name)}.` : "No file was saved.");
@@ -50,11 +52,11 @@ export function saveLines(name, lines) {
 async function readPrefix(namespace, prefix, lines, job) {
   const options = { prefix, values: true, largeValues: false, signal: job.stopped };
   for await (const event of session.client.watch(namespace.id, options)) {
-    const { type, key, bytes, metadata, expiration } = event;
+    const { type, key, bytes, metadata, headers, expiration: expiresAt } = event;
     if (type === "ready") return;
     if (type === "put") {
       const isExact = bytes && !mayBeRounded(metadata);
-      lines.set(key, isExact ? lineOf(key, bytes, metadata, expiration) : null);
+      lines.set(key, isExact ? lineOf(key, bytes, { metadata, headers, expiresAt }) : null);
     } else if (type === "reset") {
       for (const one of lines.keys()) if (one.startsWith(prefix)) lines.delete(one);
     } else if (type !== "skipped") {
@@ -69,10 +71,14 @@ function mayBeRounded(value) {
   return typeof value === "object" && Object.values(value ?? {}).some(mayBeRounded);
 }
 
-export function lineOf(key, bytes, metadata, expiration) {
+export function lineOf(key, bytes, { metadata, headers = {}, expiresAt }) {
   const text = textOf(bytes);
   const content = text === null ? { value: base64Of(bytes), base64: true } : { value: text };
-  const more = { metadata: metadata ?? undefined, expiration: expiration ?? undefined };
+  const more = {
+    metadata: metadata ?? undefined,
+    headers: Object.keys(headers).length ? headers : undefined,
+    expiration: expiresAt ?? undefined,
+  };
   return JSON.stringify({ key, ...content, ...more });
 }
 
@@ -100,9 +106,9 @@ export async function importKeys(namespace) {
 }
 
 // Large values go alone. So do keys that expire soon, because the node may refuse them.
-function bytesInBatch({ key, value, metadata, expiresAt }, bytesMax) {
+function bytesInBatch({ key, value, metadata, headers, expiresAt }, bytesMax) {
   const valueBytes = typeof value === "string" ? byteLength(value) : value.length;
-  const bytes = valueBytes + byteLength(key + (JSON.stringify(metadata) ?? ""));
+  const bytes = valueBytes + byteLength(key + JSON.stringify([metadata, headers]));
   const endsSoon = expiresAt && expiresAt < Date.now() / 1000 + 3_600;
   return bytes > bytesMax || endsSoon ? Infinity : bytes;
 }
@@ -163,6 +169,7 @@ function putOf(entry, index) {
     if (bytes > limit) reject(`the ${name} is ${bytes} bytes; the limit is ${limit}`);
   }
   if (base64 != null && typeof base64 !== "boolean") reject("base64 must be true or false");
+  const headers = checkedHeaders(entry.headers, reject);
   const expiresAt = seconds("expiration", 1);
   const expiresIn = seconds("expiration_ttl", TTL_SECONDS_MIN);
   return {
@@ -170,8 +177,22 @@ function putOf(entry, index) {
     key,
     value: base64 ? (bytesOf(value) ?? reject("value is not valid base64")) : value,
     metadata: metadata ?? undefined,
+    headers,
     ...(expiresIn ? { expiresIn } : { expiresAt }),
   };
+}
+
+function checkedHeaders(headers, reject) {
+  if (headers == null) return undefined;
+  if (typeof headers !== "object" || Array.isArray(headers)) reject("headers must be an object");
+  const unused = new Set(HEADERS.map((name) => name.toLowerCase()));
+  for (const [name, text] of Object.entries(headers)) {
+    if (!unused.delete(name.toLowerCase())) reject(`headers may have only ${HEADERS.join(", ")}`);
+    if (typeof text !== "string" || /[^ -~]/.test(text)) reject(`${name} must be an ASCII text`);
+  }
+  const [bytes, limit] = [[...headerLines({ headers }), ""].join("\r\n").length, BYTES_MAX.headers];
+  if (bytes > limit) reject(`the headers are ${bytes} bytes; the limit is ${limit}`);
+  return headers;
 }
 
 function bytesOf(base64) {

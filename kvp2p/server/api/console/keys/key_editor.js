@@ -12,7 +12,8 @@ import { session } from "../session.js";
 import { button, choice, field, input, note, toast } from "../widgets.js";
 import { valueView } from "./value_view.js";
 import {
-  formatJson, jsonProblem, looksLikeJson, metadataText, parseExact, textOf, unchangedSince,
+  HEADERS, formatJson, jsonProblem, looksLikeJson, metadataText, parseExact, textOf,
+  unchangedSince,
 } from "./values.js";
 
 const EDITED_BYTES_MAX = 1024 * 1024; // typing in a longer text is slow
@@ -36,6 +37,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
     if (problem) throw new Error(`the metadata is not valid JSON: ${problem}`);
     const options = {
       metadata: metadata.value.trim() ? parseExact(metadata.value) : undefined,
+      headers: value.headers(),
       expiresIn: expiresIn(form),
       expiresAt: form.get("expiry") === "kept" ? present.expiration : null,
     };
@@ -46,7 +48,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
       return name;
     } catch (error) {
       if (error.code === "bad_expiry" && options.expiresAt) {
-        throw new Error("the key expires within a minute; choose a later time");
+        throw new Error("the time of the expiry has passed; choose a later time");
       }
       if (error.code !== "precondition_failed") throw error;
       throw new Error(await showConflict(where, name));
@@ -108,12 +110,23 @@ function valueEditor(present, onEdit) {
   const format = button("Format JSON", () => {
     area.value = formatJson(area.value);
   });
-  const file = el("input", { type: "file", onchange: edited });
+  const file = el("input", { type: "file", onchange: chooseFile });
+  const printable = { class: "mono", pattern: "[ -~]*", title: "Only ASCII characters" };
+  const headers = HEADERS.map((name) => input({ name: name.toLowerCase(), ...printable }));
+  for (const one of headers) one.defaultValue = present?.headers[one.name] ?? "";
   const typed = isEditable
     ? el("div", {}, field("Value", area), el("div.verdict", {}, verdict, format))
     : note(`This value (${size(bytes.length)}) cannot be edited here. A file can replace it.`);
   area.value = isEditable ? text : "";
   const original = area.value;
+
+  // The type and the encoding of the old value do not describe a new file.
+  function chooseFile() {
+    const [[chosen], [type, encoding]] = [file.files, headers];
+    type.value = chosen ? chosen.type : type.defaultValue;
+    encoding.value = chosen ? "" : encoding.defaultValue;
+    edited();
+  }
 
   function edited() {
     check();
@@ -130,11 +143,17 @@ function valueEditor(present, onEdit) {
   }
 
   function content() {
-    if (file.files.length) return file.files[0];
+    if (file.files.length) return file.files[0].slice(); // without its type: the form has that
     if (area.value === original) return bytes;
     return hasCrLf ? area.value.replaceAll("\n", "\r\n") : area.value;
   }
 
   check();
-  return { element: [typed, field("Value from a file", file)], content };
+  const fields = el("div.headers", {}, HEADERS.map((name, at) => field(name, headers[at])));
+  const pairs = () => headers.filter((one) => one.value).map((one) => [one.name, one.value]);
+  return {
+    element: [typed, field("Value from a file", file), fields],
+    content,
+    headers: () => Object.fromEntries(pairs()),
+  };
 }

@@ -12,11 +12,11 @@ import { session } from "../session.js";
 import { clamped, field, input, note, select, table } from "../widgets.js";
 import { lineOf, saveLines } from "./import_export.js";
 import { oneByOne, runJob } from "./job.js";
-import { keptOf, metadataText, textOf, unchangedSince } from "./values.js";
+import { headerLines, keptOf, metadataText, textOf, unchangedSince } from "./values.js";
 
 const KEYS_SHOWN_MAX = 10;
 const TEXT_BYTES_MAX = 1024; // of a longer value, the preview shows only the size
-const EXPIRES_SOON_MS = 60_000; // a node stores no value that expires sooner
+const EXPIRES_SOON_MS = 1_000; // a node stores no value that expires sooner
 const OTHER_WAYS =
   "Nothing was changed. Another member may have more history. Or use the archive: " +
   "`kvp2p export --at` with `--from-archive`, then `kvp2p import --replace`";
@@ -59,7 +59,7 @@ export async function undoKeys(namespace, prefix) {
     }),
     keys.length > first.length && note(`And ${number(keys.length - first.length)} more.`),
     expiring > 0 &&
-      note(`Earlier values that expire within a minute, and do not return: ${number(expiring)}.`),
+      note(`Earlier values that expire just now, and do not return: ${number(expiring)}.`),
   ];
   const question = { title: "Undo these changes?", action: "Undo", isDangerous: true };
   if (!(await ask({ ...question, body, isWide: true }))) return;
@@ -86,7 +86,7 @@ export async function undoKeys(namespace, prefix) {
     });
     const save = (which, valueOf) => {
       const name = `${namespace.title}-${which}.json`;
-      const line = (key, it) => lineOf(key, it.bytes, keptOf(it).metadata, it.expiration);
+      const line = (key, it) => lineOf(key, it.bytes, keptOf(it));
       saveLines(name, writes.filter(valueOf).map((one) => line(one.key, valueOf(one))));
       job.notes.push(`The history may lack the ${which} values. They are in ${shown(name)}.`);
     };
@@ -149,6 +149,7 @@ async function described(namespace, key, info) {
   const parts = [
     text === null ? size(info.size) : `"${shown(text)}"`,
     metadata && `metadata ${shown(metadata)}`,
+    ...headerLines(info),
     expiration && `expires ${dateTime(expiration * 1000)}`,
   ];
   return parts.filter(Boolean).join(", ");

@@ -4,7 +4,7 @@ import { el, fill } from "../dom.js";
 import { dateTime, fromNow, size } from "../format.js";
 import { facts, note, segments } from "../widgets.js";
 import {
-  base64Of, formatJson, imageTypeOf, jsonProblem, looksLikeJson, metadataText, textOf,
+  HEADERS, base64Of, formatJson, imageTypeOf, jsonProblem, looksLikeJson, metadataText, textOf,
 } from "./values.js";
 
 // Laying out more takes the browser noticeable time.
@@ -38,6 +38,7 @@ export function valueView(value, choice = {}) {
     bytes.length === 0 ? note("The value is empty.") : [tabs, content],
     facts({
       Size: size(bytes.length),
+      ...Object.fromEntries(HEADERS.map((name) => [name, value.headers[name.toLowerCase()]])),
       Metadata: value.metadataText ? el("span.mono", {}, metadataText(value)) : "none",
       Expires: expiry ? `${dateTime(expiry)} (${fromNow(expiry)})` : "never",
       Version: el("span.id.breaks", {}, value.version),

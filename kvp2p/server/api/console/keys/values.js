@@ -2,6 +2,7 @@
 
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[{}[\],:]|[^\s{}[\],:"]+/gs;
 const INDENTS_MAX = 40; // or deeply nested JSON would grow with the square of its size
+export const HEADERS = ["Content-Type", "Content-Encoding", "Cache-Control"];
 const IMAGE_TYPES = [
   [/^\x89PNG\r\n/, "image/png"],
   [/^\xff\xd8\xff/, "image/jpeg"],
@@ -80,12 +81,17 @@ export function parseExact(text) {
   });
 }
 
-// Return the options with which `put` keeps the metadata and the expiry of a value.
+// Return the options with which `put` keeps the metadata, the headers and the expiry of a value.
 export function keptOf(value) {
   return {
     metadata: value.metadataText === null ? undefined : parseExact(value.metadataText),
+    headers: value.headers,
     expiresAt: value.expiration,
   };
+}
+
+export function headerLines({ headers }) {
+  return Object.entries(headers ?? {}).map(([name, text]) => `${name}: ${text}`);
 }
 
 export function metadataText(value) {
