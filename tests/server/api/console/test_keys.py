@@ -647,3 +647,15 @@ def test_each_action_keeps_the_headers_and_the_compressed_bytes_of_a_value(
     page.get_by_label("Unit of time").select_option("seconds")
     finish_job(page, "Change", "1 of 1 key changed.")
     expect(page.get_by_text("This key does not exist")).to_be_visible()
+
+
+def test_list_shows_the_start_of_each_value_and_follows_it(
+    page: Page, node: Node, namespace: str
+) -> None:
+    for key, value in {"a": '{\n  "on": 1\n}', "b": "€" * 99, "c": "\0", "d": "x" * 40_960}.items():
+        node.put(namespace, key, value)
+    open_keys(page, node, namespace)
+    rows = page.get_by_role("region", name="Keys").get_by_role("listitem")
+    expect(rows).to_have_text(['a{ "on": 1 }', f"b{'€' * 26}…", "c1 byte", "d40 KiB"])
+    node.put(namespace, "a", "<b>")
+    expect(rows.first).to_have_text("a<b>")

@@ -5,7 +5,7 @@
 // An entry is `{name, isPrefix}`. A selected prefix stands for all keys that begin with it.
 
 import { el, fill, patch } from "../dom.js";
-import { count, fromNow, shown } from "../format.js";
+import { count, fromNow, shown, size } from "../format.js";
 import { partOf, refresher } from "../live.js";
 import { allowedPrefixes, session } from "../session.js";
 import { button, empty } from "../widgets.js";
@@ -14,6 +14,7 @@ const PAGE_ROWS = 100;
 const REQUEST_ROWS_MAX = 1_000;
 const REQUESTS_MAX = 50; // for one load, until the person asks for more. Guess
 const IDLE_FACTOR = 5; // after a change, a search waits so many times as long as it last took
+const PREVIEW_BYTES = 80;
 const TAIL_CHARS = 14; // long keys often differ only at their end, so the end stays visible
 
 export class KeyList {
@@ -143,7 +144,7 @@ class Level {
     const query = { prefix, delimiter: this.isTree ? "/" : null, limit, cursor, signal };
     const page = await (list.isDeleted
       ? session.client.listDeleted(list.namespace.id, query)
-      : session.client.listPage(list.namespace.id, query));
+      : session.client.listPage(list.namespace.id, { ...query, preview: PREVIEW_BYTES }));
     const folders = (page.prefixes ?? []).map((name) => ({ name, isPrefix: true }));
     return { entries: [...page.keys, ...folders], cursor: page.cursor };
   }
@@ -224,6 +225,7 @@ class Row {
 
   describe(entry) {
     if (this.list.isDeleted) patch(this.preview, `deleted ${fromNow(entry.deleted_ms)}`);
+    else if (!entry.isPrefix) patch(this.preview, previewOf(entry));
   }
 
   mark() {
@@ -250,6 +252,17 @@ class Row {
     }
     this.link.ariaExpanded = this.level !== null;
   }
+}
+
+// Return the start of a text. Other values, and large ones, show their size and their type.
+function previewOf({ bytes, size: wholeBytes, headers }) {
+  const isCut = bytes?.length < wholeBytes;
+  // With `stream`, a character that is cut in two is left out.
+  const text = bytes && new TextDecoder().decode(bytes, { stream: isCut });
+  if (!text?.trim() || /[\0-\x08\ufffd]/.test(text)) {
+    return el("i", {}, [size(wholeBytes), headers?.["content-type"]].filter(Boolean).join(", "));
+  }
+  return shown(text.replace(/\s+/g, " ").trim()) + (isCut ? "…" : "");
 }
 
 function idOf({ name, isPrefix }) {
