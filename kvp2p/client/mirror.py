@@ -91,7 +91,7 @@ class Mirror(Mapping[str, bytes]):
         return max(0.0, time.time() - self._current_at)
 
     def find(self, key: str) -> Change | None:
-        """Return the `put` of a key, with its value, version, metadata and expiry, or None."""
+        """Return the `put` of a key, with its value, version, metadata, headers and expiry, or None."""
         self._before_read()
         with _lock:
             put = self._puts.get(key)
@@ -378,6 +378,7 @@ def _event_data(put: Change) -> dict[str, Any]:
         "version": put.version,
         "size": put.size,
         "metadata": put.metadata,
+        "headers": put.headers,
         "expiration": put.expires_at,
         "value": b64encode(put.value or b"").decode("ascii"),
         "base64": True,

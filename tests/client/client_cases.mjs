@@ -330,10 +330,11 @@ test("a watch that has begun outlives a failure of its token function", async ()
 
 test("a mirror calls back with whole writes, and outlives a failed callback", async (context) => {
   const { mock } = context.mock.method(console, "error", () => {});
-  await kv.put(space, "m/old", "1", { metadata: ["é"], expiresIn: 600 });
+  const headers = { "content-type": "text/plain" };
+  await kv.put(space, "m/old", "1", { metadata: ["é"], headers, expiresIn: 600 });
   const mirror = await connect([nowhere, urls[0]], { retrySeconds: 0 }).mirror(space, "m/");
   context.after(() => mirror.close());
-  assert.deepEqual(mirror.get("m/old").metadata, ["é"]);
+  assert.deepEqual(mirror.get("m/old"), await kv.get(space, "m/old"));
   mirror.onChange(() => assert.fail());
   const changed = new Promise((resolve) => mirror.onChange(resolve));
   await kv.write(space, [{ op: "delete", key: "m/old" }, { op: "put", key: "m/new", value: "2" }]);

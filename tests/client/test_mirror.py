@@ -62,7 +62,8 @@ def test_mirror_starts_from_its_file_and_catches_up(
     file = tmp_path / "copy"
     file.write_text("damaged")
     with connect().mirror(space, file=file) as mirror:
-        admin.write(space, [AtomicPut("kept", b"\xff"), AtomicPut("gone", "")])
+        headers = {"content-encoding": "br"}
+        admin.write(space, [AtomicPut("kept", b"\xff", headers=headers), AtomicPut("gone", "")])
         wait_until(lambda: len(mirror))
     assert (list(tmp_path.iterdir()), file.stat().st_mode & 0o777) == ([file], 0o600)
     monkeypatch.setattr("kvp2p.client.mirror.FILE_AFTER_S", 60)
@@ -78,6 +79,7 @@ def test_mirror_starts_from_its_file_and_catches_up(
         connect([silent.url, admin.url]).mirror(space, file=file) as mirror,
     ):
         assert mirror == {"kept": b"\xff", "gone": b""}
+        assert getattr(mirror.find("kept"), "headers", None) == headers
         mirror.on_change(calls.append)
         silent.close()
         assert wait_until(lambda: calls) == [{"gone": None}]

@@ -704,10 +704,11 @@ class MirrorFile {
 }
 
 // Return the value of a put, as a GET would return it.
-function valueOf({ bytes, version, metadata, expiration }) {
+function valueOf({ bytes, version, metadata, headers, expiration }) {
   const fields = {
     "KV-Version": version,
     "KV-Metadata": asciiJson(metadata),
+    "KV-Headers": asciiJson(headers),
     "KV-Expires-At": expiration,
   };
   return new Value(bytes, new Headers(present(fields)));
