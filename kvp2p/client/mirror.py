@@ -91,7 +91,7 @@ class Mirror(Mapping[str, bytes]):
         return max(0.0, time.time() - self._current_at)
 
     def find(self, key: str) -> Change | None:
-        """Return the `put` of a key, with its value, version, metadata, headers and expiry, or None."""
+        """Return the `put` of a key, with its value, version and all other fields, or None."""
         self._before_read()
         with _lock:
             put = self._puts.get(key)

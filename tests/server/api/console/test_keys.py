@@ -608,7 +608,8 @@ def test_each_action_keeps_the_headers_and_the_compressed_bytes_of_a_value(
 ) -> None:
     def require(key: str, value: bytes, headers: dict[str, str]) -> str:
         with Client(node.data_url, node.token) as client:
-            assert (found := client.find(namespace, key))
+            found = client.find(namespace, key)
+        assert found
         assert (found.value, found.headers) == (value, headers)
         return found.version
 

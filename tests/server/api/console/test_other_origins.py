@@ -90,3 +90,17 @@ def test_only_a_named_origin_can_watch_with_a_url_token(
     page.evaluate(program, {**given, "token": token})
     expect(body).to_contain_text("refused")
     expect(body).not_to_contain_text("on")
+
+
+def test_mirror_works_in_a_browser_with_a_url_token(page: Page, node: Node, namespace: str) -> None:
+    token = node.http.post(f"/v1/{namespace}?url_token&prefix=flags/").json()["token"]
+    page.goto(f"{node.data_url}/console/")
+    expect(page.get_by_label("Token")).to_be_visible()
+    start = """async ([token, namespace]) => {
+        const { Client } = await import(`${origin}/kvp2p.js`);
+        const mirror = await new Client({ url: origin, token }).mirror(namespace, "flags/");
+        mirror.onChange(() => (document.title = mirror.get("flags/large").bytes.length));
+    }"""
+    page.evaluate(start, [token, namespace])
+    node.put(namespace, "flags/large", bytes(40_000))
+    expect(page).to_have_title("40000")
