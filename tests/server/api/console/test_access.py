@@ -53,7 +53,7 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     expect(page.get_by_role("button")).to_have_text(
         ["Sign out", "Export all", "Export", "Download", "Show", "Show"]
     )
-    page.get_by_role("button", name="Show the version").click()
+    page.get_by_role("button", name="Show the version").last.click()
     expect(dialog(page).get_by_role("button")).to_have_text(["Close"])
 
     (web,) = (one["id"] for one in node.admin("GET", "tokens")["tokens"] if one["name"] == "web")

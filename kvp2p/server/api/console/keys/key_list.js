@@ -5,7 +5,7 @@
 // An entry is `{name, isPrefix}`. A selected prefix stands for all keys that begin with it.
 
 import { el, fill, patch } from "../dom.js";
-import { count, fromNow, shown, size } from "../format.js";
+import { count, dateTime, shown, size } from "../format.js";
 import { partOf, refresher } from "../live.js";
 import { allowedPrefixes, session } from "../session.js";
 import { button, empty } from "../widgets.js";
@@ -80,7 +80,7 @@ class Level {
   #rows = new Map();
   #wanted = PAGE_ROWS;
   #requestsMax = REQUESTS_MAX;
-  #isAsked = true; // the person waits for the next load
+  #isAsked = true; // the person waits for a load, and sees its progress
   #tookMs = 0;
   #timer = null;
   #items = el("ul");
@@ -115,11 +115,11 @@ class Level {
 
   async #load() {
     const { list, text } = this;
-    const [beganMs, isAsked] = [performance.now(), this.#isAsked];
+    const beganMs = performance.now();
+    const isSearch = text || list.isDeleted;
     const prefixes = allowedPrefixes(this.prefix);
     const entries = [];
     let [cursor, requests, searched] = [null, 0, 0];
-    this.#isAsked = false;
     try {
       while (prefixes.length && entries.length < this.#wanted && requests++ < this.#requestsMax) {
         const page = await this.#page(prefixes[0], cursor, this.#wanted - entries.length);
@@ -127,12 +127,13 @@ class Level {
         searched += page.entries.length;
         cursor = page.cursor;
         if (!cursor) prefixes.shift();
-        if (isAsked && (text || list.isDeleted)) this.#showProgress(entries, requests, searched);
+        if (this.#isAsked && isSearch) this.#showProgress(entries, requests, searched);
       }
     } catch (error) {
-      if (isAsked) fill(this.#end);
+      if (this.#isAsked) fill(this.#end);
       throw error;
     }
+    this.#isAsked = false;
     this.#tookMs = performance.now() - beganMs;
     this.#draw(entries);
     patch(this.#end, this.#ending(entries.length, prefixes.length === 0, searched));
@@ -224,7 +225,7 @@ class Row {
   }
 
   describe(entry) {
-    if (this.list.isDeleted) patch(this.preview, `deleted ${fromNow(entry.deleted_ms)}`);
+    if (this.list.isDeleted) patch(this.preview, `deleted ${dateTime(entry.deleted_ms)}`);
     else if (!entry.isPrefix) patch(this.preview, previewOf(entry));
   }
 
