@@ -45,6 +45,7 @@ READ_GROUP: Final = "8b47d2786a534c08a1f94ee8f9f599ef"
 WRITE_GROUP: Final = "f7f0eda5697f475c90846e879bab8666"
 ADMIN_GROUP: Final = b"kvp2p admin".hex().ljust(32, "0")  # Cloudflare has no such group
 METRICS_GROUP: Final = b"kvp2p metrics".hex().ljust(32, "0")
+EVALUATE_GROUP: Final = b"kvp2p evaluate".hex().ljust(32, "0")
 _LAST_SECOND: Final = 253_402_300_799  # the end of 9999, datetime's last year
 # Fields that would restrict a token, each with the value that restricts nothing.
 _UNSUPPORTED: Final = {
@@ -57,6 +58,7 @@ _GROUPS: Final = {
     READ_GROUP: ("Workers KV Storage Read", frozenset({Permission.READ})),
     WRITE_GROUP: ("Workers KV Storage Write", frozenset({Permission.READ, Permission.WRITE})),
     ADMIN_GROUP: ("kvp2p Admin", frozenset({Permission.ADMIN})),
+    EVALUATE_GROUP: ("kvp2p Evaluate", frozenset({Permission.EVALUATE})),
     METRICS_GROUP: ("kvp2p Metrics", frozenset({Permission.METRICS})),
 }
 

@@ -11,6 +11,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.server.api.cloudflare.tokens import (
     ACCOUNT_RESOURCE,
     ADMIN_GROUP,
+    EVALUATE_GROUP,
     METRICS_GROUP,
     NAMESPACE_RESOURCE,
     READ_GROUP,
@@ -50,6 +51,7 @@ async def test_permission_groups_permit_reading_writing_or_administration(
             READ_GROUP,
             WRITE_GROUP,
             ADMIN_GROUP,
+            EVALUATE_GROUP,
             METRICS_GROUP,
         }
         for group, allowed in (
