@@ -9,6 +9,7 @@ import { edgesPage } from "./cluster/edges.js";
 import { membersPage } from "./cluster/members.js";
 import { hasDraft } from "./dialogs.js";
 import { el, fill } from "./dom.js";
+import { flagsPage } from "./flags.js";
 import { keysPage } from "./keys/keys.js";
 import { namespacesPage } from "./keys/namespaces.js";
 import { session, signIn, signOut } from "./session.js";
@@ -18,6 +19,7 @@ import { button, toast } from "./widgets.js";
 
 const PAGES = {
   keys: (root, signal, name) => (name ? keysPage : namespacesPage)(root, signal, name),
+  flags: flagsPage,
   cluster: clusterPage,
   members: membersPage,
   edges: edgesPage,
@@ -40,7 +42,8 @@ function showPage() {
   const path = location.hash.split("?")[0];
   if (!session.token || path === shownPath) return; // a page follows its own query
   shownPath = path;
-  const sections = session.may.administer_cluster ? Object.keys(PAGES) : ["keys"];
+  const usual = session.may.read ? ["keys", "flags"] : ["keys"];
+  const sections = session.may.administer_cluster ? Object.keys(PAGES) : usual;
   const [, wanted, escaped = ""] = path.split("/");
   const section = sections.includes(wanted) ? wanted : "keys";
   const name = new URLSearchParams(`name=${escaped}`).get("name"); // accepts any escapes

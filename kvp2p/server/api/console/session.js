@@ -50,10 +50,19 @@ export function admin(method, path, { body, at, signal } = {}) {
   return request(method, `/admin/v1/${relay}${path}`, { body, signal, secret: session.secret });
 }
 
+export function flagsUrl(namespace, base = BASE) {
+  return `${base}/flags/${encodeURIComponent(namespace)}`;
+}
+
+export function evaluateFlags(namespace, context, signal) {
+  const options = { body: { context }, signal, secret: session.secret, isRead: true };
+  return request("POST", `${flagsUrl(namespace, "")}/ofrep/v1/evaluate/flags`, options);
+}
+
 // Errors have the same form as those of the client. No request is sent twice [I10].
-async function request(method, path, { body, secret, signal } = {}) {
+async function request(method, path, { body, secret, signal, isRead = method === "GET" } = {}) {
   const lost = (reason) =>
-    method === "GET"
+    isRead
       ? new KvError("node_unreachable", reason)
       : new KvError("outcome_unknown", reason, { applied: "unknown" });
   let response, text;
@@ -73,6 +82,10 @@ async function request(method, path, { body, secret, signal } = {}) {
   const isJson = response.headers.get("Content-Type") === "application/json";
   const answer = isJson ? JSON.parse(text) : {};
   if (response.ok && isJson) return answer;
+  if (answer.errorCode) {
+    const code = response.status === 401 ? "unauthorized" : answer.errorCode;
+    throw new KvError(code, answer.errorDetails);
+  }
   if (!answer.error) throw lost(`${location.host} answered ${response.status}, unlike a node`);
   const { code, message, ...details } = answer.error;
   throw new KvError(code, message, { ...details, status: response.status });
