@@ -12,6 +12,7 @@ figures:
     failover        how long writes stop when the leader is killed or moves, or all nodes restart
     propagation     from the acknowledgement of a write until all 5 nodes show it
     watch           1000 watchers: from a write until the last one has it, and what each one costs
+    flags           evaluations against GETs; from a write until a page in Chromium shows it
     edges           1000 edges at one member: the time of a write; reads and memory of an edge
     history         overwrites with the history of keys, against a node that keeps none
     archive         against SeaweedFS: the writes that a loss takes, PUT, GET, restore, requests
@@ -57,6 +58,7 @@ from scripts.programs.bench.figures import (
     edges,
     encryption,
     failover,
+    flags,
     history,
     https,
     large_value_memory,
@@ -83,6 +85,7 @@ FIGURES: dict[str, Measure] = {
     "failover": failover.measure,
     "propagation": propagation.measure,
     "watch": watch.measure,
+    "flags": flags.measure,
     "edges": edges.measure,
     "history": history.measure,
     "archive": archive.measure,

@@ -322,24 +322,6 @@ def running_example(name: str, cluster: Cluster) -> Iterator[httpx.Client]:
 
 
 @pytest.mark.long
-def test_flags_example_gives_a_user_the_same_flags_until_one_is_changed(
-    conformance_cluster: Cluster,
-) -> None:
-    with running_example("flags", conformance_cluster) as worker:
-        code = worker.get("/", params={"user": "ada"}).json()
-        assert set(code) == {"checkout-v2", "dark-mode", "new-search"}
-        assert worker.get("/", params={"user": "ada"}).json() == code, "the flags of a user changed"
-        off = "kvp2p put flags dark-mode '{\"enabled\":false}'"
-        assert off in EXAMPLES
-        run_shell(off, environment(conformance_cluster, "n3"), ROOT)
-        wait_for_text(
-            worker,
-            "/?user=ada",
-            worker.get("/?user=ada").text.replace('"dark-mode":true', '"dark-mode":false'),
-        )
-
-
-@pytest.mark.long
 def test_texts_example_answers_in_the_language_of_the_request(conformance_cluster: Cluster) -> None:
     with running_example("texts", conformance_cluster) as worker:
         german = worker.get("/greeting", headers={"Accept-Language": "de-AT,de;q=0.9"})
