@@ -372,7 +372,9 @@ def test_all_files_follow_the_rule(rule: Rule) -> None:
 def test_shell_scripts_have_no_notes_for_later() -> None:
     scripts = [path for path in project_files() if path.startswith(("scripts/", ".ci/"))]
     assert [
-        fault for path in scripts for fault in note_or_skipped_test(path, (ROOT / path).read_text())
+        fault
+        for path in scripts
+        for fault in note_or_skipped_test(path, (ROOT / path).read_text(errors="replace"))
     ] == []
 
 

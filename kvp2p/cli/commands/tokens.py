@@ -23,7 +23,7 @@ import typer
 
 from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.commands.local_node import Directory
-from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown
+from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
 from kvp2p.cli.session import Json, Session, print_json, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
@@ -244,6 +244,10 @@ def url_token(
     as_url: Annotated[
         bool, typer.Option("--watch", help="Print the whole URL of a watch with values.")
     ] = False,
+    key: Annotated[
+        str | None,
+        typer.Option(help="Print the whole URL of this key. It is also the default of --prefix."),
+    ] = None,
 ) -> None:
     """Print a short-lived token for URLs, as a browser needs it.
 
@@ -254,18 +258,26 @@ def url_token(
     Examples:
       kvp2p token url settings --prefix flags/ --expires-in 300
       curl -N "$(kvp2p token url settings --prefix flags/ --watch)"
+      kvp2p token url media --key intro.mp4        for <video> or <img>
     """
     from kvp2p.client.failover import target_of
 
+    if key is not None:
+        prefix = prefix or key
+        if as_url or not key or not key.startswith(prefix):
+            usage("--key works without --watch, and needs a key that begins with --prefix")
     with session.client() as client:
         made = client.url_token(namespace, prefix, expires_in_s=expires_in)
     url = client.url + target_of(
         namespace, watch=True, values=True, prefix=prefix, token=made.token
     )
+    document = {"token": made.token, "expires_at": made.expires_at, "watch_url": url}
+    if key:
+        url = document["key_url"] = client.url + target_of(namespace, key, token=made.token)
     if session.as_json:
-        print_json({"token": made.token, "expires_at": made.expires_at, "watch_url": url})
+        print_json(document)
         return
-    sys.stdout.write((url if as_url else made.token) + "\n")
+    sys.stdout.write((url if as_url or key else made.token) + "\n")
     say(f"The token expires at {moment(made.expires_at)}.")
 
 

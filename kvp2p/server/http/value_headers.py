@@ -26,6 +26,8 @@ _DEFAULTS: Final = {
     ("content-encoding", "identity"),
 }
 _PRINTABLE: Final = re.compile(r"[\x20-\x7e]*")
+# Without `+xml`, and without a second type behind a comma.
+_MEDIA: Final = re.compile(r'(audio|video)/[\w.-]+(; ?codecs=[\w., "-]+)?')
 _CACHED_MAX: Final = 256  # guess: most values of a cluster share a few combinations of headers
 
 
@@ -75,6 +77,9 @@ def served_lines(lines: bytes) -> bytes:
         lines += NO_TYPE
     if "cache-control" in headers:  # a page of another origin cannot use a copy without CORS lines
         lines += b"Vary: Origin\r\n"
+    if _MEDIA.fullmatch(headers.get("content-type", "")):
+        # The browser's own player requests the ranges, and needs the origin for that.
+        return lines + b"Content-Security-Policy: sandbox allow-same-origin\r\n"
     return lines + b"Content-Security-Policy: sandbox\r\n"
 
 

@@ -271,7 +271,7 @@ EXPIRY: tuple[HttpRow | StoredRow, ...] = (
         sends=(put("bad", ("KV-Expires-In", "0"), ("KV-Expires-At", "$later")),),
         status=400,
         code="bad_expiry",
-        limit=60,
+        limit=1,
     ),
     StoredRow(
         what="a valid `KV-Expires-In`, which has precedence, with a `KV-Expires-At` in the past",

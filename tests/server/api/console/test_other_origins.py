@@ -1,4 +1,4 @@
-"""A web page of another origin watches keys in Chromium, if `cors_origins` names it."""
+"""Other origins in Chromium: the pages that `cors_origins` names, and stored documents."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from playwright.sync_api import Page, expect
 
+from kvp2p import Client
 from scripts.programs.screenshots.sample_data import Node
 from tests.system.cluster.rig import Cluster, running_cluster
 
@@ -104,3 +105,18 @@ def test_mirror_works_in_a_browser_with_a_url_token(page: Page, node: Node, name
     page.evaluate(start, [token, namespace])
     node.put(namespace, "flags/large", bytes(40_000))
     expect(page).to_have_title("40000")
+
+
+def test_stored_documents_run_no_script_and_lack_the_origin_of_the_console(
+    cluster: Cluster, page: Page
+) -> None:
+    script = "<script>document.documentElement.id = 'ran'</script>"
+    svg = f'<svg xmlns="http://www.w3.org/2000/svg">{script}</svg>'
+    with Client(cluster.node("n1").data_url, cluster.state.admin_token) as kv:
+        kv.create_namespace("hostile")
+        url = f"{kv.url}/v1/hostile/a?token={kv.url_token('hostile').token}"
+        for kind in ("text/html", "image/svg+xml", "text/xml", "video/mp4;a=b, text/html"):
+            kv.put("hostile", "a", svg, headers={"content-type": kind})
+            page.goto(url)
+            state = "[!!document.querySelector('script'), document.documentElement.id, self.origin]"
+            assert page.evaluate(state) == [True, "", "null"], kind
