@@ -72,6 +72,10 @@ def test_named_modules_exist(document: Path) -> None:
     assert [name for name in named if not any(one.endswith(f"/{name}") for one in modules)] == []
 
 
+def test_readme_stays_short_enough_to_be_read() -> None:
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) < 260
+
+
 def test_readme_shows_the_worker_that_the_recipes_run() -> None:
     recipe = code_blocks(ROOT / "kvp2p/docs/cloudflare.md", "Workers", "js")[0]
     assert code_blocks(ROOT / "README.md", "Cloudflare's clients", "js") == [recipe]
@@ -217,7 +221,7 @@ def test_mistakes_are_undone_as_documented(five_minutes: FiveMinutes, tmp_path: 
     def run(*blocks: str) -> str:
         return run_shell("".join(blocks), tmp_path, five_minutes.environment)
 
-    assert run(*code_blocks(ROOT / "README.md", "Undo a mistake")).endswith("\nblack")
+    assert run(*code_blocks(ROOT / "README.md", "Configuration")).endswith("\nblack")
     document = ROOT / "kvp2p/docs/undo.md"
     printed = run(
         *code_blocks(document, "Undo"), *code_blocks(document, "Look at an earlier state")
@@ -249,16 +253,20 @@ def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[st
 
 
 @pytest.mark.long
-def test_readme_watches_a_flag_in_a_shell_and_in_python(five_minutes: FiveMinutes) -> None:
-    readme, heading = ROOT / "README.md", "Be told when a key changes"
-    (program,) = code_blocks(readme, heading, "python")
-    with (
-        running(f"python -c {shlex.quote(program)}", five_minutes.environment) as python,
-        running(code_blocks(readme, heading)[1] + "wait", five_minutes.environment) as shell,
-    ):
-        shell('{"event":"put","key":"flags/beta"')
-        python("put flags/beta b'on'")
-    run_shell("kvp2p delete settings flags/beta", ROOT, five_minutes.environment)
+def test_readme_shows_each_use_as_it_works(five_minutes: FiveMinutes, tmp_path: Path) -> None:
+    readme, environment = ROOT / "README.md", five_minutes.environment
+    run_shell("kvp2p put settings theme light", ROOT, environment)
+    for heading in ("Configuration", "Sessions and counters"):
+        (program,) = code_blocks(readme, heading, "python")
+        program = program.replace("/tmp/", f"{tmp_path}/")  # noqa: S108
+        printed = run_shell(f"python -c {shlex.quote(program)}", ROOT, environment)
+        assert printed == program.rpartition("  # ")[2]
+    flag, url = (
+        run_shell(code_blocks(readme, heading)[0], ROOT, environment).splitlines()[-1]
+        for heading in ("Feature flags", "Assets")
+    )
+    assert json.loads(flag)["variant"] in {"on", "off"}
+    assert httpx.get(url).headers["Content-Type"] == "video/mp4"
 
 
 @pytest.mark.long
@@ -314,15 +322,14 @@ def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> N
 
 @pytest.mark.long
 def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> None:
-    commands, _, last = five_minutes.blocks[0].strip().rpartition("\n")
-    assert "cluster stop" in last, "the fixture does this at the end"
+    (commands,) = five_minutes.blocks
     run_shell("kvp2p put settings theme dark", ROOT, five_minutes.environment)
     printed = run_shell(commands, ROOT, five_minutes.environment)
     assert "\ndark" in printed
     assert [line.split()[2] for line in printed.splitlines() if line.startswith("n1\t")] == [
         "voter"
     ]
-    (program,) = code_blocks(ROOT / "README.md", "Five minutes", "python")
+    (program,) = code_blocks(ROOT / "kvp2p/docs/clients.md", "On the machine of a node", "python")
     program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
     printed = run_shell(f"python -c {shlex.quote(program)}", ROOT, five_minutes.environment)
     assert printed == "b'light'\n"
@@ -363,16 +370,13 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
     assert "n1 leads. It took" in printed
     assert "Removed n2." in printed
     assert "No journal has rows." in printed
-    for heading in ("A machine is lost", "Planned maintenance"):
-        short, full = (code_blocks(one, heading) for one in (ROOT / "README.md", document))
-        assert all(line in "".join(full) for line in "".join(short).splitlines())
 
 
 @pytest.mark.long
-def test_second_machine_joins_as_the_readme_says(tmp_path: Path) -> None:
+def test_second_machine_joins_as_documented(tmp_path: Path) -> None:
     first, create, second = (
         block.replace("10.0.0.1", "127.83.0.1")
-        for block in code_blocks(ROOT / "README.md", "A second machine")
+        for block in code_blocks(ROOT / "kvp2p/docs/operations.md", "Add a machine")
     )
     (tmp_path / "second").mkdir()
     init, serve = first.splitlines()
@@ -391,14 +395,12 @@ def test_second_machine_joins_as_the_readme_says(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_readme_restores_a_cluster_whose_machines_are_all_lost(short_tmp_path: Path) -> None:
+def test_documented_commands_restore_a_cluster_whose_machines_are_all_lost(short_tmp_path: Path) -> None:
     folder, url = short_tmp_path, "http://127.0.0.1:8787"
     before, after, one_namespace = (
-        block.replace("s3://bucket/kv", (folder / "bucket").as_uri())
-        for block in (
-            *code_blocks(ROOT / "README.md", "All machines are lost"),
-            *code_blocks(ROOT / "kvp2p/docs/archive.md", "Get back one namespace"),
-        )
+        block.replace("s3://bucket/kv", (folder / "bucket").as_uri()).replace("10.0.0.1", "127.0.0.1")
+        for heading in ("Start it", "All machines are lost", "Get back one namespace")
+        for block in code_blocks(ROOT / "kvp2p/docs/archive.md", heading)
     )
     restore, serve = after.splitlines()
     printed = run_shell("kvp2p init --dir ./n1", folder, shell_environment())
@@ -438,14 +440,8 @@ def test_first_node_works_as_getting_started_says(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_values_go_to_a_bucket_as_documented(short_tmp_path: Path) -> None:
     folder, page = short_tmp_path, ROOT / "kvp2p/docs/bucket.md"
-    blocks = [
-        *code_blocks(ROOT / "README.md", "More data than fits on a node"),
-        *(
-            one
-            for at in ("Set it up", "Move a namespace", "Find damage")
-            for one in code_blocks(page, at)
-        ),
-    ]
+    headings = ("Set it up", "Move a namespace", "Find damage")
+    blocks = [one for heading in headings for one in code_blocks(page, heading)]
     commands = "\n".join(blocks).replace("s3://bucket/values", (folder / "bucket").as_uri())
     data_port, mesh_port = choose_ports(2)
     init = f"kvp2p init --dir ./n1 --data-port {data_port} --mesh-port {mesh_port}"

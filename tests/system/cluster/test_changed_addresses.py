@@ -121,7 +121,7 @@ class Machine:
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Machine]]:
-    """Run three nodes, which are set up as in the README."""
+    """Run three nodes, which are set up as in docs/operations.md."""
     folder = tmp_path_factory.mktemp("moving")
     with ExitStack() as stack:
         switch = Machine(stack, folder, "unshare", "--map-root-user", "--net")
