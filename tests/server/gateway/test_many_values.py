@@ -45,6 +45,7 @@ async def test_invalid_and_forbidden_requests_for_many_keys_are_rejected(
         for query in ("key=", "key=%ff", "key=a&prefix=b", too_many, "values=1", "preview=x"):
             assert (await r.ask("GET", f"/v1/words?{query}")).status == 400, query
         assert (await r.ask("DELETE", "/v1/words?key=a")).status == 405
+        assert (await r.ask("DELETE", "/v1/words?deleted=false")).status == 405
         assert (await r.ask("GET", "/v1/words?key=a", token=WRITER)).status == 403
         r.writer.add_token("narrow", Permission.READ, prefixes=(b"a",))
         for query, status in (("key=a&key=ab", 200), ("key=a&key=b", 403), ("values", 403)):

@@ -133,7 +133,9 @@ def _path_of(target: bytes) -> bytes:
 
 def _read_native_query(exchange: Exchange, query: bytes, routes: dict[bytes, Route]) -> None:
     """Set the query of a request, the route that it selects, and the URL token in it."""
-    parts = [one for one in query.split(b"&") if one.lower() not in _SWITCHED_OFF]
+    parts = query.split(b"&")
+    if exchange.method not in {b"PUT", b"DELETE"}:  # `?deleted=false` must not delete a namespace
+        parts = [one for one in parts if one.lower() not in _SWITCHED_OFF]
     names = (part.partition(b"=")[0] for part in parts)
     exchange.route = next((routes[name] for name in names if name in routes), exchange.route)
     exchange.query = b"&".join(parts) if parts else None
