@@ -395,10 +395,14 @@ def test_second_machine_joins_as_documented(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_documented_commands_restore_a_cluster_whose_machines_are_all_lost(short_tmp_path: Path) -> None:
+def test_documented_commands_restore_a_cluster_whose_machines_are_all_lost(
+    short_tmp_path: Path,
+) -> None:
     folder, url = short_tmp_path, "http://127.0.0.1:8787"
     before, after, one_namespace = (
-        block.replace("s3://bucket/kv", (folder / "bucket").as_uri()).replace("10.0.0.1", "127.0.0.1")
+        block.replace("s3://bucket/kv", (folder / "bucket").as_uri()).replace(
+            "10.0.0.1", "127.0.0.1"
+        )
         for heading in ("Start it", "All machines are lost", "Get back one namespace")
         for block in code_blocks(ROOT / "kvp2p/docs/archive.md", heading)
     )

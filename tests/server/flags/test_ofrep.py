@@ -174,27 +174,3 @@ async def test_slow_flags_let_other_requests_run_and_end_at_their_limits(
         for number in range(32):
             r.writer.put(b"large%d" % number, b"1".ljust(32_768))
         assert "1048576 bytes" in (await evaluate(r)).json["errorDetails"]
-
-
-async def test_repeated_evaluation_gets_the_answers_of_the_general_path(
-    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    usual = request("POST", f"{ALL}/web/staff", b"{}", token=BROWSER)
-    staff = request(
-        "POST", f"{ALL}/web%2Fstaff", b'{"context":{"email":"@secret.example"}}', token=BROWSER
-    )
-    changes = ((b"words", b"other"), (b"browser", b"Browser"), (b"{}", b"{]"), (b"staff", b"%"))
-    async with flags_rig(short_tmp_path) as r, await r.connect() as wire:
-        for data in (staff, *(usual.replace(*one) for one in changes)):
-            await wire.ask(usual)
-            async with await r.connect() as new:
-                assert (await wire.ask(data)).body == (await new.ask(data)).body
-        await wire.send(usual + staff)
-        assert [(await wire.reply()).json["value"] for _ in range(2)] == [False, True]
-        with monkeypatch.context() as without:
-            without.setattr(r.gateway.context.router, "start", None)
-            assert (await wire.ask(usual)).json["value"] is False
-        r.writer.put(b"web/staff", b"7")
-        assert (await wire.ask(usual)).json["value"] == 7
-        r.writer.revoke(BROWSER)
-        assert (await wire.ask(usual)).status == 401

@@ -27,8 +27,8 @@ from kvp2p.core.limits import HTTP_LINGER_SECONDS
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.gateway.connection.context import ConnectionContext
 from kvp2p.server.gateway.connection.pipeline import Pipeline
+from kvp2p.server.gateway.connection.repeated_get import RepeatedGet
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
-from kvp2p.server.gateway.request.exchange import Repeated
 from kvp2p.server.gateway.request.parser import RequestParser
 from kvp2p.server.gateway.request.routes import Resolver
 from kvp2p.server.tokens.token_limits import client_address
@@ -67,7 +67,7 @@ class Connection:
         self._is_head_timed = False  # whether `read_deadline` is that of the incomplete head
         self._is_shut = False  # whether the sending side of the socket is closed
         self._is_reading = True  # whether the socket is read, and the gateway is not stopping
-        self.repeated_get: Repeated | None = None  # set only while the connection is idle
+        self.repeated_get: RepeatedGet | None = None  # set only while the connection is idle
         self._idle_seconds = context.settings.idle_timeout_seconds
         self.read_deadline = monotonic() + self._idle_seconds
         self.is_closed = False

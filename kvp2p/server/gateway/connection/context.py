@@ -22,10 +22,10 @@ from kvp2p.core.limits import (
 )
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway.connection.forwarding import ApiProcess
+from kvp2p.server.gateway.connection.repeated_get import RepeatedGet
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.merged_puts import RequestBatch
 from kvp2p.server.gateway.request.body import BodyRules
-from kvp2p.server.gateway.request.exchange import Repeated
 from kvp2p.server.gateway.router import Router
 from kvp2p.server.gateway.submitter import Submitter
 from kvp2p.server.http.pause_detector import PauseDetector
@@ -129,7 +129,7 @@ class PolledClient(Protocol):
     def socket(self) -> Readable: ...
 
     @property
-    def repeated_get(self) -> Repeated | None: ...
+    def repeated_get(self) -> RepeatedGet | None: ...
 
     def abort(self) -> None: ...
 
@@ -221,13 +221,11 @@ class ClientPoll:
         counters, repeated, others = self._counters, [], []
         for client, data in received:
             counters.bytes_received += len(data)
-            get = client.repeated_get
             try:
-                response = get and get.answer(data)
+                response = (get := client.repeated_get) and get.answer(data)
             except Exception:  # noqa: BLE001  the general path reports the bug
                 response = None
-            if get and response:
-                counters.responses[get.method, response[9:12]] += 1
+            if response:
                 repeated.append((client, response))
             else:
                 client.receive(data, arrived_at)
@@ -236,6 +234,7 @@ class ClientPoll:
         # takes less time in the kernel.
         for client, response in repeated:
             client.send(response, now)
+            counters.responses[b"GET", response[9:12]] += 1
         if repeated:
             counters.reads.observe(monotonic() - now, len(repeated))
         for client in others:

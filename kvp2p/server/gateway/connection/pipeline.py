@@ -34,7 +34,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.server.gateway.connection.context import ConnectionContext, Resumable
 from kvp2p.server.gateway.connection.forwarding import Forwarding
-from kvp2p.server.gateway.connection.repeated_get import repeated_get_of
+from kvp2p.server.gateway.connection.repeated_get import RepeatedGet, repeated_get_of
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.request.client_address import Sender
 from kvp2p.server.gateway.request.exchange import (
@@ -43,7 +43,6 @@ from kvp2p.server.gateway.request.exchange import (
     BodySink,
     EventSource,
     Exchange,
-    Repeated,
 )
 from kvp2p.server.gateway.response.errors import error_response_for
 from kvp2p.server.gateway.response.event_stream import for_event_source
@@ -91,7 +90,7 @@ class Pipeline:
         self._slice_ends = 0.0
         self.is_preempted = False  # whether this connection has paused to let others run
         self.arrived_at = 0.0  # when the bytes that are parsed now reached this machine
-        self.repeated_get: Repeated | None = None  # of the last GET or evaluation that has one
+        self.repeated_get: RepeatedGet | None = None  # of the last GET that could have one
         self.is_ending = False  # whether `_sender` has the last response of the connection
         self.watcher: EventSource | None = None  # set while it adds events to the last response
 
@@ -401,8 +400,6 @@ class Pipeline:
             self.repeated_get = (
                 repeated_get_of(self._context.batch.view, exchange) or self.repeated_get
             )
-        elif exchange.repeated is not None:
-            self.repeated_get = exchange.repeated
         if exchange.method == b"HEAD":
             response = without_body(response)
         if exchange.has_url_token and not exchange.watcher:

@@ -48,8 +48,6 @@ def repeated_get_of(view: CurrentView, exchange: Exchange) -> RepeatedGet | None
 class RepeatedGet:
     """An answered GET, and the bytes of its request line around the key."""
 
-    method = b"GET"
-
     def __init__(
         self, view: CurrentView, exchange: Exchange, before_key: bytes, after_key: bytes
     ) -> None:

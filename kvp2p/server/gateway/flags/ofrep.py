@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from binascii import hexlify
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from os.path import commonprefix
 from time import monotonic, thread_time
@@ -38,7 +38,7 @@ from kvp2p.core.limits import (
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.flags.evaluation import Context, Flag, failure
 from kvp2p.server.gateway.native.watch import Watcher, Watchers
-from kvp2p.server.gateway.request.exchange import REFUSALS, Exchange, Response
+from kvp2p.server.gateway.request.exchange import Exchange, Response
 from kvp2p.server.gateway.request.headers import parse_version
 from kvp2p.server.gateway.request.query import parse_query
 from kvp2p.server.gateway.response.responses import HEADS, json_response
@@ -59,13 +59,6 @@ _EVENT_PAUSE_SECONDS: Final = 0.075
 _REFETCH: Final = b'event: message\ndata: {"type":"refetchEvaluation","etag":"'
 # The path under which a proxy serves the node. A false one harms only the client that sends it.
 _PROXY_PATH: Final = re.compile(rb"\nx-forwarded-prefix: *((?:/[\w.~-]++)++)/?\r", re.IGNORECASE)
-# The parts of a head around its key and its Content-Length, and the end of a request line.
-_USUAL_HEAD: Final = re.compile(
-    rb"(POST /flags/[^/]++/ofrep/v1/evaluate/flags/)\S++ HTTP/1\.1"
-    rb"((?:\r\n[^\r]++)*?\r\n[Cc]ontent-[Ll]ength: )\d++(\r\n.*)",
-    re.DOTALL,
-)
-_USUAL_KEY: Final = re.compile(rb"([\w.~/%-]{1,1536}+) HTTP/1\.1")
 _ALL: Final = (
     b'{"flags":[%b],"eventStreams":[{"type":"sse",'
     b'"endpoint":{"requestUri":"%b/flags/%b/events?token=%b"}}]}'
@@ -103,20 +96,10 @@ class OfrepHandler:
     def one(self, exchange: Exchange) -> Response | None:
         """Evaluate one flag."""
         key = decode_key(exchange.key)
-        namespace, body = self._namespace(exchange, (key,)), _body_of(exchange)
-        # An observer means that the request is logged, or that its token has limits or prefixes.
-        is_usual = exchange.observer is None and exchange.fields.is_usual
-        if is_usual and (head := _USUAL_HEAD.fullmatch(exchange.head)):
-            quick = partial(self._quick_one, namespace)
-            exchange.repeated = _RepeatedEvaluation(self._view, head, quick)
-        if response := self._quick_one(namespace, key, body):
-            return response
-        return self._delayed.costly(partial(self._costly_one, key, body))(exchange)
-
-    def _quick_one(self, namespace: NamespaceId, key: bytes, body: bytes) -> bytes | None:
-        flag = self._flags.get((key, self._view.open().visible_row(namespace, key) or b""))
+        row = self._view.open().visible_row(self._namespace(exchange, (key,)), key)
+        body, flag = _body_of(exchange), self._flags.get((key, row or b""))
         if flag is None or flag.work_bytes(len(body)) > _QUICK_WORK_BYTES_MAX:
-            return None
+            return self._delayed.costly(partial(self._costly_one, key, body))(exchange)
         status, answer = flag.evaluate(_context_of(body), len(body))
         return json_response(answer, status)
 
@@ -199,41 +182,6 @@ class OfrepHandler:
         prefixes = self._view.token(exchange.authorization).prefixes or ALL_KEYS
         watch = Watch(namespace, commonprefix(prefixes) or b"", None, skips_existing=True)  # noqa: RUF071
         return self._watchers.start(exchange, watch, _refetch_event, _FlagWatcher)
-
-
-class _RepeatedEvaluation:
-    """Answers an evaluation that differs from an earlier one only in its key and its body.
-
-    Like `connection/repeated_get.py`, it leaves all else to the general path.
-    """
-
-    method = b"POST"
-
-    def __init__(
-        self,
-        view: CurrentView,
-        head: re.Match[bytes],
-        quick: Callable[[bytes, bytes], bytes | None],
-    ) -> None:
-        self._view, self._generation, self._quick = view, view.token_checker.generation, quick
-        self._before_key, self._before_length, self._after_length = head.groups()
-
-    def answer(self, data: bytes) -> bytes | None:
-        """Return the response if `data` is exactly one such request. Otherwise return None."""
-        key, body_at = _USUAL_KEY.match(data, len(self._before_key)), data.find(b"\r\n\r\n") + 4
-        body = data[body_at:]
-        if key is None or len(data) > FLAG_CONTEXT_BYTES_MAX:
-            return None
-        parts = (self._before_key, key[0], self._before_length, len(body), self._after_length)
-        if data[:body_at] != b"%b%b%b%d%b" % parts:
-            return None
-        try:
-            self._view.open()
-            if self._view.token_checker.generation != self._generation:
-                return None
-            return self._quick(decode_key(key[1]), body)
-        except REFUSALS:
-            return None
 
 
 def _body_of(exchange: Exchange) -> bytes:

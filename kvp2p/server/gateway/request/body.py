@@ -23,7 +23,7 @@ from kvp2p.core.limits import (
     INLINE_VALUE_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from kvp2p.server.gateway.current_view import CurrentView
+from kvp2p.server.gateway.current_view import WRITE, CurrentView
 from kvp2p.server.gateway.request.exchange import EVALUATIONS, FORWARDED, Exchange, Route
 from kvp2p.server.gateway.request.headers import HeaderFields
 from kvp2p.server.http.cloudflare_errors import CloudflareError
@@ -37,6 +37,7 @@ _OVERLOADED: Final = (
     "retry later"
 )
 # The api process rejects a body over its own limit. The client can still finish sending it.
+_REST_VALUE: Final = Route.REST_VALUE  # its body may be a form
 _FORWARDED_BYTES_MAX: Final = BULK_BODY_BYTES_MAX + HTTP_DISCARDED_BODY_BYTES_MAX
 
 
@@ -63,7 +64,7 @@ class BodyRules:
 
     def kept_bytes_max(self, exchange: Exchange) -> int:
         """Return how much of a body may be kept in memory, or 0 if it must be dropped."""
-        permission = Permission.WRITE
+        permission = WRITE
         if exchange.method == b"PUT" and exchange.key:
             bytes_max = INLINE_VALUE_BYTES_MAX
         elif exchange.route in EVALUATIONS:
@@ -81,6 +82,17 @@ class BodyRules:
         except (RequestError, StoreError):
             return 0  # the router will answer with the error
         return bytes_max if token.has(permission) else 0
+
+    def keep_whole(self, exchange: Exchange, body: bytes) -> bool:
+        """Store a body that has arrived with its head. Return False if it needs a `RequestBody`."""
+        size = len(body)
+        if exchange.route is _REST_VALUE or size > self.kept_bytes_max(exchange):
+            return False
+        exchange.holder = self.holder(exchange)
+        if not self.memory.reserve(size, exchange.holder):
+            return False
+        exchange.body, exchange.body_bytes, exchange.value_bytes = body, size, size
+        return True
 
     def holder(self, exchange: Exchange) -> Holder:
         """Return whose share a body uses. Call this right after `kept_bytes_max` has allowed it."""
@@ -110,7 +122,7 @@ class RequestBody:
         if self._kept_bytes_max:
             self._content = b""
             exchange.holder = self._rules.holder(exchange)
-        if exchange.route is Route.REST_VALUE:
+        if exchange.route is _REST_VALUE:
             self._form = form_of(fields.values.get(b"content-type", b""))
         if self._is_forwarded:
             self._queue.add_large(exchange)

@@ -104,14 +104,6 @@ class EventSource(Protocol):
     def close(self) -> None: ...
 
 
-class Repeated(Protocol):
-    """Answers requests that are like an earlier one of their connection, without the routing."""
-
-    method: bytes
-
-    def answer(self, data: bytes) -> bytes | None: ...
-
-
 class ValueFormat(NamedTuple):
     """How a protocol answers the GET of a key.
 
@@ -177,7 +169,6 @@ class Exchange:
     version: Version | None = None  # of a write that was acknowledged
     # What the GET of a key has used: its namespace, its format, and `TokenChecker.generation`.
     read: tuple[NamespaceId, ValueFormat, int] | None = None
-    repeated: Repeated | None = None  # of the evaluation of a flag
     response: bytes | None = None
     stream: ValueStream | None = None  # the body that follows `response`, if it is large
     watcher: EventSource | None = None  # sends the body that follows `response`

@@ -15,6 +15,7 @@ the body.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
@@ -107,7 +108,7 @@ class RequestParser:
             self.has_new_head |= at > 0
             return len(data)
         if (known_lines := known_lines_of(lines)) != self._fields.lines:
-            self._fields = HeaderFields(known_lines)
+            self._fields = _fields_of(*known_lines)
         fields, words = self._fields, lines[0].split()
         is_kept_alive = (
             len(words) == 3 and words[2] == b"HTTP/1.1" and fields.keeps_alive
@@ -116,10 +117,15 @@ class RequestParser:
         exchange.head = head
         if not is_kept_alive or words[0] == b"CONNECT":
             exchange.closes = True
-        if not (fields.has_body or exchange.route in FORWARDED):
+        body_end = end + fields.content_length
+        if not (fields.has_body or exchange.route in FORWARDED) or (
+            end < body_end <= len(data)
+            and not fields.expects_continue
+            and self._rules.keep_whole(exchange, data[end:body_end])
+        ):
             self.is_over = exchange.closes
             self._queue.add(exchange)
-            return end
+            return body_end
         self.body = RequestBody(exchange, self._queue, self._rules)
         self._left_bytes = fields.content_length
         self.body.begin(fields)
@@ -182,6 +188,11 @@ def check_head(head: bytes) -> list[bytes]:
 def known_lines_of(lines: list[bytes]) -> list[bytes]:
     """Return the lines that begin like a known header, except workerd's copy of the URL."""
     return [one for one in lines if one[:4] in KNOWN_STARTS and one[:8] != b"CF-KV-FL"]
+
+
+@lru_cache(256)  # guess. Requests with bodies often differ only in their Content-Length
+def _fields_of(*known_lines: bytes) -> HeaderFields:
+    return HeaderFields([*known_lines])
 
 
 def _require_limits(head: bytes, lines: list[bytes]) -> None:

@@ -39,12 +39,12 @@ from tests.system.conformance.installing import OPENFEATURE_NPM, has_node, insta
 EXAMPLE = ROOT / "scripts/examples/flags"
 KEYS, CONNECTIONS = 10_000, 32
 TO_GET_MIN, CHANGE_MS_MAX = 0.3, 100  # the goals
-# As openfeature-provider-ofrep 0.3.0 sends it.
+# As openfeature-provider-ofrep 0.3.0 sends it in a program with tracing.
 _EVALUATION = (
     "POST /flags/features/ofrep/v1/evaluate/flags/new-checkout HTTP/1.1\r\nHost: %s\r\n"
     "User-Agent: python-requests/2.34.2\r\nAccept-Encoding: gzip, deflate\r\nAccept: */*\r\n"
     "Connection: keep-alive\r\nAuthorization: Bearer %s\r\nContent-Length: %d\r\n"
-    "Content-Type: application/json\r\n\r\n%s"
+    "Content-Type: application/json\r\ntraceparent: 00-%s-%s-01\r\n\r\n%s"
 )
 _AWAIT_CHANGE = """() => { window.changed = new Promise((resolve) => {
   new MutationObserver((_, self) => { resolve(Date.now()); self.disconnect(); })
@@ -106,7 +106,8 @@ def measure(effort: Effort) -> Figure:
         Row("a change reaches the page", quantiles_ms(runs), (at_most(CHANGE_MS_MAX, "p99_ms"),)),
     )
     method = (
-        f"one node, one gateway, {CONNECTIONS} connections. GETs of random keys with traceparent. "
+        f"one node, one gateway, {CONNECTIONS} connections. GETs of random keys. Each request has "
+        "its own traceparent. "
         "Evaluations of a flag with a condition and a split, with random contexts, in the bytes "
         f"of the provider for Python. {changes} changes: from the sending of the write until a "
         "page of another origin shows it, with the 50 ms that the web provider itself waits."
@@ -124,7 +125,8 @@ def _evaluations(host: str, token: str) -> list[bytes]:
         user = random.randbytes(random.randint(4, 16)).hex()
         context = {"targetingKey": user, "email": f"{user}@mail.example", "plan": "free"}
         body = json.dumps({"context": context})
-        requests.append((_EVALUATION % (host, token, len(body), body)).encode())
+        trace = random.randbytes(16).hex(), random.randbytes(8).hex()
+        requests.append((_EVALUATION % (host, token, len(body), *trace, body)).encode())
     return requests
 
 
