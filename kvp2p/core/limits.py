@@ -98,6 +98,9 @@ URL_TOKEN_SECONDS_MAX: Final = 3_600  # guess: URLs end up in logs
 
 FLAG_BYTES_MAX: Final = 32 * 1024  # so a flag is in its row, also at an edge that caches
 FLAG_LEVELS_MAX: Final = 48  # of a flag or a context. An operation takes two; guess
+# Each value in a rule counts once for each level above it. The compiler takes up to 2 µs and 70
+# bytes for each (measured). A flag that is full of ids of five digits fits.
+FLAG_WEIGHT_MAX: Final = 40_000
 FLAG_CONTEXT_BYTES_MAX: Final = 8 * 1024  # guess: a user with a hundred attributes
 # One evaluation. `tests/server/flags/test_evaluation.py` has the slowest rules that are known.
 FLAG_STEPS_MAX: Final = 20_000
@@ -107,8 +110,10 @@ FLAGS_MAX: Final = 5_000
 FLAGS_BYTES_MAX: Final = 1024 * 1024
 FLAGS_SECONDS_MAX: Final = 1.0
 FLAGS_CACHED_BYTES_MAX: Final = 4 * FLAGS_BYTES_MAX  # of the rows that a gateway keeps compiled
-# After so many bytes of flags in one group, the leader refuses more. It is more than one write.
-GROUP_FLAG_BYTES_MAX: Final = 256 * 1024
+# The leader checks so many bytes of flags in one group, as `checked_bytes` counts them. A full
+# write of usual flags fits. A small write always passes, so no client can block a switch.
+GROUP_FLAG_BYTES_MAX: Final = 512 * 1024
+SMALL_FLAG_WRITE_BYTES: Final = 1024
 
 # --- The audit log
 

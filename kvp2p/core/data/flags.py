@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import FLAG_BYTES_MAX, FLAG_LEVELS_MAX, FLAG_WORK_BYTES_MAX
+from kvp2p.core.limits import FLAG_BYTES_MAX, FLAG_LEVELS_MAX, FLAG_WEIGHT_MAX, FLAG_WORK_BYTES_MAX
 
 _MANY: Final = FLAG_BYTES_MAX
 # The least and the greatest number of arguments of each operator.
@@ -88,9 +88,27 @@ def parse_flag(value: bytes) -> tuple[Definition, Work]:
     _require_variants(flag, flag.default_variant or None, "$.defaultVariant")
     if not flag.targeting:
         return flag, Work()
+    if (weight := weight_of(flag.targeting)) > FLAG_WEIGHT_MAX:
+        counted = f"its values times their levels are {weight}; the limit is {FLAG_WEIGHT_MAX}"
+        raise _invalid("$.targeting", f"{counted}. Use shorter lists, or nest them less")
     work = _work_of(flag.targeting, "$.targeting")
     _require_variants(flag, flag.targeting, "$.targeting")
     return flag, work
+
+
+def weight_of(rule: Any, level: int = 1) -> int:
+    """Return the cost of compiling a rule. The compiler copies a constant for each level."""
+    weight = 0
+    for one in rule.values() if type(rule) is dict else rule:
+        weight += level * (1 + len(one) // 64) if type(one) is str else level
+        if type(one) in _NESTED:
+            weight += weight_of(one, level + 1)
+    return weight
+
+
+def checked_bytes(value: bytes) -> int:
+    """Return the cost of `parse_flag`. A list or an object takes as long as 16 other bytes."""
+    return len(value) + 16 * (value.count(b"[") + value.count(b"{"))
 
 
 def why_not_a_flag(key: bytes, value: bytes | None) -> str:
@@ -150,6 +168,8 @@ def _work_of(rule: Any, place: str) -> Work:
         if type(one) in _NESTED:
             inner = _work_of(one, f"{place}[{index}]")
             fixed, per_byte = fixed + inner.fixed, per_byte + inner.per_byte
+        elif type(one) is int and not -(2**63) <= one < 2**63:
+            raise _invalid(place, "a whole number in a rule must fit into 64 bits; use a string")
         else:
             fixed += len(one) + 3 if type(one) is str else _SCALAR_BYTES
     return Work(fixed, per_byte)
@@ -172,6 +192,7 @@ def _work_of_operation(rule: dict[str, Any], place: str) -> Work:
         factor = 1 + step.fixed // 2 + step.per_byte
         fixed, per_byte = items.fixed * factor, items.per_byte * factor
     elif name == "in" and type(found := arguments[1]) is list and not _NESTED & {*map(type, found)}:
+        _work_of(found, place)  # checks its numbers
         fixed, per_byte = _work_of(arguments[:1], place)  # the budget counts each item of the list
     else:
         fixed, per_byte = _work_of(given, place)

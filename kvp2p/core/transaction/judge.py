@@ -42,7 +42,7 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_version,
 )
-from kvp2p.core.data.flags import why_not_a_flag
+from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.operations import (
     Condition,
@@ -87,6 +87,7 @@ from kvp2p.core.limits import (
     GROUP_FLAG_BYTES_MAX,
     MEMBERS_MAX,
     NAMESPACES_PER_ACCOUNT_MAX,
+    SMALL_FLAG_WRITE_BYTES,
 )
 from kvp2p.core.transaction.batches import PurgeLimits
 from kvp2p.core.transaction.garbage_collection import plan_purge
@@ -275,14 +276,18 @@ class _Judge:
     def _flag_refusal(
         self, operations: tuple[Operation, ...], namespace: NamespaceId
     ) -> Outcome | None:
-        if self._flag_bytes > GROUP_FLAG_BYTES_MAX:
-            return not_applied("overloaded", "the leader is checking too many flags; retry")
-        for put in operations:
-            if isinstance(put, Put) and put.namespace == namespace:
-                self._flag_bytes += len(put.value)
-                is_elsewhere = put.is_chunked or put.is_object
-                if why := why_not_a_flag(put.key, None if is_elsewhere else put.value):
-                    return refused("bad_flag", why)
+        puts = [one for one in operations if isinstance(one, Put) and one.namespace == namespace]
+        if (size := sum([checked_bytes(put.value) for put in puts])) > SMALL_FLAG_WRITE_BYTES:
+            if self._flag_bytes + size > GROUP_FLAG_BYTES_MAX:
+                advice = "retry, or write fewer at a time"
+                return not_applied(
+                    "overloaded", f"the leader has too many flags to check; {advice}"
+                )
+            self._flag_bytes += size
+        for put in puts:
+            is_elsewhere = put.is_chunked or put.is_object
+            if why := why_not_a_flag(put.key, None if is_elsewhere else put.value):
+                return refused("bad_flag", why)
         return None
 
     def _admits_too_many(self, operations: tuple[Operation, ...]) -> bool:

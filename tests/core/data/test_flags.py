@@ -15,7 +15,11 @@ def flag(targeting: object = None, **fields: object) -> bytes:
 
 X = {"var": "x"}
 HUNDRED = list(range(100))
+DEEP = json.loads("[" * 40 + "]" * 40)
 INVALID = {
+    "or nest them less": flag({"merge": [DEEP] * 47}),
+    "at $.targeting.==: a whole number": flag({"==": [X, 2**64]}),
+    "at $.targeting.in: a whole number": flag({"in": [X, [-(2**64)]]}),
     "JSON is malformed: invalid character (byte 6)": b'{"a": }',
     "beyond 1e18": b"[1e300]",
     "UTF-8": b'"\xff"',

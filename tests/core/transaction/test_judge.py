@@ -375,3 +375,10 @@ def test_leader_checks_only_two_full_writes_of_flags_in_one_group() -> None:
     full = tuple(Put(SPACE, b"%d" % one, b"true".ljust(ENTRY_BYTES_MAX // 8)) for one in range(7))
     judgement = judged(log_of_flags().store, full, full, full, (Put(OTHER, b"k", b""),))
     assert codes(judgement) == ["", "", "overloaded", ""]
+
+
+def test_costly_flags_block_neither_a_switch_nor_a_delete() -> None:
+    costly = (Put(SPACE, b"a", b"[%b1]" % (b"[]," * 9_197)),)
+    small = (Put(SPACE, b"b", b"false"),), (Delete(SPACE, b"c"),)
+    judgement = judged(log_of_flags().store, *[costly] * 4, *small)
+    assert codes(judgement) == ["", "", "", "overloaded", "", ""]

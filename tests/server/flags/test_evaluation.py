@@ -8,10 +8,11 @@ import pytest
 
 from kvp2p.core.limits import FLAG_CONTEXT_BYTES_MAX
 from kvp2p.server.gateway.flags.evaluation import Flag
-from tests.core.data.test_flags import X, flag
+from tests.core.data.test_flags import DEEP, X, flag
 
 ITEM = {"var": ""}
 HOSTILE = {
+    "deep constants": {"merge": [DEEP] * 46},
     "copies as the result": {"if": [[X] * 60]},
     "copies as text": {"cat": [[X] * 60]},
     "many copies": {"cat": [[X] * 2_000]},
@@ -30,7 +31,9 @@ HOSTILE = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HOSTILE)
 def test_hostile_rule_ends_soon_with_any_context(name: str) -> None:
-    compiled, times_s = Flag(b"k", flag(HOSTILE[name])), []
+    began_s = time.thread_time()
+    compiled = Flag(b"k", flag(HOSTILE[name]))
+    times_s = [time.thread_time() - began_s]
     for size in (100, 1_000, FLAG_CONTEXT_BYTES_MAX):
         values: list[Any] = [
             [1] * (size // 2),

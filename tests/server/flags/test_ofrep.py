@@ -4,7 +4,7 @@ import json
 import select
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import trio
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, encode_namespace
 from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway.flags import ofrep
 from kvp2p.server.secret_hiding import hide_secrets
 from tests.core.data.test_flags import flag
@@ -38,8 +39,8 @@ STAFF = flag({"if": [{"ends_with": [{"var": "email"}, "@secret.example"]}, "on"]
 
 
 @asynccontextmanager
-async def flags_rig(directory: Path) -> AsyncIterator[Rig]:
-    async with rig(directory) as r:
+async def flags_rig(directory: Path, settings: HttpSettings | None = None) -> AsyncIterator[Rig]:
+    async with rig(directory, settings) as r:
         r.writer.put(b"old", b'{"targeting": "secret"}')
         marked = StoredNamespace(NAMESPACE, ACCOUNT, TITLE, 1, has_flags=True)
         r.writer.write(Put(SYSTEM_NAMESPACE, *encode_namespace(marked)))
@@ -122,6 +123,30 @@ async def test_stream_names_only_versions_and_ends_with_its_token(short_tmp_path
         assert time.monotonic() - began > 0.05, "the web provider needs this pause"
         r.writer.revoke(BROWSER)
         assert await stream.summaries(1) == ["end unauthorized"]
+
+
+async def test_stream_is_silent_about_keys_outside_its_prefixes(short_tmp_path: Path) -> None:
+    async with flags_rig(short_tmp_path) as r, await r.connect() as wire:
+        r.writer.add_token("two", Permission.EVALUATE, prefixes=(b"a/", b"b/"))
+        await wire.send(request("GET", stream_path(await evaluate(r, token="two")), token=None))
+        stream = EventStream(wire, (await wire.reply(is_head=True)).headers)
+        await stream.next()
+        own, _ = (r.writer.put(key, b"1") for key in (b"b/1", b"secret"))
+        assert (await stream.next()).data["etag"] == own
+
+
+async def test_streams_leave_places_for_the_evaluations_that_follow(short_tmp_path: Path) -> None:
+    async with (
+        flags_rig(short_tmp_path, HttpSettings(connections_max=16)) as r,
+        AsyncExitStack() as stack,
+    ):
+        opening, statuses = request("GET", stream_path(await evaluate(r)), token=None), []
+        for _ in range(8):
+            wire = await stack.enter_async_context(await r.connect())
+            await wire.send(opening)
+            statuses.append((await wire.reply(is_head=True)).status)
+        assert statuses == [200] * 4 + [429] * 4
+        assert (await evaluate(r, f"?flagConfigEtag={'7' * 40}")).status == 200
 
 
 async def test_stream_token_opens_nothing_but_its_stream(short_tmp_path: Path) -> None:

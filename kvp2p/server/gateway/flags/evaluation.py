@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.json import decode, encode
 
-from kvp2p.core.data.flags import Work, parse_flag
+from kvp2p.core.data.flags import Work, parse_flag, weight_of
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import FLAG_STEPS_MAX, FLAG_WORK_BYTES_MAX
 
@@ -115,6 +115,7 @@ class Flag:
     def __init__(self, key: bytes, value: bytes) -> None:
         self._key, self._work = key.decode("utf-8", "replace"), Work()
         self._rule: Callable[[Context], Any] | None = None
+        self.weight = 0  # of what was compiled
         try:
             flag, work = parse_flag(value)
         except RequestError:  # it was written before its namespace became one of flags
@@ -132,7 +133,12 @@ class Flag:
             variant, reason = _CODE_DEFAULT, b"DISABLED"
         elif flag.targeting:
             self._work = Work(work.fixed + work.per_byte * (len(key) + _ADDED_BYTES), work.per_byte)
-            self._rule = _engine()[0].compile(_translated(flag.targeting)).evaluate
+            self.weight = weight_of(flag.targeting) + work.fixed // 8  # it keeps constant results
+            try:
+                self._rule = _engine()[0].compile(_translated(flag.targeting)).evaluate
+            except _engine()[1]:  # this must not fail the other flags of a request
+                self._default = 400, failure(self._key, "PARSE_ERROR", "the rule does not compile")
+                return
         self._default = 200, b'%b,%b,"reason":"%b"}' % (self._start, variant, reason)
 
     def work_bytes(self, context_bytes: int) -> int:

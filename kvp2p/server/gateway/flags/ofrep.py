@@ -90,7 +90,7 @@ class OfrepHandler:
                 self._flags, self._cached_bytes = {}, 0
             value = row[row_value_at(row) :] if is_value(row) else b""
             flag = self._flags[key, row] = Flag(key, value)
-            self._cached_bytes += len(key) + len(row) + _FLAG_OVERHEAD_BYTES
+            self._cached_bytes += len(key) + len(row) + 4 * flag.weight + _FLAG_OVERHEAD_BYTES
         return flag
 
     def one(self, exchange: Exchange) -> Response | None:
@@ -181,7 +181,11 @@ class OfrepHandler:
         namespace = self._namespace(exchange)
         prefixes = self._view.token(exchange.authorization).prefixes or ALL_KEYS
         watch = Watch(namespace, commonprefix(prefixes) or b"", None, skips_existing=True)  # noqa: RUF071
-        return self._watchers.start(exchange, watch, _refetch_event, _FlagWatcher)
+        # After an event, each page evaluates, and that request may need a place to wait.
+        self._delayed.require_half_free(exchange, "streams of flags")
+        return self._watchers.start(
+            exchange, watch, partial(_refetch_event, prefixes), _FlagWatcher
+        )
 
 
 def _body_of(exchange: Exchange) -> bytes:
@@ -202,7 +206,9 @@ def _context_of(body: bytes) -> Context:
     return context
 
 
-def _refetch_event(events: Sequence[Event], _position: str) -> bytes:
+def _refetch_event(prefixes: tuple[bytes, ...], events: Sequence[Event], _position: str) -> bytes:
+    if all(one.key and not one.key.startswith(prefixes) for one in events):
+        return b""
     return b'%b%b"}\n\n' % (_REFETCH, hexlify(events[-1].version))
 
 
@@ -215,7 +221,7 @@ class _FlagWatcher(Watcher):
 
     def flush(self) -> None:
         self._due = max([self._due, *(one for one in self.unsent if one.startswith(_REFETCH))])
-        self.unsent = [one for one in self.unsent if not one.startswith(_REFETCH)]
+        self.unsent = [one for one in self.unsent if one and not one.startswith(_REFETCH)]
         if self._due and monotonic() < self._pause_ends:
             self._watchers.flush_later(self)
         elif self._due:

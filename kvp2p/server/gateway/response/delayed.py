@@ -98,6 +98,13 @@ class DelayedResponses:
         self._view.close()
         await self._steps.wait(holder)
 
+    def require_half_free(self, exchange: Exchange, what: str) -> None:
+        """Raise RequestError `overloaded` if a token uses half of its share of the places."""
+        places, holder = self._places, self._view.holder(exchange.authorization)
+        if not places.allows(holder, places.size, (held := places.held_by(holder)) + 2):
+            message = f"this token has {held} {what} at this gateway, which is its share"
+            raise RequestError("overloaded", f"{message}; retry later, or use another node")
+
     def wait_for(self, exchange: Exchange, find: Callable[[], Awaitable[Response | None]]) -> None:
         """Answer an exchange with what `find` returns, or with the error that `find` raises.
 
