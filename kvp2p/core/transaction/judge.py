@@ -248,6 +248,10 @@ class _Judge:
         if row is not None and _is_visible(row, self._group.wall_ms):
             count = decode_counter(row[row_value_at(row) :]) if is_value(row) else None
             put = put._replace(expires_at=row_expires_at(row), expires_in=0)
+        elif put.expires_in:  # rounded up, each window of a busy counter would be a second too long
+            put = put._replace(
+                expires_at=self._group.wall_ms // 1000 + put.expires_in, expires_in=0
+            )
         if count is None or abs(count + amount) > COUNTER_MAX:
             what = "value" if count is None else "new value"
             limits = f"a whole number from -{COUNTER_MAX} to {COUNTER_MAX}"

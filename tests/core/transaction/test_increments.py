@@ -40,7 +40,7 @@ def test_counter_keeps_its_expiry_and_then_begins_again() -> None:
     log.clock_ms = end * 1_000 - 1
     assert log.outcome(increment(expires_in=9)).sums == (2,)
     assert row_expires_at(row_of(log)) == end
-    log.clock_ms += 1
+    log.clock_ms += 2
     assert log.outcome(increment(expires_in=9)).sums == (1,)
     assert row_expires_at(row_of(log)) == end + 9
 
