@@ -239,6 +239,19 @@ async def test_other_storage_is_reported_and_not_merged(opening: Opening) -> Non
         assert all("its storage was bucket above 2 KiB" in one["reason"] for one in rows)
 
 
+async def test_invalid_flag_is_reported_and_does_not_stop_the_merge(opening: Opening) -> None:
+    async with opening as journal:
+        account = journal.served.identity.account
+        marked = system_rows.StoredNamespace(NAMESPACE, account, "settings", 1, has_flags=True)
+        journal.apply((Put(SYSTEM_NAMESPACE, *system_rows.encode_namespace(marked)),))
+        journal.add_namespace(NAMESPACE, "settings")
+        journal.add(NAMESPACE, b"bad", b"yes")
+        journal.add(NAMESPACE, b"good", b"true")
+        rows = (await journal.step())["rows"]
+        assert [one["result"] for one in rows] == ["not_merged", "not_merged", "merged"]
+        assert "its flags were off" in rows[0]["reason"]
+
+
 async def test_rename_is_merged(opening: Opening) -> None:
     async with opening as journal:
         journal.add_namespace(NAMESPACE, "renamed")

@@ -233,18 +233,17 @@ class RowJudge:
         other_title = wanted.title[: NAMESPACE_TITLE_CHARS_MAX - len(suffix)] + suffix
         renamed = f"another namespace has its title, so it is called {other_title!r}"
         if present is not None and present.title in (wanted.title, other_title):
-            if wanted.bucket_threshold == present.bucket_threshold:
+            if not (lost := _lost_settings(wanted, present)):
                 return Verdict(Result.PRESENT, "" if present.title == wanted.title else renamed)
             if stamp_of(row) > stamp_of(current or row):
-                return Verdict(Result.NOT_MERGED, _other_storage(wanted))
+                return Verdict(Result.NOT_MERGED, lost)
         # The id of a deleted namespace is never used again, whatever the stamps are [I7].
         if current is not None and (present is None or stamp_of(current) >= stamp_of(row)):
             return _lost_to(current, is_deleted=present is None)
         if current is None and stamp_of(row) <= self._horizon:
             return _TOO_OLD
         title, reason = (other_title, renamed) if self._is_taken(wanted) else (wanted.title, "")
-        if wanted.bucket_threshold != (present.bucket_threshold if present else 0):
-            reason = "; ".join(filter(None, (reason, _other_storage(wanted))))
+        reason = "; ".join(filter(None, (reason, _lost_settings(wanted, present))))
         if present is not None:
             return Verdict(Result.WINS, reason, RenameNamespace(namespace, title))
         creation = CreateNamespace(
@@ -270,9 +269,14 @@ def _is_purged_delete(row: bytes, current: bytes) -> bool:
     return is_same_version and is_tombstone(row) and not is_tombstone(current)
 
 
-def _other_storage(wanted: StoredNamespace) -> str:
-    storage = shown_storage(wanted.bucket_threshold)
-    return f"its storage was {storage}; to choose that again, run `kvp2p namespace set-storage`"
+def _lost_settings(wanted: StoredNamespace, present: StoredNamespace | None) -> str:
+    """Return advice about the settings of a namespace that a merge does not write, or ""."""
+    lost = []
+    if wanted.bucket_threshold != (present.bucket_threshold if present else 0):
+        lost.append((f"its storage was {shown_storage(wanted.bucket_threshold)}", "set-storage"))
+    if wanted.has_flags != (present is not None and present.has_flags):
+        lost.append((f"its flags were {'on' if wanted.has_flags else 'off'}", "set-flags"))
+    return "; ".join(f"{was}; to choose that again, run `kvp2p namespace {to}`" for was, to in lost)
 
 
 def _has_same_content(one: bytes, other: bytes) -> bool:
@@ -608,7 +612,10 @@ class SliceMerge:
                 outcome = refused("bucket_unavailable", str(error))
         else:
             outcome = await self._node.submit([operation], WRITE_DEADLINE_MS)
-        if outcome.ending is not Ending.ACKED:
+        if outcome.code == "bad_flag" and keyed_row is not None:
+            self.verdicts[keyed_row] = Verdict(Result.NOT_MERGED, outcome.message)
+            self._open.remove(keyed_row)
+        elif outcome.ending is not Ending.ACKED:
             self._failure = self._failure if outcome.code in _RACES else outcome
         elif keyed_row is not None and (outcome.created or type(operation) is not CreateNamespace):
             self.verdicts[keyed_row] = Verdict(Result.MERGED, self.verdicts[keyed_row].reason)
