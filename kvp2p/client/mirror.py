@@ -55,9 +55,9 @@ from kvp2p.client.watching import ValueFetcher, watch_events
 # Guesses.
 MIRROR_BYTES_MAX: Final = 64 << 20
 KEY_OVERHEAD_BYTES: Final = 400  # the objects of one key
-FILE_AFTER_S: Final = 2.0  # so long a start waits for a node before it uses the file
+FILE_AFTER_S: Final = 2.0  # a start waits this long for a node, and then uses the file
 REFUSED_PAUSE_S: Final = 30.0  # a refusal lasts until a person acts
-SAVE_AGE_S: Final = 600.0  # so often a file without changes gets its new age
+SAVE_AGE_S: Final = 600.0  # a file without changes gets its new age this often
 
 Callback = TypeVar("Callback", bound=Callable[[dict[str, bytes | None]], object])
 Perform = Callable[[Series[Change]], AsyncGenerator[Change, None]]

@@ -93,6 +93,8 @@ async def test_token_for_metrics_can_use_no_other_route(short_tmp_path: Path) ->
             status = await status_of(rest, example, token, "k")
             assert status >= 300 or example.target.endswith(FOR_ALL), example
             assert (status == 503) == (example.target == "/metrics"), example
+        own = await rest.client.get("/admin/v1/self", headers={"Authorization": f"Bearer {token}"})
+        assert (own.json()["account"], own.json()["namespaces"]) == (None, [])
 
 
 async def test_repeated_get_and_large_value_are_checked_in_each_protocol(

@@ -92,7 +92,7 @@ class AdminNamespaces:
         return await self._write(request, DeleteNamespace(found.namespace), found.title)
 
     async def change_flags(self, request: Request) -> Response:
-        """Make a namespace one of flags, if all its values are valid flags. Or end that."""
+        """Turn flags on or off for a namespace. To turn them on, all values must be valid flags."""
         self._require_admin(request)
         fields = parse_object(await read_body(request))
         if not isinstance(has_flags := fields.pop("has_flags", None), bool) or fields:

@@ -418,7 +418,8 @@ def describe_token(permissions: ClusterPermissions, request: Request) -> dict[st
             shown |= {"has_flags": True} if one.has_flags else {}
             namespaces.append(shown | storage if any(storage.values()) else shown)
         own_account = view.transaction.identity.account
-        account = find_account(view, token.account)
+        uses_keys = may_read or token.has(Permission.WRITE)  # a token for flags may be public
+        account = find_account(view, token.account) if uses_keys else None
         info = None if account is None else account_info(view, account)
     return {
         "token": _info(token),

@@ -118,7 +118,7 @@ async function create(accounts, namespaces) {
       field(
         "Prefixes",
         el("textarea", { name: "prefixes", rows: 2 }),
-        "One in each line. The token may use only keys that begin so. Leave it empty for all keys.",
+        "One in each line. The token may use only keys with these prefixes. Empty means all keys.",
       ),
       expiryField(),
       note("The token inherits the expiry, rates and addresses of your own, or has less."),
