@@ -163,7 +163,7 @@ def _work_of(rule: Any, place: str) -> Work:
     """Check an operation, a list or a constant, and return its work."""
     if type(rule) is dict:
         return _work_of_operation(rule, place)
-    fixed, per_byte = 1, 0
+    fixed, per_byte = _SCALAR_BYTES if type(rule) is list else 0, 0
     for index, one in enumerate(rule if type(rule) is list else [rule]):
         if type(one) in _NESTED:
             inner = _work_of(one, f"{place}[{index}]")

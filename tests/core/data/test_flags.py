@@ -43,6 +43,7 @@ INVALID = {
     "at $.targeting.fractional[0]: a share": flag({"fractional": [["on", 0.5]]}),
     "at $.targeting.fractional[1]: a share": flag({"fractional": [["on", 2**30]] * 2}),
     "at $.targeting.fractional[1][0]: unknown": flag({"fractional": [X, ["of", 1]]}),
+    "at $.targeting.map: the rule may": flag({"map": [[[]] * 700, [[]] * 1_000]}),
     "loop less": flag({"map": [HUNDRED, {"map": [HUNDRED, HUNDRED]}]}),
 }
 

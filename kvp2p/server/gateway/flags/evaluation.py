@@ -133,7 +133,7 @@ class Flag:
             variant, reason = _CODE_DEFAULT, b"DISABLED"
         elif flag.targeting:
             self._work = Work(work.fixed + work.per_byte * (len(key) + _ADDED_BYTES), work.per_byte)
-            self.weight = weight_of(flag.targeting) + work.fixed // 8  # it keeps constant results
+            self.weight = weight_of(flag.targeting)
             try:
                 self._rule = _engine()[0].compile(_translated(flag.targeting)).evaluate
             except _engine()[1]:  # this must not fail the other flags of a request

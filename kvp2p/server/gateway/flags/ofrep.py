@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from binascii import hexlify
 from collections.abc import Iterator, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from os.path import commonprefix
 from time import monotonic, thread_time
 from typing import Final
@@ -29,6 +29,7 @@ from kvp2p.core.data.system_rows import ALL_KEYS, Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.limits import (
+    ACCESS_CACHED_MAX,
     FLAG_CONTEXT_BYTES_MAX,
     FLAGS_CACHED_BYTES_MAX,
     FLAGS_SECONDS_MAX,
@@ -37,7 +38,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.flags.evaluation import Context, Flag, failure
-from kvp2p.server.gateway.native.watch import Watcher, Watchers
+from kvp2p.server.gateway.native.watch import Encoder, Watcher, Watchers
 from kvp2p.server.gateway.request.exchange import Exchange, Response
 from kvp2p.server.gateway.request.headers import parse_version
 from kvp2p.server.gateway.request.query import parse_query
@@ -183,9 +184,7 @@ class OfrepHandler:
         watch = Watch(namespace, commonprefix(prefixes) or b"", None, skips_existing=True)  # noqa: RUF071
         # After an event, each page evaluates, and that request may need a place to wait.
         self._delayed.require_half_free(exchange, "streams of flags")
-        return self._watchers.start(
-            exchange, watch, partial(_refetch_event, prefixes), _FlagWatcher
-        )
+        return self._watchers.start(exchange, watch, _encoder_for(prefixes), _FlagWatcher)
 
 
 def _body_of(exchange: Exchange) -> bytes:
@@ -204,6 +203,11 @@ def _context_of(body: bytes) -> Context:
     if type(context) is not dict or type(context.get("targetingKey") or "") is not str:
         raise RequestError("bad_context", 'the body must be {"context": {"targetingKey": "..."}}')
     return context
+
+
+@lru_cache(ACCESS_CACHED_MAX)  # watchers with the same encoder share its work
+def _encoder_for(prefixes: tuple[bytes, ...]) -> Encoder:
+    return partial(_refetch_event, prefixes)
 
 
 def _refetch_event(prefixes: tuple[bytes, ...], events: Sequence[Event], _position: str) -> bytes:
