@@ -83,6 +83,16 @@ def row_key(view: CurrentView, exchange: Exchange, permission: Permission) -> Ro
     return view.authorize(exchange.authorization, exchange.namespace, permission, (key,)), key
 
 
+def prefix_query(
+    view: CurrentView, exchange: Exchange, names: frozenset[bytes]
+) -> tuple[NamespaceId, dict[bytes, bytes]]:
+    """Return the namespace and the query of a request, if it may read the keys of its `prefix`."""
+    namespace = view.authorize(exchange.authorization, exchange.namespace, READ, KEYS_LATER)
+    query = parse_query(exchange.query, names)
+    view.require_keys(exchange.authorization, [prefix_of(query)])
+    return namespace, query
+
+
 @dataclass(frozen=True, slots=True)
 class GetHandler:
     """Answers reads from the current view."""
@@ -97,12 +107,9 @@ class GetHandler:
 
     def keys(self, exchange: Exchange) -> Response:
         """Answer GET of a namespace: a page of its keys in byte order."""
-        namespace = self.view.authorize(
-            exchange.authorization, exchange.namespace, READ, KEYS_LATER
-        )
-        query, replica = parse_query(exchange.query, _LIST_PARAMETERS), self.view.replica
+        namespace, query = prefix_query(self.view, exchange, _LIST_PARAMETERS)
+        replica = self.view.replica
         prefix, delimiter = prefix_of(query), query.get(b"delimiter", b"")
-        self.view.require_keys(exchange.authorization, [prefix])
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
         limit = limit_of(query, LIST_KEYS_MAX)
         preview = _preview_of(query)
@@ -184,10 +191,8 @@ class GetHandler:
             return "it is still receiving a large value of these keys" if is_pending else ""
         if exchange.route is not Route.NAMESPACE:
             return ""
-        namespace = self.view.authorize(
-            exchange.authorization, exchange.namespace, READ, KEYS_LATER
-        )
-        prefix = prefix_of(parse_query(exchange.query, _LIST_PARAMETERS))
+        namespace, query = prefix_query(self.view, exchange, _LIST_PARAMETERS)
+        prefix = prefix_of(query)
         for count, row in enumerate(transaction.pending_rows()):
             is_listed = row.namespace == namespace and row.key.startswith(prefix)
             if is_listed or count == PENDING_VERSIONS_MAX:

@@ -41,7 +41,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.server.audit.authors import LoggedAuthor, find_authors
 from kvp2p.server.gateway.current_view import READ, CurrentView
-from kvp2p.server.gateway.native.get import NATIVE_FORMAT, RAW_FORMAT
+from kvp2p.server.gateway.native.get import NATIVE_FORMAT, RAW_FORMAT, prefix_query
 from kvp2p.server.gateway.request.exchange import Exchange, Response
 from kvp2p.server.gateway.request.headers import parse_version
 from kvp2p.server.gateway.request.query import (
@@ -55,7 +55,6 @@ from kvp2p.server.gateway.response.values import ValueResponses
 from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.http.path_decoding import decode_key
 from kvp2p.server.tokens.shares import Shares
-from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.store.reads.key_history import (
     KeyVersion,
     PastKey,
@@ -159,11 +158,8 @@ class HistoryHandler:
 
     def keys_at(self, exchange: Exchange) -> Response:
         """Answer `?at=`: a page of the keys as they were at a time, and as they are now."""
-        namespace = self.view.authorize(
-            exchange.authorization, exchange.namespace, READ, KEYS_LATER
-        )
-        query, txn = parse_query(exchange.query, _PAST_PARAMETERS), self.view.open().transaction
-        self.view.require_keys(exchange.authorization, [prefix_of(query)])
+        namespace, query = prefix_query(self.view, exchange, _PAST_PARAMETERS)
+        txn = self.view.open().transaction
         limit, only_changed = limit_of(query, LIST_KEYS_MAX), flag_of(query, b"changed")
         now_s = self.view.replica.now()
         stamp, after = _stamp_of(txn, query[b"at"], int(now_s * 1_000)), None
@@ -184,11 +180,9 @@ class HistoryHandler:
 
     def deleted_keys(self, exchange: Exchange) -> Response:
         """Answer `?deleted`: a page of the deleted keys whose last value can still be read."""
-        view, authorization = self.view, exchange.authorization
-        namespace = view.authorize(authorization, exchange.namespace, READ, KEYS_LATER)
-        query, txn = parse_query(exchange.query, _DELETED_PARAMETERS), view.open().transaction
+        namespace, query = prefix_query(self.view, exchange, _DELETED_PARAMETERS)
+        view, txn = self.view, self.view.open().transaction
         prefix, limit = prefix_of(query), limit_of(query, LIST_KEYS_MAX)
-        view.require_keys(authorization, [prefix])
         flag_of(query, b"deleted")  # rejects an invalid value
         exchange.fields.require_local("a list of deleted keys")
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace")

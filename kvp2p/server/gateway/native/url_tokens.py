@@ -15,16 +15,15 @@ from kvp2p.core.limits import (
     URL_TOKEN_SECONDS_MAX,
     URL_TOKEN_SECONDS_MIN,
 )
-from kvp2p.server.gateway.current_view import READ, CurrentView
+from kvp2p.server.gateway.current_view import CurrentView
+from kvp2p.server.gateway.native.get import prefix_query
 from kvp2p.server.gateway.request.exchange import Exchange, Route
 from kvp2p.server.gateway.request.query import (
     flag_of,
-    parse_query,
     prefix_of,
 )
 from kvp2p.server.gateway.response.responses import NO_STORE, json_response
 from kvp2p.server.http.json_text import ascii_json
-from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.tokens.url_tokens import UrlTokenClaims
 
 _PARAMETERS: Final = frozenset({b"url_token", b"prefix", b"expires_in"})
@@ -34,14 +33,12 @@ _ROUTES: Final = frozenset({Route.KEY, Route.KEYS, Route.NAMESPACE, Route.WATCH,
 def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
     """Answer `POST /v1/{namespace}?url_token`."""
     parent = view.token(exchange.authorization)
-    namespace = view.authorize(exchange.authorization, exchange.namespace, READ, KEYS_LATER)
-    query = parse_query(exchange.query, _PARAMETERS)
+    namespace, query = prefix_query(view, exchange, _PARAMETERS)
     flag_of(query, b"url_token")  # rejects an invalid value
     if exchange.body_bytes:  # it may have a prefix, or an atomic write
         raise RequestError(
             "bad_request", "this request takes no body; send prefix and expires_in in the query"
         )
-    view.require_keys(exchange.authorization, [prefix_of(query)])
     text = query.get(b"expires_in", b"%d" % URL_TOKEN_SECONDS_DEFAULT)
     seconds = int(text) if text.isdigit() and len(text) <= 9 else 0
     if not URL_TOKEN_SECONDS_MIN <= seconds <= URL_TOKEN_SECONDS_MAX:

@@ -39,10 +39,10 @@ from kvp2p.core.limits import (
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.current_view import READ, CurrentView
+from kvp2p.server.gateway.native.get import prefix_query
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.query import (
     flag_of,
-    parse_query,
     prefix_of,
 )
 from kvp2p.server.gateway.response.delayed import WaitingPlaces
@@ -205,10 +205,8 @@ class Watchers:
         fields, authorization = exchange.fields, exchange.authorization or b""
         fields.require_local("a watch")
         self._view.token(authorization)
-        namespace = self._view.authorize(authorization, exchange.namespace, READ, KEYS_LATER)
-        query = parse_query(exchange.query, _PARAMETERS)
+        namespace, query = prefix_query(self._view, exchange, _PARAMETERS)
         flag_of(query, b"watch")  # rejects an invalid value
-        self._view.require_keys(authorization, [prefix_of(query)])
         # An EventSource reconnects with its first URL and the header, and its polyfills add
         # `lastEventId` instead. So these are newer than `after`.
         newest = fields.values.get(b"last-event-id") or query.get(b"lastEventId")
