@@ -48,6 +48,9 @@ def encode_headers(headers: object) -> bytes:
             raise _invalid(f"unknown or repeated header {given[:40]!r}; a value keeps {known}")
         if not (isinstance(text, str) and _PRINTABLE.fullmatch(text)):
             raise _invalid(f"{name} must be a text of printable ASCII characters")
+        if name == "content-type" and text.strip().lower().startswith("multipart/"):
+            # A PUT rejects such a body, so no import or undo could write the value again.
+            raise _invalid("a value cannot have a multipart type; use another content-type")
         is_stored = text.strip() and (name, text.strip().lower()) not in _DEFAULTS
         lines[name] = f"{name.title()}: {text.strip()}\r\n" if is_stored else ""
     stored = "".join(sorted(lines.values())).encode("ascii")

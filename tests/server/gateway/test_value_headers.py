@@ -62,6 +62,7 @@ async def test_invalid_headers_are_not_stored(short_tmp_path: Path) -> None:
             {"content-type": "a/b\n"},
             {"content-type": "é"},
             {"content-type": 1},
+            {"content-type": " Multipart/related"},
             {"content-type": "a/b", "Content-Type": "c/d"},
             {"content-security-policy": ""},
             {"cache-control": "a" * VALUE_HEADERS_BYTES_MAX},
