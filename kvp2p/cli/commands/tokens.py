@@ -279,6 +279,8 @@ def url_token(
         return
     sys.stdout.write((url if as_url or key else made.token) + "\n")
     say(f"The token expires at {moment(made.expires_at)}.")
+    if key:
+        say(f"It can also read each other key that begins with {prefix!r}.")
 
 
 def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:

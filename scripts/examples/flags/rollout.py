@@ -1,4 +1,4 @@
-"""Prints which of 100 users get the new checkout. It needs KVP2P_URL and FLAGS_TOKEN."""
+"""Prints which of 1000 users get the new checkout. It needs KVP2P_URL and FLAGS_TOKEN."""
 
 import os
 
@@ -11,6 +11,6 @@ headers = {"Authorization": f"Bearer {os.environ['FLAGS_TOKEN']}"}
 api.set_provider_and_wait(OFREPProvider(url, headers_factory=lambda: headers))
 flags = api.get_client()
 
-for user in (f"user-{number}" for number in range(100)):
+for user in (f"user-{number}" for number in range(1000)):
     if flags.get_boolean_value("new-checkout", False, EvaluationContext(user)):
         print(user)

@@ -173,7 +173,7 @@ def show_full(camera: Camera, node: Node, state: State, keys: int) -> None:
     camera.visit("full-cluster", "cluster", "Reads and writes of keys")
     camera.visit("full-members", "members", "Fingerprint")
     page.route(f"{node.data_url}/**", lambda route: route.abort())
-    camera.visit("full-unreachable", "keys/settings", "cannot reach the data port")
+    camera.visit("full-unreachable", "keys/settings", "does not answer")
 
 
 def invent_traffic(route: Route) -> None:

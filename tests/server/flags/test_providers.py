@@ -115,7 +115,7 @@ def test_example_rolls_out_to_the_same_tenth_in_python_and_in_a_browser(
     cluster: EdgeCluster, edge: Served, origin: str, variables: dict[str, str]
 ) -> None:
     chosen = run(variables, EXAMPLE, installed(OPENFEATURE_PYTHON) / "bin/python", "rollout.py")
-    assert 5 <= len(chosen) <= 15
+    assert 85 <= len(chosen) <= 115
     other = min({f"user-{number}" for number in range(100)} - set(chosen))
     definition = (EXAMPLE / "new-checkout.json").read_text()
     with chromium() as browser:
