@@ -1,6 +1,15 @@
 """Rows: their kind, and which of two rows of a key stays."""
 
-from kvp2p.core.data.entry import Kind, encode_row, join_rows
+import pytest
+
+from kvp2p.core.data.entry import (
+    Kind,
+    decode_headers,
+    encode_row,
+    join_metadata,
+    join_rows,
+    split_metadata,
+)
 from kvp2p.core.ids import FIRST_EPOCH, Stamp, make_version
 
 OLDER, NEWER = (
@@ -16,3 +25,11 @@ def test_row_has_the_kind_that_was_encoded() -> None:
 def test_row_with_the_greater_version_stays() -> None:
     assert join_rows(None, OLDER) == OLDER
     assert join_rows(OLDER, NEWER) == join_rows(NEWER, OLDER) == NEWER
+
+
+@pytest.mark.parametrize("custom", [None, b'"a\\nb"'])
+def test_metadata_keeps_the_json_of_the_client_apart_from_the_headers(custom: bytes | None) -> None:
+    lines = b"Cache-Control: a: b\r\nContent-Type: text/css\r\n"
+    assert join_metadata(custom, b"") == custom
+    assert split_metadata(join_metadata(custom, lines)) == (custom, lines)
+    assert decode_headers(lines) == {"cache-control": "a: b", "content-type": "text/css"}

@@ -7,6 +7,12 @@ import pytest
 from kvp2p.core.data.entry import row_expires_at
 from kvp2p.core.data.operations import Condition, Put, encode_amount
 from kvp2p.core.limits import COUNTER_MAX
+from kvp2p.core.wire.operation_codec import (
+    decode_operations,
+    decode_outcome,
+    encode_operations,
+    encode_outcome,
+)
 from tests.core.harness import SPACE, all_rows
 from tests.core.logs import Log, atomic
 
@@ -68,3 +74,9 @@ def test_damaged_counter_does_not_spread() -> None:
     with log.store.write() as txn:
         txn.put_row(SPACE, b"n", damaged)
     assert log.outcome(increment()).code == "unavailable"
+
+
+def test_increments_and_their_sums_pass_the_wire_unchanged() -> None:
+    sent = (increment(b"low", -COUNTER_MAX), increment(b"high", COUNTER_MAX))
+    outcome = Log().outcome(*decode_operations(encode_operations(sent)))
+    assert decode_outcome(encode_outcome(outcome)).sums == (-COUNTER_MAX, COUNTER_MAX)
