@@ -137,6 +137,7 @@ class SharedState:
         self.no_vote = store.no_vote  # the members that the leader never makes voters
         self.cluster_settings = store.settings
         self.is_digest_due = False  # all peers get a digest at the end of this event
+        self.confirmed_ns = 0  # when a majority last confirmed this node as its leader; monotonic
         self.peers: dict[NodeId, Peer] = {}
         self.is_stopping = False
         # Why this node takes no part in the cluster: another process runs with its id, or an

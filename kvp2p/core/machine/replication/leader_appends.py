@@ -72,6 +72,7 @@ class Replication:
         self._sent_early: Sequence[LogEntry] = ()  # sent, and not yet on this node's disk
         self._check_quorum_ns = int(shared.settings.check_quorum_ms * MS)
         self._quorum_until_ns = shared.now.uptime_ns + self._check_quorum_ns
+        shared.confirmed_ns = shared.now.mono_ns
         # Entries that non-voters get once this node has applied them.
         self._unpushed = deque(log.tail.entries)
 
@@ -82,6 +83,7 @@ class Replication:
         if shared.decides_alone:
             # Start the time anew, so that voters that are added later have time to answer.
             self._quorum_until_ns = shared.now.uptime_ns + self._check_quorum_ns
+            shared.confirmed_ns = shared.now.mono_ns
             return True
         return (
             shared.now.uptime_ns < self._quorum_until_ns
@@ -214,7 +216,9 @@ class Replication:
         rounds = {one.voter_id: one.round for one in acks} | {shared.voter_id: self.round}
         self.confirmed_round = max(self.confirmed_round, shared.voters.reached(rounds, 0))
         until_ns = self.confirmed_round + self._check_quorum_ns
-        self._quorum_until_ns = max(self._quorum_until_ns, until_ns)
+        if until_ns > self._quorum_until_ns:
+            self._quorum_until_ns = until_ns
+            shared.confirmed_ns = shared.now.mono_ns - (shared.now.uptime_ns - self.confirmed_round)
         reached = shared.voters.reached(self._positions(), VERSION_ZERO)
         if reached > self.commit and version_term(reached) == self.term:
             self.commit = reached

@@ -105,7 +105,7 @@ class Readiness:
         """Update the lag. Become ready if everything that peers had at first contact is stored."""
         shared = self.shared
         if shared.leads:
-            self._leader_heard_ns, self._behind_since_ns = shared.now.mono_ns, None
+            self._leader_heard_ns, self._behind_since_ns = shared.confirmed_ns, None
         elif self._leader_position is None:
             pass  # until the leader's first digest, the lag counts from the stored time
         elif shared.position >= self._leader_position:
@@ -158,12 +158,15 @@ class Readiness:
     def behind_since_ns(self) -> int:
         """Return the monotonic time at which the lag began, or the time now without a lag."""
         now_ns = self.shared.now.mono_ns
-        if self.shared.leads or self.shared.decides_alone:
+        overdue_ms = self.shared.settings.digest_idle_ms + _DIGEST_DELAY_MS
+        if self.shared.decides_alone:
             return now_ns
+        if self.shared.leads:  # without a majority, it may have a successor that takes writes
+            confirmed_ns = self.shared.confirmed_ns
+            return max(MS, confirmed_ns) if now_ns > confirmed_ns + overdue_ms * MS else now_ns
         oldest_ns = now_ns if self._behind_since_ns is None else self._behind_since_ns
         upstream = self.shared.upstream_digest()
         # A link that is cut stays open for seconds after its last digest.
-        overdue_ms = self.shared.settings.digest_idle_ms + _DIGEST_DELAY_MS
         if upstream is None or now_ns > self._leader_heard_ns + overdue_ms * MS:
             oldest_ns = min(oldest_ns, self._leader_heard_ns)
         if upstream is None:

@@ -48,3 +48,16 @@ def test_removed_node_is_unready() -> None:
     a.receive("z", Roster((member("z"),), removed=True))
     a.receive("z", digest_of())
     assert not a.machine.readiness.is_ready
+
+
+def test_leader_lags_while_no_majority_answers_it() -> None:
+    cluster = Cluster()
+    a, *others = cluster.add_three()
+    cluster.pass_ms(10_000)
+    assert (a.machine.shared.leads, a.machine.readiness.lag_ms()) == (True, 0)
+    for name in "bc":
+        cluster.cut("a", name)
+    cluster.pass_ms(20_000)
+    assert a.machine.shared.leads, "it cannot know of its successor"
+    assert 19_000 < a.machine.readiness.lag_ms() < 21_000
+    assert [one.machine.readiness.lag_ms() for one in others] == [0, 0]
