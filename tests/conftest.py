@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import inspect
+import logging
 import os
 import shutil
 import signal
@@ -160,7 +161,9 @@ def default_logging() -> Iterator[None]:
         colors=False, exception_formatter=structlog.dev.plain_traceback
     )
     structlog.configure([*structlog.get_config()["processors"][:-1], last])
+    level = logging.root.level  # commands such as `scrub` raise it
     yield
+    logging.root.setLevel(level)
     structlog.reset_defaults()
 
 
