@@ -8,9 +8,10 @@ from kvp2p.core.data.entry import (
     encode_row,
     join_metadata,
     join_rows,
+    row_header_lines,
     split_metadata,
 )
-from kvp2p.core.ids import FIRST_EPOCH, Stamp, make_version
+from kvp2p.core.ids import FIRST_EPOCH, VERSION_ZERO, Stamp, make_version
 
 OLDER, NEWER = (
     encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(stamp), FIRST_EPOCH))
@@ -33,3 +34,5 @@ def test_metadata_keeps_the_json_of_the_client_apart_from_the_headers(custom: by
     assert join_metadata(custom, b"") == custom
     assert split_metadata(join_metadata(custom, lines)) == (custom, lines)
     assert decode_headers(lines) == {"cache-control": "a: b", "content-type": "text/css"}
+    row = encode_row(Kind.VALUE, b"a\nvalue", join_metadata(custom, lines), 0, VERSION_ZERO)
+    assert row_header_lines(row) == lines
