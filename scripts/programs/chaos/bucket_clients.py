@@ -36,11 +36,10 @@ from kvp2p.core.limits import (
 )
 from kvp2p.server.unix_socket.messages import SubmitWrite
 from scripts.programs.chaos.client_sessions import CLIENT, PAUSE_SECONDS_MAX, RETRY_SECONDS
-from scripts.programs.chaos.final_state import WAIT_SECONDS_MAX
+from scripts.programs.chaos.final_state import WAIT_SECONDS_MAX, wait_until_equal
 from scripts.programs.chaos.target_cluster import OBJECTS, TargetCluster, in_thread
 from scripts.programs.cluster.bucket import cache_files, object_rows, set_bucket, set_storage
 from scripts.programs.cluster.node_socket import send_request
-from scripts.programs.cluster.node_status import wait_until_equal
 from scripts.programs.cluster.seaweedfs import BUCKET
 from scripts.programs.cluster.state_file import CannotError, read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
@@ -128,14 +127,21 @@ class BucketClients:
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
-        """Write and read during the block. Then read all values, and delete the namespace."""
+        """Write and read during the block."""
         async with trio.open_nursery() as nursery:
             for index, clients in enumerate(self._clients):
                 work = self._keep_writing if index < WRITERS else self._keep_reading
                 nursery.start_soon(work, clients, KEYS[index::WRITERS] if index < WRITERS else KEYS)
             yield
             nursery.cancel_scope.cancel()
+
+    async def finish(self) -> None:
+        """Compare the members, read all values, and delete the namespace.
+
+        All other writers must have ended. Amid writes, members have one position only by chance.
+        """
         target, journal = self._target, self._target.journal
+        await wait_until_equal(target)
         with trio.move_on_after(2 * WAIT_SECONDS_MAX) as scope:
             await self._read_all()
             await self._delete_namespace()
@@ -209,8 +215,6 @@ class BucketClients:
 
     async def _read_all(self) -> None:
         target = self._target
-        if await in_thread(wait_until_equal, target.directory, WAIT_SECONDS_MAX) is None:
-            target.journal.add_alarm("the cluster", "C1", "the members have different rows")
         for node, client in self._clients[-1].items():
             for path in cache_files(target.node(node)):
                 path.unlink(missing_ok=True)

@@ -132,11 +132,21 @@ async def _run(
                     async with objects.working() if objects else nullcontext():
                         await inject_faults(target, strikes, probes.write_through)
 
+            async def finish() -> int:
+                """Record the final state. Return a time before the stores were read, in ns."""
+                shown.begin(lambda: f"waiting until all nodes are equal, {show_counts(journal)}")
+                if objects:
+                    await objects.finish()
+                since_ns = journal.now_ns()
+                await wait_for_final_state(target, probes, preset.equal_seconds_max)
+                await compare_edges(target)
+                return since_ns
+
             passed = elapsed(seconds)
             shown.begin(lambda: f"seed {seed}, {passed()}, {show_counts(journal)}")
             if preset.writes_per_s:
                 figures["load"] = await _run_load(
-                    target, preset, make_session, inject, probes, shown
+                    target, preset, make_session, inject, finish, shown
                 )
             else:
                 watchers = [
@@ -145,7 +155,6 @@ async def _run(
                     )
                     for number in range(WATCHERS)
                 ]
-                finish = partial(_finish, target, probes, preset, shown)
                 await _run_sessions(target, make_session, watchers, inject, finish)
             await read_everything(journal, state, clients, namespace)
         if preset.has_archive:
@@ -160,7 +169,7 @@ async def _run_sessions(
     make_session: MakeSession,
     watchers: Sequence[WatchingClient],
     inject: Callable[[], Awaitable[None]],
-    finish: Callable[[], Awaitable[None]],
+    finish: Callable[[], Awaitable[int]],
 ) -> None:
     """Let sessions work during all faults, and until the nodes have recovered from them.
 
@@ -180,8 +189,7 @@ async def _run_sessions(
                 nursery.start_soon(session.run, ended)
             await inject()
             ended.set()
-        since_ns = target.journal.now_ns()
-        await finish()
+        since_ns = await finish()
         watching.cancel_scope.cancel()
     async with trio.open_nursery() as nursery:
         for watcher in watchers:
@@ -193,7 +201,7 @@ async def _run_load(
     preset: Preset,
     make_session: MakeSession,
     inject: Callable[[], Awaitable[None]],
-    probes: Probes,
+    finish: Callable[[], Awaitable[int]],
     shown: Progress,
 ) -> dict[str, Any]:
     """Write at a steady rate during the faults, then read all these keys at every node.
@@ -212,7 +220,7 @@ async def _run_load(
     judged = judged_seconds(load.samples, load.outages(), voters, int(seconds))
     for violation in find_violations(judged):
         target.journal.add_alarm("the cluster", "rate", violation)
-    await _finish(target, probes, preset, shown)
+    await finish()
     shown.begin(lambda: f"reading all keys at every node, {show_counts(target.journal)}")
     readers = {
         name: await make_session(100 + index, [name]) for index, name in enumerate(target.names)
@@ -238,9 +246,3 @@ async def _read_everywhere(
         for name, reader in readers.items():
             nursery.start_soon(read, name, reader)
     return sum(counts)
-
-
-async def _finish(target: TargetCluster, probes: Probes, preset: Preset, shown: Progress) -> None:
-    shown.begin(lambda: f"waiting until all nodes are equal, {show_counts(target.journal)}")
-    await wait_for_final_state(target, probes, preset.equal_seconds_max)
-    await compare_edges(target)

@@ -51,7 +51,7 @@ async def wait_for_final_state(
     if scope.cancelled_caught:
         text = f"not every node takes writes {WAIT_SECONDS_MAX:.0f} s after the last repair"
         journal.add_alarm("the cluster", "L", text)
-    if await _wait_until(target, "equal", _are_equal):
+    if await wait_until_equal(target):
         seconds = trio.current_time() - began
         journal.add(Measured(journal.now_ns(), "", EQUAL_AFTER, round(1_000 * seconds), 0))
         if seconds > equal_seconds_max:
@@ -111,6 +111,11 @@ def differences(member: StoreState, edge: StoreState, namespace: str) -> list[st
         *sorted(f"it lacks {row}, which {member.node} has" for row in wanted - found),
         *sorted(f"it must not have {row}" for row in found - wanted),
     ]
+
+
+async def wait_until_equal(target: TargetCluster) -> bool:
+    """Return whether the members become equal. If not, an alarm has their positions and hashes."""
+    return await _wait_until(target, "equal", _are_equal)
 
 
 async def _wait_until(
