@@ -154,7 +154,7 @@ def test_large_value_has_an_expiry(nodes: Nodes) -> None:
     )
     assert (
         nodes.ask(
-            "PUT", 2, "ends", content=value, headers={"KV-Expires-At": str(began + 1)}
+            "PUT", 2, "ends", content=value, headers={"KV-Expires-At": str(began - 60)}
         ).status_code
         == 400
     )
