@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from kvp2p.client import OutcomeUnknown, Unavailable
-from kvp2p.core.errors import HandshakeRefused, KvError, RequestError, StoreFull
+from kvp2p.core.errors import HandshakeRefused, KvError, RequestError, StoreFull, ValueUnavailable
 
 
 @pytest.mark.parametrize(
@@ -22,3 +22,9 @@ from kvp2p.core.errors import HandshakeRefused, KvError, RequestError, StoreFull
 def test_pickled_error_keeps_its_class_text_and_fields(error: KvError) -> None:
     copy = pickle.loads(pickle.dumps(error))  # noqa: S301  the test has made these bytes
     assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
+
+
+def test_pickled_unavailable_value_keeps_its_reason() -> None:
+    copy = pickle.loads(pickle.dumps(ValueUnavailable("no member answers")))  # noqa: S301  as above
+    assert (copy.code, copy.reason) == ("value_unavailable", "no member answers")
+    assert copy.message.endswith("its value: no member answers")

@@ -7,13 +7,16 @@ import pytest
 from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
     Authority,
+    Credentials,
     JoinTerms,
     admission,
     admitted_key,
     admitted_node,
     admitted_with,
     decode_authority,
+    decode_credentials,
     encode_authority,
+    encode_credentials,
     join_token_creation,
     join_token_use,
     key_hash,
@@ -31,6 +34,11 @@ AUTHORITY = Authority("newest", b"key", ("bridge",), ("older", "oldest"))
 def test_authority_is_the_same_after_storing_it() -> None:
     assert decode_authority(encode_authority(AUTHORITY)) == AUTHORITY
     assert AUTHORITY.trusted == "newestolderoldest"
+
+
+def test_credentials_are_the_same_after_storing_them() -> None:
+    own = Credentials(b"\xff", "key", "certificate", 5, ("host",), encode_authority(AUTHORITY))
+    assert decode_credentials(encode_credentials(own)) == own
 
 
 @pytest.mark.parametrize(
