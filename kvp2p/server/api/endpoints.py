@@ -26,6 +26,15 @@ from kvp2p.server.unix_socket.node_client import NodeClient
 Handler = Callable[[Request], Awaitable[Response]]
 
 _ROUTES_OF_EDGES = ("/admin/v1/status", "/admin/v1/self")
+# The query parameters of administration. Others are rejected: with a misspelt `with_children`, the
+# children of a token would stay valid.
+_QUERY_PARAMETERS = {
+    "/admin/v1/edges": ("site", "search", "limit"),
+    "/admin/v1/leader/journal": ("after",),
+    "/admin/v1/nodes/{node_id}/{route:path}": ("after",),
+    "/admin/v1/tokens/{token_id}": ("with_children",),
+    "/admin/v1/traffic": ("after",),
+}
 _LOG = structlog.get_logger("kvp2p.api")
 
 
@@ -60,6 +69,8 @@ class Endpoints:
             needs_member = route.startswith("/admin/") and route not in _ROUTES_OF_EDGES
             is_admin = operation is not None
             self.guard.check(request, operation, is_admin=is_admin, needs_member=needs_member)
+            if route.startswith("/admin/") and guarded(request).token is not None:  # else 401
+                _require_known_query(request, _QUERY_PARAMETERS.get(route, ()))
             await self._wait_if_linearizable(request)
             return await handler(request)
         except RequestError as error:
@@ -115,3 +126,11 @@ class Endpoints:
             for (route, status), count in sorted(self._answered.items())
         }
         return {**requests, **self.guard.samples()}
+
+
+def _require_known_query(request: Request, known: tuple[str, ...]) -> None:
+    for name in request.query_params:
+        if name not in known or len(request.query_params.getlist(name)) > 1:
+            fault = "repeated" if name in known else "unknown"
+            advice = f"this path takes {', '.join(known) or 'none'}"
+            raise RequestError("bad_query", f"{fault} query parameter {name[:80]!r}; {advice}")

@@ -72,6 +72,22 @@ async def test_parameter_that_is_false_selects_no_other_form(short_tmp_path: Pat
         assert (await client.get("/v1/words?watch=false&prefix=x")).json()["keys"] == []
 
 
+@pytest.mark.slow
+async def test_each_route_of_administration_rejects_other_query_parameters(
+    short_tmp_path: Path,
+) -> None:
+    lines = [one for one in FORMS if "/admin/" in one and "/nodes/" not in one]
+    words = {"dry_run", *names_in(*lines)} - {"KV-Consistency"}
+    async with serving_rest(short_tmp_path) as rest:
+        for line in lines:
+            method, path = re.sub(r"[{}]", "", line).split()
+            for word in words:
+                reply = await rest.client.request(method, f"{path}?{word}=1&{word}=2")
+                fault = "repeated" if word in names_in(line) else "unknown"
+                assert reply.status_code == 400, line
+                assert f"{fault} query parameter '{word}'" in reply.text, line
+
+
 def test_document_has_the_query_parameters_of_administration() -> None:
     read = found_in_code(r'query(?:_params)?(?:\.get\(|\[)"(\w+)"', "api/*.py", "api/admin/*.py")
     assert read == names_in(*(one for one in FORMS if "/admin/" in one)) - {"KV-Consistency"}
