@@ -13,23 +13,40 @@ from pathlib import Path
 from typing import Any
 
 REAL = json.loads(Path("real.json").read_text())
-# Correct refusals of requests that the schema allows, as parts of the error.
+_KEY = "/v1/{namespace}/{key}"
+# Correct refusals of requests that the schema allows: the start of the operation, and parts of the
+# error. Any other operation that gets such an error has a finding.
 REFUSALS = (
     # They depend on the data, the clock or the cluster.
-    "precondition_failed|history_too_short|the value would expire|in the future|no account has",
-    "is the leader|not a member|rejoin itself|present epoch|the epoch is|was not restored",
-    "range_not_satisfiable|bad_archive|first account has no quota",
-    "not_a_counter|bad_flag|cannot be in the bucket",
+    ("(PUT|POST|DELETE) /v1/", "precondition_failed|the value would expire|not_a_counter|bad_flag"),
+    (f"GET {_KEY}", "range_not_satisfiable"),
+    ("GET .*#at", "history_too_short|in the future"),
+    ("POST /admin/v1/tokens", "in the future|no account has"),
+    ("DELETE .*/members/", "is the leader|not a member"),
+    ("POST .*/leader/", "not a member|rejoin itself|the epoch is"),
+    ("POST /admin/v1/(adopt|rewind)-edges", "present epoch|was not restored"),
+    ("PUT /admin/v1/archive", "bad_archive"),
+    ("PUT /admin/v1/accounts/", "first account has no quota"),
+    ("PUT /admin/v1/namespaces/", "bad_flag|cannot be in the bucket"),
     # Only the node can make a cursor or a position.
-    "bad_cursor|bad_position",
+    ("GET /v1/", "bad_cursor|bad_position"),
     # One parameter or field limits another.
-    "unknown query parameter|no query parameters|KV-Wait|cannot be linearizable",
-    "not both|without if_exists|the same key|only for (edges|members)|only the storage|base64",
-    "(uses|expires_in|forget_after_s|number of namespaces).* must be from|limited to prefixes",
+    (f"GET {_KEY}$", "with KV-Wait|cannot be linearizable"),
+    (f"PUT {_KEY}", "not both"),
+    ("POST /v1/{namespace}$", "without if_exists|the same key|base64"),
+    ("POST /admin/v1/join-tokens", "only for (edges|members)|must be from"),
+    ("POST /admin/v1/tokens", "limited to prefixes"),
+    ("PUT .*/storage", "only the storage"),
     # JSON Schema counts characters, and not bytes.
-    "_too_long|_too_large|bytes of UTF-8|bytes with their names",
+    ("[A-Z]+ /v1/", "(key|prefix)_too_long|metadata_too_large|bytes with their names"),
+    ("POST /admin/v1/tokens", "bytes of UTF-8"),
     # Rules for texts and numbers that generators of clients could not use.
-    "printable|bad_metadata|invalid address range|must not (be|look)|be odd|is too short",
+    ("[A-Z]+ /v1/", "must not (be|look)"),
+    ("(PUT|POST) /v1/", "printable|bad_metadata"),
+    ("POST /admin/v1/(accounts|namespaces|tokens|join-tokens)", "printable|must not look"),
+    ("POST /admin/v1/tokens", "invalid address range"),
+    ("PUT /admin/v1/edges/", "printable|is too short"),
+    ("PUT /admin/v1/settings", "be odd"),
 )
 # Correct answers of 503: a retry may succeed when the named version or peer has appeared.
 UNAVAILABLE = "did not reach KV-Min-Version|this node cannot reach [0-9a-f]{32}"
@@ -105,27 +122,31 @@ def after_call(_context: Any, case: Any, response: Any) -> None:
 def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> bool:
     """Return whether a failed check is a finding."""
     kind, text, sent = type(failure).__name__, response.content.decode("latin-1"), response.request
+    label = case.operation.label
+    if sent.method == "HEAD" and response.status_code >= 400:  # only a GET gets the message
+        headers, label = dict(sent.headers), label.replace("HEAD", "GET")
+        text = import_module("requests").get(sent.url, headers=headers, timeout=60).text
     if kind in {"AllowHeaderMismatch", "UnsupportedMethodResponse"}:
         return "/nodes/" not in case.path  # one route serves all paths below it
     if response.status_code == 503 and kind in {"ServerError", "AcceptedNegativeData"}:
-        return sent.method != "HEAD" and not re.search(UNAVAILABLE, text)
+        return not re.search(UNAVAILABLE, text)
     if kind == "AcceptedNegativeData":
         if "" in map(case.query.get, REAL["switches"]):
             return False  # a switch without a value is on
-        # HTTP ignores unknown headers. Administration also ignores unknown query parameters.
-        places = "header|query" if "/admin/" in case.path else "header"
-        return not re.search(f"in ({places}) - object with unexpected", failure.message)
+        # HTTP ignores unknown headers.
+        return "in header - object with unexpected" not in failure.message
     if kind == "RejectedPositiveData":
-        # A HEAD gets no message. And this If-Match is invalid, though schemathesis calls it valid.
-        if sent.method == "HEAD" or sent.headers.get("If-Match") == "0":
+        # This If-Match is invalid, though schemathesis calls it valid.
+        if sent.headers.get("If-Match") == "0":
             return False
-        if "url_token=false" in sent.url:
-            return False  # this is an atomic write without its body
+        if "#" in label and f"{label.partition('#')[2]}=false" in sent.url:
+            return False  # this is another form, with the wrong parameters or without its body
         # For JSON Schema, 5.0 is an integer. The document says that a node rejects it.
         is_float = re.search(r"whole number|`float`", text) and re.search(
             rb"\d\.0\b|\de\+", sent.body or b""
         )
-        return not (is_float or re.search("|".join(REFUSALS), text))
+        errors = (error for operation, error in REFUSALS if re.match(operation, label))
+        return not (is_float or any(re.search(error, text) for error in errors))
     return True
 
 
