@@ -112,7 +112,7 @@ def checked_bytes(value: bytes) -> int:
 
 
 def why_not_a_flag(key: bytes, value: bytes | None) -> str:
-    """Return the message for an invalid flag, or "". `value` is None if it is not in its row."""
+    """Return why a flag is invalid, or "". Pass None for a value in chunks or in the bucket."""
     why = _TOO_LARGE
     try:
         if value is not None:

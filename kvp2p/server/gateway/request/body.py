@@ -36,8 +36,8 @@ _OVERLOADED: Final = (
     "this gateway is receiving too many values, in all or of this token; nothing was stored; "
     "retry later"
 )
-# The api process rejects a body over its own limit. The client can still finish sending it.
 _REST_VALUE: Final = Route.REST_VALUE  # its body may be a form
+# The api process rejects a body over its own limit. The client can still finish sending it.
 _FORWARDED_BYTES_MAX: Final = BULK_BODY_BYTES_MAX + HTTP_DISCARDED_BODY_BYTES_MAX
 
 
