@@ -173,7 +173,8 @@ def show_full(camera: Camera, node: Node, state: State, keys: int) -> None:
     camera.visit("full-cluster", "cluster", "Reads and writes of keys")
     camera.visit("full-members", "members", "Fingerprint")
     page.route(f"{node.data_url}/**", lambda route: route.abort())
-    camera.visit("full-unreachable", "keys/settings", "does not answer")
+    page.evaluate("location.hash = '/keys/settings'")  # a reload would get no page
+    camera.take("full-unreachable", "does not answer")
 
 
 def invent_traffic(route: Route) -> None:
