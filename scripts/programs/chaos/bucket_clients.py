@@ -103,6 +103,7 @@ class BucketClients:
         self._keys = {key: KeyHistory(key) for key in KEYS}
         self._counts: defaultdict[str, int] = defaultdict(int)
         self._filled = ""  # a version at which all keys exist
+        self._has_ended = False
 
     @classmethod
     async def start(cls, target: TargetCluster, stack: AsyncExitStack, seed: int) -> BucketClients:
@@ -127,13 +128,16 @@ class BucketClients:
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
-        """Write and read during the block."""
+        """Write and read during the block. Then wait for the last request of each client.
+
+        A cancelled write would go on at its node, and keep chunks while the stores are read.
+        """
         async with trio.open_nursery() as nursery:
             for index, clients in enumerate(self._clients):
                 work = self._keep_writing if index < WRITERS else self._keep_reading
                 nursery.start_soon(work, clients, KEYS[index::WRITERS] if index < WRITERS else KEYS)
             yield
-            nursery.cancel_scope.cancel()
+            self._has_ended = True
 
     async def finish(self) -> None:
         """Compare the members, read all values, and delete the namespace.
@@ -159,7 +163,7 @@ class BucketClients:
     async def _keep_writing(
         self, clients: Mapping[str, OutcomeClient], keys: tuple[str, ...]
     ) -> None:
-        while True:
+        while not self._has_ended:
             await self._write(clients, self._random.choice(keys))
             await trio.sleep(self._random.uniform(0, 4 * PAUSE_SECONDS_MAX))
 
@@ -167,7 +171,7 @@ class BucketClients:
         self, clients: Mapping[str, OutcomeClient], keys: tuple[str, ...]
     ) -> None:
         draw = self._random
-        while True:
+        while not self._has_ended:
             node, key = draw.choice(list(clients)), draw.choice(keys[: draw.choice((4, len(keys)))])
             await self._read(clients[node], node, key, is_linearizable=draw.random() < 0.2)
             await trio.sleep(draw.uniform(0, PAUSE_SECONDS_MAX))
