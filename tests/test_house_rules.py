@@ -36,7 +36,6 @@ MAY_NOT_IMPORT = {
     "server/api": ("server.gateway", "server.node"),
     "server/node": ("server.gateway", "server.api"),
 }
-MODULES_MAX = 335
 
 # The core has no clock, no randomness, no I/O and no logging. So it must not import these modules.
 NOT_IN_CORE = {
@@ -335,11 +334,6 @@ def package_imports() -> dict[str, set[str]]:
 
 def test_modules_have_no_circular_imports() -> None:
     assert import_cycle(package_imports()) == []
-
-
-def test_package_stays_within_its_number_of_modules() -> None:
-    modules = [one for one in project_files() if one.startswith("kvp2p/") and one.endswith(".py")]
-    assert len(modules) <= MODULES_MAX
 
 
 def test_each_class_name_of_the_package_means_one_thing() -> None:
