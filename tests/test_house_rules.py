@@ -67,6 +67,17 @@ NOT_IN_CORE = {
     *("subprocess", "sys", "tempfile", "threading", "time", "trio", "trio_websocket", "uuid"),
 }
 
+# How the names begin that conda-forge's builds of CPython 3.11 or 3.15 lack, by module. They were
+# found by comparing `dir` of all standard modules with a build for a current C library.
+NOT_IN_EVERY_BUILD = {
+    "fcntl": "F_ADD_SEALS|F_GET_SEALS|F_SEAL_",
+    "mmap": "MADV_FREE",
+    "os": "copy_file_range|memfd_create|pidfd_open|MFD_|P_PIDFD|RWF_",
+    "select": "EPOLLEXCLUSIVE",
+    "signal": "pidfd_send_signal",
+    "socket": "IPPROTO_MPTCP|IPV6_(DONTFRAG|(RECV)?PATHMTU)|SO_INCOMING_CPU|TCP_NOTSENT_LOWAT",
+}
+
 # The words are split here, so that this file does not break its own rule. Only upper case counts.
 # Three X in quotes are allowed: they are a currency code of ISO 4217.
 NOTE_FOR_LATER = re.compile(
@@ -166,6 +177,16 @@ def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
             yield f"{path}:{line}: this file may not import {name}"
 
 
+def name_that_some_builds_lack(path: str, text: str) -> Iterator[str]:
+    """Find uses of NOT_IN_EVERY_BUILD outside the module that replaces these names."""
+    if path == "kvp2p/net/linux.py":
+        return
+    used = "\n".join([text, *(name for _, name in imported_modules(path, text))])
+    for module, names in NOT_IN_EVERY_BUILD.items():
+        for found in re.finditer(rf"{module}\.({names})\w*", used):
+            yield f"{path}: some builds of CPython lack {found.group()}; use kvp2p/net/linux.py"
+
+
 def file_too_long(path: str, text: str) -> Iterator[str]:
     """Find modules of kvp2p with more than 800 lines."""
     lines = len(text.splitlines())
@@ -262,6 +283,7 @@ def line_too_long(path: str, text: str) -> Iterator[str]:
 
 PYTHON_RULES: list[Rule] = [
     import_outside_its_layer,
+    name_that_some_builds_lack,
     file_too_long,
     note_or_skipped_test,
     module_without_docstring,
@@ -415,6 +437,8 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_outside_its_layer, "kvp2p/cli/a.py", "from scripts import simulator\n", 1),
     (import_outside_its_layer, "kvp2p/limits.py", "", 1),
     (import_outside_its_layer, "kvp2p/utils/a.py", "", 1),
+    (name_that_some_builds_lack, "a.py", "from os import P_PIDFD\nos.mem" + "fd_create('')\n", 2),
+    (name_that_some_builds_lack, "a.py", "from kvp2p.net.linux import TCP_NOTSENT_LOWAT\n", 0),
     (file_too_long, "kvp2p/a.py", "pass\n" * (FILE_LINES_MAX + 1), 1),
     (file_too_long, "kvp2p/a.py", "pass\n" * FILE_LINES_MAX, 0),
     (note_or_skipped_test, "kvp2p/a.py", "# TO" + "DO: more\nraise NotImplemented" + "Error\n", 2),

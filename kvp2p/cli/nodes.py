@@ -28,6 +28,7 @@ from kvp2p.client.admin_documents import (
 )
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S, with_status
 from kvp2p.net.addresses import is_loopback
+from kvp2p.net.linux import create_memory_file
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
 MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the node may hang; guess
@@ -82,7 +83,7 @@ def trusting_members(session: Session, urls: Iterable[str]) -> Session:
 @cache
 def _file_with(certificate: str) -> str:
     """Return the path of a file that exists only in the memory of this process."""
-    descriptor = os.memfd_create("authority")
+    descriptor = create_memory_file("authority")
     os.write(descriptor, certificate.encode())
     return f"/proc/self/fd/{descriptor}"
 

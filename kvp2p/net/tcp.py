@@ -22,6 +22,7 @@ import trio
 from kvp2p.core.errors import TlsFailed
 from kvp2p.core.limits import NOT_SENT_BYTES_MAX
 from kvp2p.net.addresses import tls_problem
+from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.tls.contexts import public_key_in
 from kvp2p.net.tls.tls_socket import TlsSocket, open_tls
 
@@ -67,7 +68,7 @@ class TcpStream(CountingStream):
         plain.setblocking(False)
         with suppress(OSError):  # the connection may have ended already
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, NOT_SENT_BYTES_MAX)
+            plain.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, NOT_SENT_BYTES_MAX)
         self.socket: socket.socket | TlsSocket = plain
         # True when the last read filled its buffer, so that more bytes are probably waiting
         self._is_more_likely = False

@@ -18,6 +18,7 @@ from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Pong
 from kvp2p.net.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.link_security import EdgeHandover
+from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import NOTICE_SECONDS, RateLimitedLog
 from kvp2p.net.tcp import TcpStream
@@ -341,7 +342,7 @@ async def test_mesh_sockets_limit_the_unsent_bytes_in_the_kernel() -> None:
         plain = await trio.open_tcp_stream("127.0.0.1", listeners[0].socket.getsockname()[1])
         async with TcpStream(plain) as stream:
             assert isinstance(stream.socket, socket.socket)
-            options = (socket.TCP_NODELAY, socket.TCP_NOTSENT_LOWAT)
+            options = (socket.TCP_NODELAY, TCP_NOTSENT_LOWAT)
             set_to = [stream.socket.getsockopt(socket.IPPROTO_TCP, one) for one in options]
             assert set_to == [1, NOT_SENT_BYTES_MAX]
 

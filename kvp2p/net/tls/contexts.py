@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from kvp2p.core.errors import ConfigError
+from kvp2p.net.linux import create_memory_file
 
 # The first byte of a TLS connection (RFC 8446, section 5.1: a handshake record). No HTTP request
 # begins with it.
@@ -114,7 +115,7 @@ def _client_context(ca_file: str | None, _changed_at: int) -> ssl.SSLContext:
 def load_certificate(context: ssl.SSLContext, chain: str, private_key: str) -> None:
     """Use this certificate from now on. Open connections keep the old one."""
     # Python can load certificates only from files. This file exists only in memory.
-    descriptor = os.memfd_create("certificate")
+    descriptor = create_memory_file("certificate")
     try:
         os.write(descriptor, (chain + private_key).encode())
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")

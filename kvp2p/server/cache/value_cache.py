@@ -37,6 +37,7 @@ from kvp2p.core.limits import (
     CACHE_WAIT_SECONDS,
     HTTP_STREAM_SECONDS_MAX,
 )
+from kvp2p.net.linux import create_memory_file
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.server.cache.files import CacheFiles
 from kvp2p.store.lmdb_store import LmdbStore
@@ -338,7 +339,7 @@ class ValueCache:
             fetch.obstacle = _NO_MEMORY
             await self._memory.take(size)
             fetch.obstacle, fetch.memory_bytes = "", size
-            file = os.memfd_create("kvp2p value")
+            file = create_memory_file("kvp2p value")
         fetch.file = file
 
     def _finish(self, fetch: Fetch) -> None:

@@ -32,6 +32,8 @@ from typing import NamedTuple
 
 import trio
 
+from kvp2p.net.linux import TCP_NOTSENT_LOWAT
+
 # The most bytes that the proxy holds for one direction of a connection, on a link without a delay.
 # The limit is small, so that a sender is soon blocked when the link is cut.
 HELD_BYTES_MAX = 64 * 1024
@@ -309,7 +311,7 @@ def tune(end: socket.socket) -> socket.socket:
     end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_BYTES)
     end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, NOT_SENT_BYTES_MAX)
+    end.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, NOT_SENT_BYTES_MAX)
     return end
 
 

@@ -17,6 +17,7 @@ from kvp2p.core.limits import (
     STORE_STREAMS_MAX,
 )
 from kvp2p.core.transaction.store_port import PendingRow
+from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.http import value_stream as streams_module
 from kvp2p.server.http.value_stream import ValueStream, streams_max
@@ -171,7 +172,7 @@ async def test_stream_for_a_slow_reader_holds_one_chunk(
         # The kernel holds at most this many unsent bytes for each connection.
         for one in r.gateway._connections:
             assert (
-                one.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
+                one.socket.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
                 == HTTP_STREAM_NOT_SENT_BYTES
             )
         for wire in wires:

@@ -23,6 +23,7 @@ import trio
 
 from kvp2p.core.errors import StoreError, ValueUnavailable
 from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX, HTTP_STREAM_NOT_SENT_BYTES
+from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.http.value_stream import ValueStream
@@ -97,7 +98,7 @@ class ResponseSender:
         """Let the kernel keep few unsent bytes, so that a client that stops reading is noticed."""
         if self._socket.family != socket.AF_UNIX:
             self._socket.setsockopt(
-                socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, HTTP_STREAM_NOT_SENT_BYTES
+                socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, HTTP_STREAM_NOT_SENT_BYTES
             )
 
     def flush(self) -> None:
