@@ -6,7 +6,8 @@ Keeps true
   noticed like changed ones.
 * No request is conditional. Only `repeated` and `probe` send one again.
 In and out: all calls block, so an event loop makes them from threads. Errors are BucketError and
-ObjectDamaged. obstore is imported only when a bucket is opened.
+ObjectDamaged. obstore is imported with this module, because it fails if two threads import it at
+once. A process that may need no bucket imports this module late.
 
 An object: format (1) ‖ fingerprint of the key (8) ‖ salt (24) ‖ AES-256-GCM of its MessagePack,
 compressed with Zstandard. Its key is BLAKE2b of the salt, keyed with the archive's key. So each key
@@ -31,6 +32,8 @@ import msgspec
 import zstandard
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from obstore.exceptions import BaseError
+from obstore.store import LocalStore, from_url
 
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.data.archive_row import ArchiveRow
@@ -232,8 +235,6 @@ class ObjectStoreBucket:
 
         A request may take `seconds`. With None, only the time between its bytes is limited.
         """
-        from obstore.exceptions import BaseError
-
         # obstore would create the directory again, for example below an empty mount point.
         if self._directory is not None and not os.path.isdir(self._directory):  # noqa: PTH112
             raise BucketRefused(
@@ -252,8 +253,6 @@ class ObjectStoreBucket:
             raise _explained(f"cannot {verb} {self.url}", str(error)) from error
 
     def _open(self, seconds: int | None) -> Any:
-        from obstore.store import LocalStore, from_url
-
         if self._directory is not None:
             return LocalStore(self._directory)
         # Objects are encrypted and requests are signed, so an endpoint may use plain HTTP.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -146,3 +148,27 @@ def test_malformed_variable_is_an_error_with_the_next_step(
     monkeypatch.setenv(variable, value)
     with pytest.raises(BucketError, match=advice):
         ObjectStoreBucket("s3://bucket").put("name", b"content")
+
+
+# The second request begins while an import of obstore is half done, if the first one imports it.
+TWO_FIRST_REQUESTS = """
+import sys, time
+from concurrent.futures import ThreadPoolExecutor
+from kvp2p.server.bucket.object_store import ObjectStoreBucket
+
+def on_event(event, arguments):
+    if event == "import" and arguments[0] == "obstore.store" and not requests:
+        requests.append(None)
+        requests[0] = threads.submit(bucket.list, "")
+        time.sleep(0.2)
+
+bucket, threads, requests = ObjectStoreBucket(sys.argv[1]), ThreadPoolExecutor(), []
+sys.addaudithook(on_event)
+bucket.list("")
+assert not requests, f"a request imports obstore: {requests[0].exception()!r}"
+"""
+
+
+@pytest.mark.slow
+def test_request_imports_nothing_that_another_thread_could_find_half_done(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", TWO_FIRST_REQUESTS, tmp_path.as_uri()], check=True)
