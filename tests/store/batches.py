@@ -1,6 +1,7 @@
 """Batches for tests of stores: single writes, and random series of all kinds from a seed."""
 
 from collections.abc import Iterator
+from itertools import islice
 from random import Random
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
@@ -276,6 +277,15 @@ def draw_batches(seed: int, after: Version = VERSION_ZERO) -> Iterator[Batch]:
     for batch in generator.batches():
         apply(generator.store, batch)
         yield batch
+
+
+def draw_whole_store(seed: int, after: Version, count: int) -> Iterator[Batch]:
+    """Generate the first batches of `draw_batches`, and then the chunks that their rows lack."""
+    generator = _Generator(seed, after)
+    for batch in islice(generator.batches(), count):
+        apply(generator.store, batch)
+        yield batch
+    yield ChunkBatch(contents=tuple(generator.missing_chunks))
 
 
 def split(value: bytes) -> tuple[bytes, tuple[tuple[ChunkId, bytes], ...]]:

@@ -83,6 +83,9 @@ def backup(
     node. Keep it secret: it is enough to read every value and to pose as the node. FILE appears
     only when it is complete. It is a tar archive with a manifest and digests.
 
+    A node that is catching up or is being repaired has no such moment. The command waits 5 s for
+    one, and then fails with exit code 3.
+
     Values that are in a bucket stay there: FILE has only their keys. So it can be restored
     completely only within the time of `kvp2p bucket set --keep`. The command prints this limit.
 

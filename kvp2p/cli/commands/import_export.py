@@ -185,10 +185,10 @@ def export(
     """Print all keys and values as a file for `kvp2p import`.
 
     Values that are not UTF-8 are encoded in base64. Keys of a node are read one after the
-    other, so the result does not show one moment.
+    other, so the result does not show one moment, and may have a part of an atomic write.
 
     --at shows exactly one moment, from the history of the node, or fails. It takes what
-    `kvp2p undo --to` takes. Values that have expired since then are left out.
+    `kvp2p undo --to` takes, also `now`. Values that have expired since then are left out.
 
     --from-backup prints the keys as of the time of a backup, and needs no node and no token.
     It unpacks the backup into TMPDIR. An encrypted backup needs its --master-key, unless the

@@ -51,6 +51,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.transaction.pull_and_snapshot_sender import rows_of_snapshot
 from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import Purged, ReadTransaction
+from kvp2p.core.transaction.whole_state import why_rows_are_not_whole
 
 LOG: Final = "log/"
 PARTS: Final = "parts/"
@@ -209,8 +210,8 @@ def read_part(txn: ReadTransaction, after: RowKey | None, bytes_max: int) -> tup
 
     Raises StoreCorrupt if the first of them cannot be read now.
     """
-    if txn.uncovered != VERSION_ZERO or txn.recount is not None:
-        raise StoreCorrupt("the store is catching up, or is being repaired")
+    if reason := why_rows_are_not_whole(txn):
+        raise StoreCorrupt(f"the store {reason}")
     part, size = RowPart(after, None, [], []), 0
     for row_key, keyed_row in rows_of_snapshot(txn, after):
         _, key, row = keyed_row

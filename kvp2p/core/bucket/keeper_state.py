@@ -31,6 +31,7 @@ from kvp2p.core.machine.events import Notice
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import bucket_progress_of
+from kvp2p.core.transaction.whole_state import why_rows_are_not_whole
 
 _SLICE_BYTES: Final = 512 * 1024
 _DRIFT_PARTS: Final = 1_000  # time is counted slower by one part, because a clock may run fast
@@ -196,8 +197,8 @@ class KeeperState:
 
     def check_store(self) -> None:
         """Raise WorkStopped if the store may lack rows of its position."""
-        if self.txn.uncovered != VERSION_ZERO or self.txn.recount is not None:
-            raise WorkStopped("the store of the leader is catching up, or is being repaired")
+        if reason := why_rows_are_not_whole(self.txn):
+            raise WorkStopped(f"the store of the leader {reason}")
 
     # --- failures and waits
 

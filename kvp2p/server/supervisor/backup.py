@@ -2,8 +2,8 @@
 
 Decides: the contents and the layout of a backup file.
 Keeps true:
-* The node may run meanwhile. The store in the backup is one committed state [I4], with every write
-  that was acknowledged before the copy began.
+* The node may run meanwhile. The store in the backup is the state at one position of the log, with
+  every write that this node showed before. A store that has no such state is refused.
 * The file is complete or does not exist: it is written under another name, synced and renamed. An
   existing file is replaced only on request.
 * Only its owner can read it, because it has all values and the keys of the node.
@@ -39,6 +39,7 @@ from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX
 from kvp2p.core.transaction.backlog import keep_seconds_of
 from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.transaction.whole_state import why_store_is_not_whole
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.supervisor.data_directory import NAME_FORM
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
@@ -54,6 +55,9 @@ MANIFEST_BYTES: Final = 8_192
 DIGEST_BYTES: Final = 32
 # `make_backup` refuses longer settings. A guess: real files are much shorter.
 _SETTINGS_BYTES_MAX: Final = 1 << 20
+# A busy follower is between two states for moments, so a backup looks again. Both are guesses.
+_WAIT_SECONDS_MAX: Final = 5.0
+_POLL_SECONDS: Final = 0.01
 _COUNT_MAX: Final = (1 << 63) - 1  # the greatest number in a manifest. No file has more bytes
 _Count = Annotated[int, Meta(ge=0, le=_COUNT_MAX)]
 _HexId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -124,9 +128,9 @@ def make_backup(
     """Write a backup of the node in `directory` into `file`. The node may be running.
 
     Raises ConfigError if `file` exists (unless `overwrites`), if its directory does not exist, or
-    if `directory` has no node. Raises StoreError if the store cannot be read, or if the file cannot
-    be written or synced. An unfinished backup is removed. If only the directory of the finished
-    backup cannot be synced, the backup stays.
+    if `directory` has no node. Raises StoreError if the store cannot be read or is not whole, or if
+    the file cannot be written or synced. An unfinished backup is removed. If only the directory of
+    the finished backup cannot be synced, the backup stays.
     """
     file = file.absolute()
     if file.exists() and not file.is_file():
@@ -195,14 +199,22 @@ def stream_backup(
 
 @contextmanager
 def _contents_of(directory: Path) -> Iterator[tuple[bytes, FileCopy]]:
-    """Yield the settings of a node, and one committed state of its store."""
+    """Yield the settings of a node, and its store at one position of the log."""
     load_config(directory / CONFIG_FILE)
     settings = _small_file(directory / CONFIG_FILE)
-    with (
-        LmdbStore.open(directory / STORE_DIRECTORY, readonly=True) as store,
-        open_file_copy(store) as file_copy,
-    ):
-        yield settings, file_copy
+    with LmdbStore.open(directory / STORE_DIRECTORY, readonly=True) as store:
+        deadline = time.monotonic() + _WAIT_SECONDS_MAX
+        while True:
+            with open_file_copy(store) as file_copy:
+                if not (reason := why_store_is_not_whole(file_copy.reader)):
+                    yield settings, file_copy
+                    return
+            if time.monotonic() >= deadline:
+                raise StoreError(
+                    f"the store in {directory} {reason}, so a backup would lack data. Nothing was"
+                    " written. Let the node run and try again later, or back up another member"
+                )
+            time.sleep(_POLL_SECONDS)
 
 
 def _copy(

@@ -9,14 +9,16 @@ import subprocess
 import sys
 import tarfile
 import threading
+import time
 from collections.abc import Callable, Iterator
-from itertools import islice
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.messages import Member
+from kvp2p.core.data.messages import Member, SnapshotPart
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import ConfigError, StoreCorrupt, StoreError, StoreFormatError
@@ -30,14 +32,16 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.transaction.batches import SnapshotBatch
 from kvp2p.core.transaction.system_state import voters_of
-from kvp2p.server.supervisor.backup import MANIFEST_BYTES, make_backup
+from kvp2p.server.supervisor import backup as backup_module
+from kvp2p.server.supervisor.backup import MANIFEST_BYTES, make_backup, stream_backup
 from kvp2p.server.supervisor.data_directory import Created, create_cluster
 from kvp2p.server.supervisor.restore import open_backup, restore_backup
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.layout import TAIL
-from tests.store.batches import NAMESPACES, append, draw_batches, write
+from tests.store.batches import NAMESPACES, append, draw_whole_store, write
 from tests.store.whole_check import check_store
 
 SPACE = NamespaceId(b"1" * 16)
@@ -49,7 +53,7 @@ def node(tmp_path: Path) -> Created:
     """Create a leader's directory whose store has rows of all kinds."""
     created = create_cluster(tmp_path / "n1", "n1", {"data_port": 20_001})
     with LmdbStore.open(created.directory / "store") as store, store.write() as txn:
-        for batch in islice(draw_batches(1, txn.position), 40):
+        for batch in draw_whole_store(1, txn.position, 40):
             apply_batch(txn, batch)
         txn.set_clock_offset_ms(-1_234)
         txn.set_members(
@@ -612,3 +616,33 @@ def test_restore_into_a_directory_with_a_node_is_refused(
     (tmp_path / "empty").mkdir()
     restored = restore_backup(backup, tmp_path / "empty")
     assert os.listdir(restored.directory)  # noqa: PTH208  only checks that it is not empty
+
+
+def test_backup_during_a_snapshot_is_refused_or_waits_for_its_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = create_cluster(tmp_path / "n1", "n1", {}).directory
+    end, stream = make_version(2, Stamp(1), FIRST_EPOCH), io.BytesIO()
+    with LmdbStore.open(directory / "store") as store:
+
+        def receive(part: SnapshotPart) -> None:
+            with store.write() as txn:
+                apply_batch(txn, SnapshotBatch(part, None if part.upto else end))
+
+        receive(SnapshotPart(1, (SPACE, b"a"), (SPACE, b"b"), (), end))
+        monkeypatch.setattr(LmdbStore, "open", lambda *_, **__: nullcontext(store))
+        with monkeypatch.context() as impatient:
+            impatient.setattr(backup_module, "_WAIT_SECONDS_MAX", 0)
+            with pytest.raises(StoreError, match="is catching up, so a backup would lack data"):
+                make_backup(directory, tmp_path / "backup")
+            with pytest.raises(StoreError, match="is catching up"):
+                stream_backup(directory, stream)
+        assert (list(tmp_path.iterdir()), stream.getvalue()) == ([directory], b"")
+        last_part = SnapshotPart(1, (SPACE, b"b"), None, (), end)
+        monkeypatch.setattr(
+            backup_module, "time", Mock(wraps=time, sleep=lambda _: receive(last_part))
+        )
+        make_backup(directory, tmp_path / "backup")
+    monkeypatch.undo()
+    with open_backup(tmp_path / "backup")[0] as replica, replica.store.read() as copied:
+        assert copied.position == end

@@ -4,7 +4,6 @@ import errno
 import os
 import tomllib
 from collections.abc import Iterator
-from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NoReturn
@@ -25,7 +24,7 @@ from kvp2p.store.encryption import master_key, whole_store
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.server.supervisor.members import member_of
-from tests.store.batches import draw_batches
+from tests.store.batches import draw_whole_store
 from tests.store.whole_check import check_store
 
 
@@ -59,7 +58,7 @@ def directory(tmp_path: Path) -> Path:
     """The data directory of a plain node with rows of all kinds."""
     created = create_cluster(tmp_path / "n1", "n1", {"data_port": 20_001})
     with LmdbStore.open(created.directory / "store") as store, store.write() as writer:
-        for batch in islice(draw_batches(13, writer.position), 150):
+        for batch in draw_whole_store(13, writer.position, 150):
             apply_batch(writer, batch)
     return created.directory
 
