@@ -6,7 +6,8 @@ Keeps true:
   unsent writes, even after Ctrl-C or SIGTERM [I10].
 * A value that expires too soon to be stored counts as expired.
 * If the state after an undo or a replacing import fits a quota, the order of keys does not matter.
-* The number and the total size of the writes in flight are limited [I9].
+* The number and the total size of the writes in flight are limited. All other values wait in a
+  spool [I9].
 In and out: writes in; a `Tally` out, which `report_tally` prints.
 """
 
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.session import Session, failure_for, print_json
+from kvp2p.cli.spool import SpooledValue
 from kvp2p.client import ConditionFailed, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import TTL_SECONDS_MIN
@@ -50,7 +52,7 @@ class KeyWrite:
     """
 
     key: str
-    value: bytes | None = None
+    value: SpooledValue | None = None
     metadata: Any = None
     expires_at: int | None = None
     expires_in_s: int | None = None
@@ -114,7 +116,7 @@ def write_all(
 
         async def work(waiting: Iterator[KeyWrite], postponed: list[KeyWrite] | None) -> None:
             for write in waiting:
-                async with room.held(len(write.value or b"")):
+                async with room.held(write.value.size if write.value else 0):
                     if tally.is_over:
                         return
                     if not await _write(client, namespace, write, tally, postponed):
@@ -189,10 +191,11 @@ async def _write(
     postponed: list[KeyWrite] | None,
 ) -> bool:
     """Send a write, and count its outcome. Return False if it was added to `postponed` instead."""
+    value = None if write.value is None else write.value.read()
     tally.begun += 1
     tally.last_key = write.key
     try:
-        if write.value is not None and await _put(client, namespace, write, write.value):
+        if value is not None and await _put(client, namespace, write, value):
             tally.acked += 1
         elif write.value is None or write.replaces:
             await client.delete(namespace, write.key, if_version=write.if_version)

@@ -8,6 +8,7 @@ import re
 import shutil
 import tempfile
 import time
+import tracemalloc
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p import Replica
+from kvp2p.cli import bulk_writes, large_json, spool
 from kvp2p.cli.commands import backups, bucket, namespaces
 from kvp2p.cli.failures import DAMAGED, NOT_WELL, REFUSED, USAGE, Failure
 from kvp2p.client import RequestFailed
@@ -452,3 +454,35 @@ def test_merge_of_a_journal_writes_the_values_of_objects_anew(bucketed: Bucketed
             assert is_object(row) == (title == "assets")
         client.delete("assets", "merged0")
         client.delete("assets", "merged1")
+
+
+@pytest.mark.long
+def test_memory_of_commands_does_not_grow_with_the_values(
+    kvp2p: Run, bucketed: Bucketed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(bulk_writes, "UNDERWAY_BYTES_MAX", 2 * len(LARGE))
+    monkeypatch.setattr(spool, "_MEMORY_BYTES_MAX", len(LARGE))
+    monkeypatch.setattr(large_json, "_READ_BYTES", len(LARGE))
+    assert kvp2p("namespace", "create", "many", "--storage", "bucket").status == 0
+    with bucketed.node.client() as client:
+        versions = [client.put("many", f"{number}", b"%d" % number + LARGE) for number in range(40)]
+    assert kvp2p("import", "many", "-", "--replace", "--yes", stdin=b"[]").status == 0
+    peaks = {}
+    for command in (
+        f"export many --at {versions[-1]} --output before.json",
+        f"undo many --to {versions[-1]} --yes",
+        "export many --output undone.json",
+        "import many undone.json",
+        f"backup {bucketed.node.directory} backup",
+        "export many --from-backup backup --output imported.json",
+    ):
+        tracemalloc.start()
+        try:
+            assert kvp2p(*command.split()).status == 0
+            peaks[command] = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+    assert kvp2p("namespace", "delete", "many", "--forever", "--yes").status == 0
+    assert max(peaks.values()) < len(versions) * len(LARGE) * 2 / 3, peaks
+    assert len({file.read_bytes() for file in tmp_path.glob("*.json")}) == 1

@@ -149,3 +149,12 @@ def test_dump_of_a_real_etcd_is_imported(kvp2p: Run, node: Node, tmp_path: Path)
         VALUES | {"app/lock": b"me"},
         {b"app/lock": CLOCK + 600},
     )
+
+
+def test_import_without_room_for_its_values_writes_nothing(
+    kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.SpooledTemporaryFile", lambda _: Path("/dev/full").open("r+b"))  # noqa: SIM115
+    result = imported(kvp2p, CONSUL, "--format consul")
+    assert (result.status, node.requests) == (3, [])
+    assert "No space left on device\nSet TMPDIR" in result.err

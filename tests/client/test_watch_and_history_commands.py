@@ -7,7 +7,9 @@ import re
 import signal
 import subprocess
 import time
+import tracemalloc
 from collections.abc import Callable
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -277,3 +279,14 @@ def test_token_url_prints_a_token_or_a_working_watch(
     with httpx.stream("GET", url, trust_env=False, timeout=60) as response:
         data = next(line for line in response.iter_lines() if line.startswith("data:"))
     assert json.loads(data.removeprefix("data:"))["value"] == "on"
+
+
+def test_values_of_a_state_do_not_wait_in_memory() -> None:
+    puts = (Change("put", f"{number}", value=b"%30000d" % number) for number in range(1_000))
+    tracemalloc.start()
+    try:
+        passed = _with_whole_states(chain(puts, [Change("ready")]), begins_with_state=True)
+        assert [int(change.value) for change in passed if change.value] == list(range(1_000))
+        assert tracemalloc.get_traced_memory()[1] < 15_000_000
+    finally:
+        tracemalloc.stop()

@@ -53,6 +53,7 @@ from kvp2p.cli.session import (
     session_of,
     with_session,
 )
+from kvp2p.cli.spool import open_spool
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.data.entry import row_checksum_holds
@@ -119,6 +120,8 @@ def import_file(
     With --replace, the namespace then equals the file, or its keys with --prefix do. The command
     asks before it deletes keys.
 
+    The whole file is checked before the first write. That needs up to twice its size in TMPDIR.
+
     Examples:
       kvp2p import settings dump.json
       kvp2p import settings dump.json --replace --dry-run
@@ -126,31 +129,32 @@ def import_file(
       consul kv export app/ | kvp2p import settings - --format consul
       etcdctl get --prefix /app/ -w json | kvp2p import settings - --format etcd
     """
-    items = read_items(file, dump_format, leases, time.time())
-    writes = [one for one in items if one.key.startswith(prefix)]
-    if len(writes) < len(items):
-        say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
-    counts: dict[str, object] = {}
-    if replaces or is_dry_run:
-        existing = set(existing_keys(session, namespace, prefix))
-        extra = sorted(existing - {one.key for one in writes}) if replaces else []
-        stored = {k.key for k in writes if k.expires_in_s or not expires_too_soon(k.expires_at)}
-        gone, kept = sorted(existing - stored) if replaces else [], len(existing & stored)
-        counts = {"create": len(stored) - kept, "overwrite": kept, "delete": len(gone)}
-        say(
-            f"The import creates {counted(len(stored) - kept, 'key')}, overwrites {kept}, "
-            f"and deletes {len(gone)}{':' if gone else '.'}"
-        )
-        say_first_keys(gone)
-        if is_dry_run:
-            report(session, counts, DRY_RUN_REMARK)
-            return
-        if gone and not yes:
-            confirm("Import the file, and delete these keys?", "nothing was imported")
-        # The deletes come first, because they make room within a quota.
-        puts = [replace(one, replaces=one.key in existing) for one in writes]
-        writes = [*map(KeyWrite, extra), *puts]
-    tally = write_all(session, namespace, writes, parallel)
+    with open_spool() as spool:
+        items = read_items(file, dump_format, leases, time.time(), spool)
+        writes = [one for one in items if one.key.startswith(prefix)]
+        if len(writes) < len(items):
+            say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
+        counts: dict[str, object] = {}
+        if replaces or is_dry_run:
+            existing = set(existing_keys(session, namespace, prefix))
+            extra = sorted(existing - {one.key for one in writes}) if replaces else []
+            stored = {k.key for k in writes if k.expires_in_s or not expires_too_soon(k.expires_at)}
+            gone, kept = sorted(existing - stored) if replaces else [], len(existing & stored)
+            counts = {"create": len(stored) - kept, "overwrite": kept, "delete": len(gone)}
+            say(
+                f"The import creates {counted(len(stored) - kept, 'key')}, overwrites {kept}, "
+                f"and deletes {len(gone)}{':' if gone else '.'}"
+            )
+            say_first_keys(gone)
+            if is_dry_run:
+                report(session, counts, DRY_RUN_REMARK)
+                return
+            if gone and not yes:
+                confirm("Import the file, and delete these keys?", "nothing was imported")
+            # The deletes come first, because they make room within a quota.
+            puts = [replace(one, replaces=one.key in existing) for one in writes]
+            writes = [*map(KeyWrite, extra), *puts]
+        tally = write_all(session, namespace, writes, parallel)
     report_tally(
         session, tally, "import", "Importing the file again writes all keys again.", counts
     )

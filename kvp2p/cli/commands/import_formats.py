@@ -16,7 +16,6 @@ In and out: `read_items` returns the items, reports what it skips, and raises Fa
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from pathlib import Path
@@ -26,7 +25,9 @@ from kvp2p.cli.bulk_writes import KeyWrite
 from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import open_input
+from kvp2p.cli.large_json import read_large_json
 from kvp2p.cli.output import say, shown, without_none
+from kvp2p.cli.spool import Spool, SpooledValue, open_spool
 from kvp2p.client import Found
 from kvp2p.client.status.wording import counted
 from kvp2p.core.errors import RequestError
@@ -64,26 +65,28 @@ Entry = Mapping[str, Any]
 
 
 def read_items(
-    file: Path, dump_format: DumpFormat, leases: str | None, now: float
+    file: Path, dump_format: DumpFormat, leases: str | None, now: float, spool: Spool
 ) -> list[KeyWrite]:
     """Check a whole file and return its items, without those that expire before `now`.
 
     If a key occurs twice, the last item wins, as at Cloudflare. `leases` is the option `--leases`.
+    The values go into `spool`.
     """
     if leases is not None and dump_format is not DumpFormat.ETCD:
         usage("--leases is only for --format etcd")
     if leases not in (None, "skip", "keep") and not _is_ttl(str(leases)):
         usage(f"--leases must be skip, keep, or a number of seconds, at least {TTL_SECONDS_MIN}")
-    document = _read_json(file)
-    if (found := _foreign_format(document)) not in (None, dump_format):
-        usage(f"the file looks like a dump of {found}; use --format {found}")
-    if dump_format is DumpFormat.ETCD:
-        entries = _from_etcd(document, leases)
-    elif dump_format is DumpFormat.CONSUL:
-        entries = _from_consul(document)
-    else:
-        entries = _entries(document, dump_format)
-    parsed = [_parse_item(where, entry) for where, entry in entries]
+    with open_spool() as texts:
+        document = _read_json(file, texts)
+        if (found := _foreign_format(document)) not in (None, dump_format):
+            usage(f"the file looks like a dump of {found}; use --format {found}")
+        if dump_format is DumpFormat.ETCD:
+            entries = _from_etcd(document, leases)
+        elif dump_format is DumpFormat.CONSUL:
+            entries = _from_consul(document)
+        else:
+            entries = _entries(document, dump_format)
+        parsed = [_parse_item(where, entry, spool) for where, entry in entries]
     items = {one.key: one for one in parsed}
     if left_out := len(parsed) - len(items):
         count = "1 entry is" if left_out == 1 else f"{left_out} entries are"
@@ -108,22 +111,21 @@ def _is_ttl(text: str) -> bool:
     return text.isdecimal() and len(text) < 16 and int(text) >= TTL_SECONDS_MIN
 
 
-def _read_json(file: Path) -> object:
+def _read_json(file: Path, texts: Spool) -> object:
+    """Return the document in a file. Each entry has a SpooledValue for the text of its value."""
+
+    def shrink(entry: object) -> object:
+        if isinstance(entry, dict) and isinstance(text := entry.get("value"), str):
+            entry["value"] = texts.add(text.encode(errors="surrogatepass"))
+        return entry
+
     with open_input(file) as stream:
         try:
-            return json.loads(stream.read(), object_pairs_hook=_object_of)
+            return read_large_json(stream, shrink)
         except OSError as error:
             usage(f"cannot read {stream.name}: {error.strerror}")
         except (ValueError, RecursionError) as error:
             usage(f"{stream.name} is not valid JSON: {error}")
-
-
-def _object_of(members: list[tuple[str, object]]) -> dict[str, object]:
-    made = dict(members)
-    if len(made) < len(members):
-        [(name, _)] = Counter(name for name, _ in members).most_common(1)
-        raise ValueError(f"an object has the field {name[:80]!r} more than once")
-    return made
 
 
 def _foreign_format(document: object) -> DumpFormat | None:
@@ -196,15 +198,17 @@ def _from_etcd(document: object, leases: str | None) -> Iterator[tuple[str, Entr
         yield where, {"key": key, **value, "expiration_ttl": ttl if where in leased else None}
 
 
-def _parse_item(where: str, entry: Entry) -> KeyWrite:
+def _parse_item(where: str, entry: Entry, spool: Spool) -> KeyWrite:
     key, value, metadata = entry.get("key"), entry.get("value"), entry.get("metadata")
+    if isinstance(value, SpooledValue):
+        value = value.read().decode(errors="surrogatepass")
     if not isinstance(key, str) or not key or not isinstance(value, str):
         usage(f"{where} must have a key and a value; both are strings, and the key is not empty")
     where = f"{where}, key {shown(key[:80])!r}"
     try:
         require_key(key.encode())
         value.encode()  # `value_of` would replace an unpaired surrogate
-        raw = value_of(entry)
+        raw = value_of({**entry, "value": value})
         encode_headers(entry.get("headers"))
         if metadata is not None:
             require_metadata_size(encode_metadata(metadata))
@@ -216,7 +220,7 @@ def _parse_item(where: str, entry: Entry) -> KeyWrite:
         usage(f"{where}: the metadata is not valid JSON: {error}")
     return KeyWrite(
         key,
-        raw,
+        spool.add(raw),
         metadata,
         _seconds_of(entry, "expiration", 1, EXPIRES_AT_MAX, where),
         _seconds_of(entry, "expiration_ttl", TTL_SECONDS_MIN, EXPIRES_IN_MAX, where),

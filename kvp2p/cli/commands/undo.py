@@ -4,7 +4,7 @@ Decides: what the preview shows, and the writes that bring keys back.
 Keeps true:
 * The earlier state is exact, or the command fails before it writes. The node decides that.
 * All earlier values are read before the first write. The writes of an undo fill the history, and
-  could push out the values that it still needs. So they take at most the size of the history.
+  could push out the values that it still needs. They wait in a spool, not in memory [I9].
 * These values are also in a file until the undo is complete, because no node may have them.
 * The replaced values are in a second file. It stays if the history has not kept them.
 * Each write is conditional: the key must still be as the preview has shown it.
@@ -36,6 +36,7 @@ from kvp2p.cli.commands.keys import Namespace, Prefix, is_version, moment
 from kvp2p.cli.failures import REFUSED, Failure, not_written
 from kvp2p.cli.output import confirm, count_progress, print_table, say
 from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, report, with_session
+from kvp2p.cli.spool import Spool, open_spool
 from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.cli.times import parse_past_time
 from kvp2p.client import Found, KeyAt, KeyInfo, ValueInfo
@@ -111,19 +112,14 @@ def undo(
         back = counted(sum(1 for one in keys if _after(one)), "key")
         gone = sum(1 for one in keys if one.now and not _after(one))
         confirm(f"Bring {back} back, and delete {gone}?", "nothing was undone")
-    values: dict[str, Found] = {}
-    find_earlier(session, namespace, point, prefix, keys, values.__setitem__)
-    writes = [_write_of(one, values.get(one.name)) for one in keys if one.now or one.name in values]
-    # The deletes come first, because they make room within a quota.
-    writes.sort(key=lambda one: one.value is not None)
     saved = Path(tempfile.gettempdir(), f"kvp2p-undo-{secrets.token_hex(4)}.json")
     replaced = saved.with_suffix(".replaced.json")
-    with _saving(saved) as earlier_file, _saving(replaced) as replaced_file:
-        for key, found in values.items():
-            earlier_file.add_found(key, found)
-        present = [KeyInfo(k.name, k.now.version, None, None) for k in keys if k.now]
-        _find_versions(session, namespace, present, replaced_file.add_found)
-    tally = write_all(session, namespace, writes)
+    with open_spool() as spool:
+        with _saving(saved) as earlier_file, _saving(replaced) as replaced_file:
+            writes = _prepare_writes(session, namespace, point, prefix, keys, earlier_file, spool)
+            present = [KeyInfo(k.name, k.now.version, None, None) for k in keys if k.now]
+            _find_versions(session, namespace, present, replaced_file.add_found)
+        tally = write_all(session, namespace, writes)
     command = f"kvp2p undo {_arguments(namespace, prefix)} --to"
     advice = f"To complete it: {command} {_shown(point)}"
     has_written = tally.acked or tally.unknown
@@ -283,21 +279,37 @@ def _after(one: KeyAt) -> ValueInfo | None:
     return None if one.then is None or expires_too_soon(one.then.expires_at) else one.then
 
 
-def _write_of(one: KeyAt, then: Found | None) -> KeyWrite:
-    version = None if one.now is None else one.now.version
-    if then is None:
-        return KeyWrite(one.name, if_version=version)
-    exists = version is not None
-    return KeyWrite(
-        one.name,
-        then.value,
-        then.metadata,
-        then.expires_at,
-        if_version=version,
-        if_exists=exists,
-        replaces=exists,
-        headers=then.headers,
-    )
+def _prepare_writes(
+    session: Session,
+    namespace: str,
+    point: Point,
+    prefix: str,
+    keys: Sequence[KeyAt],
+    earlier_file: BulkFile,
+    spool: Spool,
+) -> list[KeyWrite]:
+    """Read the earlier values into a file and a spool. Return the writes of the undo."""
+    present = {key.name: key.now.version for key in keys if key.now}
+    puts: list[KeyWrite] = []
+
+    def add_put(key: str, then: Found) -> None:
+        earlier_file.add_found(key, then)
+        version = present.pop(key, None)
+        put = KeyWrite(
+            key,
+            spool.add(then.value),
+            then.metadata,
+            then.expires_at,
+            if_version=version,
+            if_exists=version is not None,
+            replaces=version is not None,
+            headers=then.headers,
+        )
+        puts.append(put)
+
+    find_earlier(session, namespace, point, prefix, keys, add_put)
+    # The deletes come first, because they make room within a quota.
+    return [*(KeyWrite(key, if_version=version) for key, version in present.items()), *puts]
 
 
 def _print_first(session: Session, namespace: str, keys: Sequence[KeyAt]) -> None:

@@ -23,6 +23,7 @@ from kvp2p.cli.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.session import Session, with_session
+from kvp2p.cli.spool import SpooledValue, open_spool
 from kvp2p.client import Change, Unavailable
 
 if TYPE_CHECKING:
@@ -168,18 +169,32 @@ def _with_whole_states(events: Iterable[Change], *, begins_with_state: bool) -> 
     A node disconnects a slow reader, and a state that was cut off begins again. So with a slow
     command, a large state would never end.
     """
-    held: list[Change] | None = [] if begins_with_state else None
+    events = iter(events)
+    if begins_with_state:
+        yield from _whole_state(events, None)
     for change in events:
-        if change.event == "reset":
-            # The command has seen no keys yet if the first state is cut off.
-            held = [] if begins_with_state else [change]
-        elif held is None:
-            yield change
-        else:
-            held.append(change)
+        yield from _whole_state(events, change) if change.event == "reset" else [change]
+
+
+def _whole_state(events: Iterator[Change], reset: Change | None) -> Iterator[Change]:
+    """Read the events up to `ready`, and then yield them. Their values wait in a spool [I9].
+
+    The first state follows no `reset`, even if it was cut off: the command has seen no keys yet.
+    """
+    while True:
+        with open_spool() as spool:
+            held: list[tuple[Change, SpooledValue | None]] = [(reset, None)] if reset else []
+            while (change := next(events, None)) and change.event not in ("ready", "reset"):
+                value = None if change.value is None else spool.add(change.value)
+                held.append((replace(change, value=None), value))
+            if change is None:
+                return
             if change.event == "ready":
-                yield from held
-                held, begins_with_state = None, False
+                for earlier, value in held:
+                    yield replace(earlier, value=value.read()) if value else earlier
+                yield change
+                return
+            reset = reset and change
 
 
 def _value_of(client: Client, namespace: str, change: Change) -> bytes | None:

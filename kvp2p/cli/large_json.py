@@ -1,0 +1,127 @@
+"""Reads a JSON document that may be larger than the memory, one entry after another [I9].
+
+An *entry* is an element of the document, or of an array that is a field of the document.
+Keeps true: it accepts what `json.loads` accepts, except a field that an object has twice.
+In and out: a stream in; the document out, with each entry replaced by what `shrink` makes of it.
+Errors are ValueError, RecursionError and those of the stream.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import IO, Final, NoReturn
+
+from kvp2p.core.limits import VALUE_BYTES_MAX
+
+_READ_BYTES: Final = 1024 * 1024
+_ENTRY_CHARS_MAX: Final = 7 * VALUE_BYTES_MAX  # JSON writes a byte as up to 6 characters
+_TOKEN_CHARS_MAX: Final = 16  # more than "-Infinity", or the escapes of a surrogate pair
+_NOT_SPACE: Final = re.compile(r"[^ \t\r\n]")
+
+
+def read_large_json(stream: IO[bytes], shrink: Callable[[object], object]) -> object:
+    """Return the document in a stream."""
+    text = _JsonText(stream)
+
+    def array_or_value() -> object:
+        if text.peek() != "[":
+            return text.value()
+        return [shrink(text.value()) for _ in text.items("[", "]")]
+
+    if text.peek() == "{":
+        fields = [(text.field_name(), array_or_value()) for _ in text.items("{", "}")]
+        document: object = _object_of(fields)
+    else:
+        document = array_or_value()
+    if text.peek():
+        text.fail("Extra data")
+    return document
+
+
+def _object_of(members: list[tuple[str, object]]) -> dict[str, object]:
+    made = dict(members)
+    if len(made) < len(members):
+        [(name, _)] = Counter(name for name, _ in members).most_common(1)
+        raise ValueError(f"an object has the field {name[:80]!r} more than once")
+    return made
+
+
+class _JsonText:
+    """The text of a stream. Only the part from the next value on is in memory."""
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        head = stream.read(4)
+        self._stream = stream
+        self._unicode = codecs.getincrementaldecoder(json.detect_encoding(head))("surrogatepass")
+        self._json = json.JSONDecoder(object_pairs_hook=_object_of)
+        self._text, self._at = self._unicode.decode(head), 0
+        self._dropped_chars = self._dropped_lines = 0
+
+    def peek(self) -> str:
+        """Skip white space. Return the next character, or "" at the end."""
+        while (found := _NOT_SPACE.search(self._text, self._at)) is None:
+            self._at = len(self._text)
+            if not self._read_more():
+                return ""
+        self._at = found.start()
+        return found[0]
+
+    def items(self, opening: str, closing: str) -> Iterator[None]:
+        """Read brackets and commas. Yield whenever the caller must read an item."""
+        self._skip(opening)
+        if self.peek() != closing:
+            yield
+        while self.peek() != closing:
+            self._skip(",")
+            yield
+        self._skip(closing)
+
+    def field_name(self) -> str:
+        if self.peek() != '"':
+            self.fail("Expecting the name of a field")
+        name = str(self.value())
+        self._skip(":")
+        return name
+
+    def value(self) -> object:
+        """Read a whole value. Try again with more text if the end of the text may have cut it."""
+        self.peek()
+        while True:
+            safe_end = len(self._text) - _TOKEN_CHARS_MAX
+            try:
+                value, end = self._json.raw_decode(self._text, self._at)
+            except json.JSONDecodeError as error:
+                may_be_cut = error.pos >= safe_end or error.msg.startswith("Unterminated")
+                if not (may_be_cut and self._read_more()):
+                    self._at = error.pos
+                    self.fail(error.msg)
+            else:
+                if end < safe_end or not self._read_more():
+                    self._at = end
+                    return value
+
+    def fail(self, problem: str) -> NoReturn:
+        line = 1 + self._dropped_lines + self._text.count("\n", 0, self._at)
+        raise ValueError(f"{problem}: line {line} (char {self._dropped_chars + self._at})")
+
+    def _skip(self, character: str) -> None:
+        if self.peek() != character:
+            self.fail(f"Expecting {character!r}")
+        self._at += 1
+
+    def _read_more(self) -> bool:
+        """Read about as much again as is unread. At the end, change nothing and return False."""
+        unread = len(self._text) - self._at
+        if unread > _ENTRY_CHARS_MAX:
+            self.fail(f"An entry exceeds the limit of {_ENTRY_CHARS_MAX} characters")
+        raw = self._stream.read(max(_READ_BYTES, unread))
+        more = self._unicode.decode(raw, final=not raw)
+        if raw:
+            self._dropped_chars += self._at
+            self._dropped_lines += self._text.count("\n", 0, self._at)
+            self._text, self._at = self._text[self._at :] + more, 0
+        return bool(raw)
