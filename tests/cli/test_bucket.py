@@ -12,6 +12,7 @@ import tracemalloc
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import datetime
 from itertools import starmap
 from pathlib import Path
@@ -486,3 +487,56 @@ def test_memory_of_commands_does_not_grow_with_the_values(
     assert kvp2p("namespace", "delete", "many", "--forever", "--yes").status == 0
     assert max(peaks.values()) < len(versions) * len(LARGE) * 2 / 3, peaks
     assert len({file.read_bytes() for file in tmp_path.glob("*.json")}) == 1
+
+
+@pytest.mark.long
+def test_copies_stay_readable_after_the_documented_procedures(
+    run_command: Run, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(command: str, stdin: bytes = b"") -> bytes:
+        result = run_command(*command.split(), stdin=stdin)
+        assert result.status == 0, result.err
+        return result.out
+
+    monkeypatch.chdir(short_tmp_path)
+    old, new, archive = ((short_tmp_path / name).as_uri() for name in ("old", "new", "archive"))
+    data_port, mesh_port = choose_ports(2)
+    settings = {"data_port": data_port, "mesh_port": mesh_port, "gateways": 1}
+    token = create_cluster(short_tmp_path / "n1", "n1", settings).admin_token
+    monkeypatch.setenv("KVP2P_TOKEN", token)
+
+    @contextmanager
+    def serving(name: str) -> Iterator[Served]:
+        node = Served(short_tmp_path / name, token)
+        monkeypatch.setenv("KVP2P_URL", node.url)
+        node.start()
+        try:
+            yield node
+        finally:
+            node.stop()
+
+    with serving("n1") as node:
+        run(f"bucket set {old}")
+        run("namespace create assets --storage bucket")
+        run("put assets logo", LARGE)
+        run(f"archive start {archive} --key file:key")
+        run("backup n1 backup")
+        exported, at = run("export assets"), shown_time(node.status()["archive"]["latest_ms"])
+        shutil.copytree("old", "new")
+        run(f"bucket set {new}")
+        shutil.rmtree("old")
+        run("cluster rotate-ca")
+        run("namespace set-storage assets local")
+        run("namespace delete assets --forever --yes")
+        run("archive stop --yes")
+        run("encrypt --dir n1 --master-key file:key")
+    state = f"{archive} --key file:key --at {at}"
+    for source in ("--from-backup backup", f"--from-archive {state}"):
+        assert "add --bucket NEW-URL" in run_command("export", "assets", *source.split()).err
+        assert run(f"export assets {source} --bucket {new}") == exported
+    run("restore backup n2 --lead-alone")
+    run(f"restore {state} n3 --no-archive --data-port {data_port} --mesh-port {mesh_port}")
+    for name in ("n2", "n3"):
+        with serving(name):
+            run(f"bucket set {new}")
+            assert run("export assets") == exported

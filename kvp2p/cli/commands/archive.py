@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from kvp2p.cli.commands.bucket import bucket_url
 from kvp2p.cli.commands.local_node import absolute_key_file
 from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
 from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_kept, say
@@ -44,7 +45,8 @@ _KEY_FORMS: Final = "file:PATH|environment:NAME|command:TEXT"
 _RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and `start` with --retention-days."
 COPIES_OBJECTS: Final = (
     "Some values are in the bucket, so the members need its credentials. The new epoch copies "
-    "their objects into a folder of its own. `kvp2p bucket status` shows the progress."
+    "their objects into a folder of its own. `kvp2p bucket status` shows the progress. If the "
+    "URL of the bucket has changed since, start the node and run `kvp2p bucket set NEW-URL`."
 )
 _KEY_HELP: Final = "Where the key of the archive is: 64 hex digits."
 
@@ -89,12 +91,7 @@ def start(
       kvp2p archive start s3://bucket/kv --key file:archive.key
       kvp2p archive start file:///mnt/nas/kv --key file:archive.key --retention-days 7
     """
-    from kvp2p.server.bucket.object_store import checked_url
-
-    try:
-        bucket = checked_url(bucket)
-    except ArchiveError as error:
-        usage(str(error))
+    bucket = bucket_url(bucket)
     created = _create_key_file(key) if session.status().archive is None else None
     asked = {
         "url": bucket,

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
 from dataclasses import replace
@@ -62,12 +63,7 @@ def change(
       kvp2p bucket set s3://bucket/values
       kvp2p bucket set file:///mnt/nas/values --keep '7 days'
     """
-    from kvp2p.server.bucket.object_store import checked_url
-
-    try:
-        url = checked_url(bucket)
-    except ArchiveError as error:
-        usage(str(error))
+    url = bucket_url(bucket)
     keep_s = None if keep is None else parse_duration_s(keep)
     if keep_s is not None and not BUCKET_KEEP_SECONDS_MIN <= keep_s <= BUCKET_KEEP_SECONDS_MAX:
         longest = shown_duration(1_000 * BUCKET_KEEP_SECONDS_MAX)
@@ -80,6 +76,20 @@ def change(
             f"Values that were written since your copy are still in {before.url}. Copy them too, "
             "without deleting any object. Then run `kvp2p scrub --bucket`."
         )
+        say(
+            "Earlier backups and states of the archive name the old URL. Export them with "
+            f"--bucket {shlex.quote(url)}, and repeat this command after a restore."
+        )
+
+
+def bucket_url(text: str) -> str:
+    """Return the URL of an object store in an argument. Raises Failure."""
+    from kvp2p.server.bucket.object_store import checked_url
+
+    try:
+        return checked_url(text)
+    except ArchiveError as error:
+        usage(str(error))
 
 
 @with_session

@@ -35,6 +35,7 @@ from kvp2p.cli.bulk_writes import (
 )
 from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
 from kvp2p.cli.commands.backups import open_backup_file, warn_of_removed_values
+from kvp2p.cli.commands.bucket import bucket_url
 from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
@@ -57,7 +58,7 @@ from kvp2p.cli.spool import open_spool
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.data.entry import row_checksum_holds
-from kvp2p.core.errors import ObjectDamaged, RequestError
+from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.core.transaction.chunk_rows import shown_row
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
     from kvp2p.store.reads.replica import Replica, StoredValue
 
 _NAMESPACES_SHOWN_MAX: Final = 20
+_IF_MOVED: Final = "If the URL of the bucket has changed since, add --bucket NEW-URL."
 
 
 @with_session
@@ -183,6 +185,10 @@ def export(
     ] = None,
     key: ArchiveKey = None,
     epoch: ArchiveEpoch = None,
+    bucket: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="Where the bucket is now, if its URL has changed since."),
+    ] = None,
     url: Url = None,
     token: Token = None,
 ) -> None:
@@ -202,6 +208,7 @@ def export(
     restores the last state into TMPDIR. With it, --at takes a time, and no version.
 
     Both download the values that are in the cluster's bucket, and need its credentials for that.
+    They know the URL that the bucket had at their time. --bucket names a later one.
 
     Examples:
       kvp2p export settings > dump.json
@@ -220,13 +227,17 @@ def export(
         usage("--master-key is only for --from-backup; a running node already has its key")
     if from_archive is None and (key, epoch) != (None, None):
         usage("--key and --epoch are only for --from-archive")
+    if bucket is not None:
+        if (from_backup, from_archive) == (None, None):
+            usage("--bucket is only for --from-backup and --from-archive")
+        bucket = bucket_url(bucket)
     if from_archive is not None:
         with (
             exiting_on_signals(),
             _bulk_file(output) as bulk,
             read_archive(from_archive, key, at, epoch) as replica,
         ):
-            _copy_replica(replica, from_archive, namespace, prefix, bulk)
+            _copy_replica(replica, from_archive, bucket, namespace, prefix, bulk)
         return
     if from_backup is not None:
         if at is not None:
@@ -234,7 +245,9 @@ def export(
         if output is not None and output.resolve() == from_backup.resolve():
             usage(f"--output would replace the backup {from_backup}; choose another file")
         with exiting_on_signals(), _bulk_file(output) as bulk:
-            _copy_backup(from_backup, absolute_key_file(master_key), namespace, prefix, bulk)
+            _copy_backup(
+                from_backup, absolute_key_file(master_key), bucket, namespace, prefix, bulk
+            )
         return
     session = session_of(context, url, token, as_json=False)
     with _bulk_file(output) as bulk:
@@ -277,7 +290,12 @@ async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: Bulk
 
 
 def _copy_backup(
-    file: Path, master_key: str | None, namespace: str, prefix: str, bulk: BulkFile
+    file: Path,
+    master_key: str | None,
+    bucket: str | None,
+    namespace: str,
+    prefix: str,
+    bulk: BulkFile,
 ) -> None:
     from kvp2p.server.supervisor.restore import open_backup
 
@@ -286,15 +304,16 @@ def _copy_backup(
     with replica:
         say(f"Backup of node {manifest.name}, as of {manifest.made_at}")
         warn_of_removed_values(manifest)
-        _copy_replica(replica, source.name, namespace, prefix, bulk)
+        _copy_replica(replica, source.name, bucket, namespace, prefix, bulk)
 
 
 def _copy_replica(
-    replica: Replica, source: str, namespace: str, prefix: str, bulk: BulkFile
+    replica: Replica, source: str, bucket: str | None, namespace: str, prefix: str, bulk: BulkFile
 ) -> None:
     from kvp2p.server.bucket.objects import BucketObjects
 
-    chosen, objects = _find_namespace(replica, namespace, source), BucketObjects(replica.store)
+    chosen = _find_namespace(replica, namespace, source)
+    objects = BucketObjects(replica.store, moved_to=bucket)
     total = sum(1 for _ in _keys(replica, chosen, prefix)) if sys.stderr.isatty() else 0
     # On the same terminal, the bar would overwrite the entries.
     with count_progress("exporting", total, is_shown=not bulk.stream.isatty()) as advance:
@@ -326,8 +345,10 @@ def _download(
         value = b"".join(objects.checked_chunks(row))
     except ObjectDamaged as error:
         message = f"the value of {shown(key)} is in the bucket, but its object {error}"
-        advice = "Use a newer state, or export the other keys with --prefix."
+        advice = f"{_IF_MOVED} Otherwise use a newer state, or export the other keys with --prefix."
         raise Failure(REFUSED, "value_unavailable", message, advice) from error
+    except BucketError as error:
+        raise Failure(REFUSED, "value_unavailable", str(error), _IF_MOVED) from error
     return stored_value(row, value)
 
 

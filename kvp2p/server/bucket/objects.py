@@ -61,10 +61,14 @@ def chunks_of_put(put: Put) -> ChunkList:
 
 
 class BucketObjects:
-    """The objects of the cluster that a store belongs to. Threads may share it."""
+    """The objects of the cluster that a store belongs to. Threads may share it.
 
-    def __init__(self, store: LmdbStore) -> None:
+    An old copy of a store may name a former URL of the bucket. Downloads then use `moved_to`.
+    """
+
+    def __init__(self, store: LmdbStore, moved_to: str | None = None) -> None:
         self._store = store
+        self._moved_to = moved_to
         self._marker = ("", 0.0)  # the one that was last found, and until when that counts
         self.bucket_at: Callable[[str], ObjectStoreBucket] = lru_cache(maxsize=1)(ObjectStoreBucket)
 
@@ -139,7 +143,8 @@ class BucketObjects:
             found, names = bucket_of(txn), object_names(txn.identity.cluster, txn.epoch, stored)
         if found is None:
             raise BucketRefused(_NO_BUCKET)
-        bucket, cipher = self.bucket_at(found.url), ValueCipher(stored.chunks, stored.key)
+        bucket = self.bucket_at(self._moved_to or found.url)
+        cipher = ValueCipher(stored.chunks, stored.key)
         index, pauses, damage = 0, iter(_PAUSES_SECONDS), "is missing"
         while names:
             try:
