@@ -92,7 +92,7 @@ def run_trial(
         failed = group.subgroup(CannotError)
         if failed is None:
             raise
-        print(f"{name}: {_first(failed)}", file=sys.stderr)
+        print(f"{name}: {first_error(failed)}", file=sys.stderr)
     finally:
         if (directory / STATE_FILE).exists() and not arguments.keep:
             stop_cluster(directory)
@@ -110,5 +110,6 @@ def run_trial(
     return 1 if document["violations"] else 0
 
 
-def _first(error: BaseException) -> BaseException:
-    return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+def first_error(error: BaseException) -> BaseException:
+    """Return the first exception in nested groups."""
+    return first_error(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error

@@ -14,6 +14,7 @@ Keeps true: the journal gets an alarm unless
 
 from __future__ import annotations
 
+import base64
 import random
 import re
 import time
@@ -21,6 +22,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -37,7 +39,10 @@ from kvp2p.core.limits import (
 from kvp2p.server.unix_socket.messages import SubmitWrite
 from scripts.programs.chaos.client_sessions import CLIENT, PAUSE_SECONDS_MAX, RETRY_SECONDS
 from scripts.programs.chaos.final_state import WAIT_SECONDS_MAX, wait_until_equal
+from scripts.programs.chaos.member_faults import retry
+from scripts.programs.chaos.patient_client import UNSETTLED_SECONDS
 from scripts.programs.chaos.target_cluster import OBJECTS, TargetCluster, in_thread
+from scripts.programs.cluster.archive import run_kvp2p
 from scripts.programs.cluster.bucket import cache_files, object_rows, set_bucket, set_storage
 from scripts.programs.cluster.node_socket import send_request
 from scripts.programs.cluster.seaweedfs import BUCKET
@@ -57,7 +62,6 @@ KEYS: Final = tuple(f"object/{number}" for number in range(24))
 WRITERS, READERS = 3, 4
 _SIZES: Final = (100, 2_000, 2_000, 30_000, 30_000, CHUNK_BYTES, 300_000, CACHE_BYTES + 1)
 _CLIENT: Final = replace(CLIENT, connection=replace(CLIENT.connection, answer_timeout_ms=15_000))
-_UNSETTLED_SECONDS: Final = 2 * WRITE_DEADLINE_MS / 1_000  # as `OutcomeUnknown.wait_s`
 
 
 def value_of(key: str, number: int) -> bytes:
@@ -115,7 +119,8 @@ class BucketClients:
         ]
         namespace = await create_namespace(OBJECTS, list(clients[0].values()))
         keep = ("--keep", f"{BUCKET_KEEP_SECONDS_MIN}s")
-        await in_thread(set_bucket, directory, f"{BUCKET}/chaos", *keep)
+        url = f"{BUCKET}/chaos" if target.store else (directory / "values").as_uri()
+        await in_thread(set_bucket, directory, url, *keep)
         await in_thread(set_storage, directory, namespace, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
         made = cls(target, clients, namespace, seed)
         with trio.move_on_after(WAIT_SECONDS_MAX):
@@ -123,6 +128,7 @@ class BucketClients:
                 while not (version := await made._write(clients[0], key)):  # noqa: ASYNC110  it retries
                     await trio.sleep(RETRY_SECONDS)
                 made._filled = version
+            await wait_until_equal(target)  # so that each backup has all keys
             return made
         raise CannotError(f"the bucket has not stored {len(KEYS)} values in time")
 
@@ -138,6 +144,20 @@ class BucketClients:
                 nursery.start_soon(work, clients, KEYS[index::WRITERS] if index < WRITERS else KEYS)
             yield
             self._has_ended = True
+
+    async def check_export(self, copy: str, *options: str) -> None:
+        """Judge the values that `kvp2p export` reads from a backup or from the archive."""
+        directory, journal = self._target.directory, self._target.journal
+        try:
+            entries = await retry(partial(run_kvp2p, directory, "export", OBJECTS, *options))
+        except CannotError as error:
+            journal.add_alarm(copy, "B7", str(error))
+            return
+        # Random bytes are not UTF-8, so all values are in base64.
+        values = {entry["key"]: base64.b64decode(entry["value"]) for entry in entries}
+        for key, history in self._keys.items():
+            if problem := history.judge(values.get(key), 0, (copy, 0)):
+                journal.add_alarm(copy, "C5", f"{key} {problem}")
 
     async def finish(self) -> None:
         """Compare the members, read all values, and delete the namespace.
@@ -190,7 +210,7 @@ class BucketClients:
             if history.newest == number:
                 self._target.journal.add_alarm(node, "C5", f"{key} had a value that was refused")
         if isinstance(outcome, Unknown) and not outcome.is_settled:
-            await trio.sleep(_UNSETTLED_SECONDS)  # until then, it could overtake the next write
+            await trio.sleep(UNSETTLED_SECONDS)  # until then, it could overtake the next write
         return ""
 
     async def _read(

@@ -7,7 +7,7 @@ figures as the run itself. The report names the faults that the run left out.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from statistics import median
 from typing import Any
@@ -155,6 +155,7 @@ def print_table(document: Mapping[str, Any]) -> None:
     outcomes = {name.replace("lost", "unanswered"): n for name, n in document["outcomes"].items()}
     lines: list[tuple[str, object]] = [
         *((name, document[name]) for name in ("seed",) if name in document),
+        *_round_lines(document),
         ("operations", f"{document['operations']} in {document['seconds']:g} s"),
         ("writes", _show(dict(sorted(outcomes.items())))),
         ("reads", f"{document['reads']} of single keys, {document['listings']} of whole lists"),
@@ -197,6 +198,19 @@ def print_table(document: Mapping[str, Any]) -> None:
         ("rows compared", document["rows_compared"]),
     ]
     print_lines(lines, document["violations"])
+
+
+def _round_lines(document: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    """Yield the lines about all rounds, if the run had rounds."""
+    if "rounds" not in document:
+        return
+    for number, figures in enumerate(document["rounds"], start=1):
+        faults = sum(figures["faults"].values())
+        yield f"round {number}", f"{figures['operations']} operations, {faults} faults and commands"
+        yield "", figures["options"]
+    for index, line in enumerate(document["pairs"]):
+        yield "" if index else "pairs", line
+    yield "in the last round:", ""
 
 
 def _show(counts: Mapping[str, int]) -> str:

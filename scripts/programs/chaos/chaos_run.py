@@ -18,12 +18,17 @@ from scripts.programs.chaos.chaos_report import describe, show_counts
 from scripts.programs.chaos.client_sessions import CLIENT, Probes, Session
 from scripts.programs.chaos.contending_sessions import ContendingSession
 from scripts.programs.chaos.fault_injection import inject_faults
-from scripts.programs.chaos.fault_plan import last_partition, plan
+from scripts.programs.chaos.fault_plan import CLOCK_KINDS, STORE_KINDS, last_partition, plan
 from scripts.programs.chaos.final_reads import read_everything
 from scripts.programs.chaos.final_state import compare_edges, wait_for_final_state
 from scripts.programs.chaos.impossible_faults import find_impossible_faults
 from scripts.programs.chaos.journal import Journal, journal_at
-from scripts.programs.chaos.lost_machines import bucket_of, disturb_bucket, lose_all_machines
+from scripts.programs.chaos.lost_machines import (
+    bucket_of,
+    disturb_bucket,
+    export_objects,
+    lose_all_machines,
+)
 from scripts.programs.chaos.presets import Preset
 from scripts.programs.chaos.steady_load import (
     PREFIX,
@@ -32,6 +37,7 @@ from scripts.programs.chaos.steady_load import (
     find_violations,
     judged_seconds,
 )
+from scripts.programs.chaos.store_commands import master_key
 from scripts.programs.chaos.target_cluster import NAMESPACE, TargetCluster
 from scripts.programs.chaos.watching_clients import WatchingClient
 from scripts.programs.cluster.archive import start_archive
@@ -61,24 +67,32 @@ ACKED_SHARE_MIN = 0.25
 MakeSession = Callable[[int, Sequence[str]], Awaitable[Session]]
 
 
-async def run(preset: Preset, seed: int, directory: Path) -> dict[str, Any]:
+async def run(
+    preset: Preset, seed: int, directory: Path, *, requires_effects: bool = True
+) -> dict[str, Any]:
     """Run a preset on a new cluster in `directory`, and return the figures.
 
-    The history is written to history.jsonl beside the directory.
+    The history is written to history.jsonl beside the directory. With `requires_effects`, a kind of
+    fault with too few effects is a violation.
     """
-    with seaweedfs() if preset.has_bucket else nullcontext() as store:
-        return await _run(preset, seed, directory, store)
+    impossible = find_impossible_faults()
+    kinds = {name: kind for name, kind in preset.kinds.items() if name not in impossible}
+    fired_min = FIRED_MIN if preset.minutes >= LONG_MINUTES else 1
+    with seaweedfs() if kinds.keys() & STORE_KINDS else nullcontext() as store:
+        possible = replace(preset, kinds=kinds)
+        figures = await _run(possible, seed, directory, store, fired_min if requires_effects else 0)
+    return {**figures, "obstacles": impossible}
 
 
 async def _run(
-    preset: Preset, seed: int, directory: Path, store: SeaweedFs | None
+    preset: Preset, seed: int, directory: Path, store: SeaweedFs | None, fired_min: int
 ) -> dict[str, Any]:
-    impossible = find_impossible_faults()
-    kinds = {name: kind for name, kind in preset.kinds.items() if name not in impossible}
+    kinds = preset.kinds
     settings = {
         "replica.purge_after_ms": preset.purge_after_ms,
         "replica.purge_interval_ms": preset.purge_after_ms // 5,
-        **(BUCKET_SETTINGS if store else {}),
+        **(BUCKET_SETTINGS if preset.has_bucket else {}),
+        **({"master_key": master_key(directory)} if preset.is_encrypted else {}),
     }
     start = partial(
         start_cluster, directory, preset.nodes, gateways=2, has_faults=True, settings=settings
@@ -89,22 +103,22 @@ async def _run(
     seconds = 60 * preset.minutes
     path = directory.parent / "history.jsonl"
     with (
-        journal_at(path, are_clocks_right="clock" not in kinds) as journal,
+        journal_at(path, are_clocks_right=kinds.keys().isdisjoint(CLOCK_KINDS)) as journal,
         progress("chaos") as shown,
     ):
-        fired_min = FIRED_MIN if preset.minutes >= LONG_MINUTES else 1
         acked_per_s = ACKED_SHARE_MIN * preset.writes_per_s or ACKED_PER_S_MIN
         # A steady load has no watchers, because they would lower the rate that it measures.
         changes_min = 0 if preset.writes_per_s else CHANGES_MIN
         journal.add(Expected(tuple(kinds), fired_min, round(acked_per_s * seconds), changes_min))
         target = TargetCluster(directory, journal, store)
-        figures: dict[str, Any] = {"seed": seed, "obstacles": impossible}
+        figures: dict[str, Any] = {"seed": seed}
         async with AsyncExitStack() as stack:
             config = LOAD_CLIENT if preset.writes_per_s else CLIENT
             clients = await open_clients(stack, state, state.nodes, config)
             namespace = await create_namespace(NAMESPACE, list(clients.values()))
             await target.add_edges(preset.edges)
-            objects = await BucketClients.start(target, stack, seed) if store else None
+            objects = await BucketClients.start(target, stack, seed) if preset.has_bucket else None
+            target.objects = objects
 
             async def make_session(number: int, names: Sequence[str]) -> Session:
                 nodes = [target.node(name) for name in names]
@@ -120,7 +134,7 @@ async def _run(
                     for index, name in enumerate(target.names + target.edges)
                 }
             )
-            strikes = plan(target.names, seconds, seed, kinds, fired_min, edges=target.edges)
+            strikes = plan(target.names, seconds, seed, kinds, fired_min or 1, edges=target.edges)
             if preset.writes_per_s and "cut" in kinds:
                 strikes.append(last_partition(target.names, seconds, seed))
 
@@ -135,6 +149,8 @@ async def _run(
             async def finish() -> int:
                 """Record the final state. Return a time before the stores were read, in ns."""
                 shown.begin(lambda: f"waiting until all nodes are equal, {show_counts(journal)}")
+                if preset.has_archive:
+                    await export_objects(target)
                 if objects:
                     await objects.finish()
                 since_ns = journal.now_ns()

@@ -17,7 +17,7 @@ import trio
 
 from kvp2p.client import Namespace
 from kvp2p.client.pipelining import PipelinedConnection
-from kvp2p.client.steps import ConnectionLost, Response
+from kvp2p.client.steps import ConnectionLost, Headers, Response
 from kvp2p.core.data.system_rows import hash_token, token_key
 from scripts.programs.chaos.client_sessions import CLIENT, Session
 from scripts.programs.chaos.journal import Journal
@@ -40,19 +40,26 @@ def balance_of(value: bytes) -> int:
 
 
 async def ask_api(
-    state: State, node: str, method: bytes, path: str, body: bytes = b""
+    state: State,
+    node: str,
+    method: bytes,
+    path: str,
+    body: bytes = b"",
+    *,
+    headers: Headers = (),
+    token: str = "",
 ) -> Response | ConnectionLost:
-    """Send one request for administration to a node."""
+    """Send one request to a node, by default with the token of the admin."""
     url, config = state.node(node).data_url, CLIENT.connection
     async with trio.open_nursery() as nursery:
         try:
             connection = await PipelinedConnection.open(
-                nursery, url, state.admin_token, config=config
+                nursery, url, token or state.admin_token, config=config
             )
         except ConnectionLost as lost:
             return lost
         try:
-            return await connection.request(method, path.encode("ascii"), (), body)
+            return await connection.request(method, path.encode("ascii"), headers, body)
         except ConnectionLost as lost:
             return lost
         finally:

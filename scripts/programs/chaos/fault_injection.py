@@ -16,14 +16,18 @@ import trio
 from kvp2p.core.errors import KvError
 from scripts.programs.chaos import (
     bucket_faults,
+    clock_faults,
     edge_faults,
     member_faults,
+    namespace_commands,
     network_faults,
     process_faults,
+    store_commands,
 )
 from scripts.programs.chaos.fault_plan import LEADER, LIE_KINDS, Strike
 from scripts.programs.chaos.target_cluster import Effect, TargetCluster
 from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.cluster_trial import first_error
 from scripts.simulator.history import Measured
 
 # The journal leaves out longer recoveries, because other faults may have delayed them.
@@ -54,12 +58,23 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
     "move": (member_faults.move, ""),
     "join": (member_faults.join, "join"),
     "full_disk": (process_faults.full_disk, "node"),
-    "clock": (process_faults.clock, "node"),
+    "clock": (clock_faults.clock, "node"),
+    "far_clock": (clock_faults.far_clock, "node"),
+    "blackout": (clock_faults.blackout, ""),
     "cut": (network_faults.cut, "cut"),
     "cut_one_way": (network_faults.cut_one_way, "cut"),
     "slow": (network_faults.slow, "slow"),
     "stall": (network_faults.stall, "stall"),
     "reset": (network_faults.reset, ""),
+    "voters": (member_faults.voters, "join"),  # a node that soon leaves must not be the only voter
+    "backup": (store_commands.backup, "store"),  # its check needs the object store
+    "encrypt": (store_commands.encrypt, "node"),
+    "count": (namespace_commands.count, ""),
+    "quota": (namespace_commands.quota, ""),
+    "rename": (namespace_commands.rename, ""),
+    "undelete": (namespace_commands.undelete, ""),
+    "undo": (namespace_commands.undo, ""),
+    "encrypt_edge": (store_commands.encrypt, "node"),
     "kill_edge": (process_faults.kill, "node"),
     "pause_edge": (edge_faults.pause_edge, "node"),
     "cut_site": (edge_faults.cut_site, "cut_site"),
@@ -73,8 +88,9 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
 
 
 # All nodes must answer while members or the leader change. When a node loses its disk, the function
-# of the fault records the outage, because it first waits until no other disk is lost.
-_RECORDS_NO_OUTAGE: Final = frozenset({"move", "join", "lose", "restore"})
+# of the fault records the outage, because it first waits until no other disk is lost. A
+# blackout also waits.
+_RECORDS_NO_OUTAGE: Final = frozenset({"move", "join", "lose", "restore", "blackout"})
 
 
 async def inject_faults(
@@ -96,6 +112,7 @@ async def _inject(target: TargetCluster, strike: Strike, at: float, write_throug
     who = strike.nodes[0] if strike.nodes else "the cluster"
     await trio.sleep_until(at)
     async with AsyncExitStack() as stack:
+        effect = None
         try:
             if lock == "node":
                 who = await _lock_node(target, who, stack)
@@ -105,9 +122,10 @@ async def _inject(target: TargetCluster, strike: Strike, at: float, write_throug
             has_outage = strike.kind not in _RECORDS_NO_OUTAGE
             async with target.outage(strike) if has_outage else nullcontext():
                 effect = await fault(target, strike)
-        except (CannotError, KvError, OSError) as error:
-            text = f"the fault {strike.kind} could not be made or repaired: {error}"
+        except* (CannotError, KvError, OSError) as errors:
+            text = f"the fault {strike.kind} could not be made or repaired: {first_error(errors)}"
             journal.add_alarm(who, "L", text)
+        if effect is None:
             return
         if effect.text:
             journal.add_fault(strike.kind, strike.nodes, effect.text)

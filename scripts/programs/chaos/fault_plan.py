@@ -33,7 +33,7 @@ class Strike(NamedTuple):
 
 
 class Kind(NamedTuple):
-    """A kind of fault. It strikes every `every_s` seconds on average.
+    """A kind of fault, or of command. It strikes every `every_s` seconds on average.
 
     `hold_s` and `amount` are ranges: (least, greatest). Each `Strike` gets a random value from each
     range.
@@ -82,6 +82,7 @@ def _all_nodes(randomness: random.Random, names: Sequence[str], _: int) -> tuple
 _LONGER_THAN_ANY_TIMEOUT = (9.0, 13.0)
 AROUND_LINK_TIMEOUT = (2.0, 9.0)  # links end only when the fault lasts longer than 5 s
 _MINUTE_MS: Final = 60_000
+_DAY_MS: Final = 24 * 60 * _MINUTE_MS  # certificates allow clocks to differ by three days
 # How many ms after its restart a node is killed once more. At that time it is still starting, or
 # fetching what it missed. A negative number means no second kill, so about half of the nodes are
 # killed only once.
@@ -105,18 +106,31 @@ KINDS: Final[dict[str, Kind]] = {
     "join": Kind(75, (0.0, 5.0), no_node),
     "full_disk": Kind(50, (2.0, 6.0), any_node),
     "clock": Kind(45, (2.0, 12.0), any_node, (-10 * _MINUTE_MS, 10 * _MINUTE_MS)),
+    "far_clock": Kind(75, (2.0, 12.0), leader_or_any, (-2 * _DAY_MS, 2 * _DAY_MS)),
+    "blackout": Kind(150, (1.0, 4.0), _all_nodes, (_DAY_MS, 2 * _DAY_MS)),
     "cut": Kind(40, AROUND_LINK_TIMEOUT, one_side),
     "cut_one_way": Kind(40, AROUND_LINK_TIMEOUT, _pair),
     "slow": Kind(40, (3.0, 12.0), _pair, (150, 600)),
     "stall": Kind(40, AROUND_LINK_TIMEOUT, _pair),
     "reset": Kind(40, (0.0, 0.0), _pair),
+    "voters": Kind(75, (3.0, 15.0), no_node),
+    "backup": Kind(50, (0.0, 0.0), any_node),
+    "encrypt": Kind(75, (0.0, 0.0), any_node),
+    "count": Kind(40, (10.0, 30.0), no_node),
+    "quota": Kind(60, (10.0, 30.0), no_node),
+    "rename": Kind(40, (10.0, 30.0), no_node),
+    "undelete": Kind(40, (0.0, 15.0), no_node),
+    "undo": Kind(50, (0.0, 8.0), no_node),
 }
 
+CLOCK_KINDS: Final = ("clock", "far_clock", "blackout")
+STORE_KINDS: Final = ("kill_store", "pause_store")  # without them, the bucket is a directory
 LIE_KINDS: Final = ("forge", "replay", "withhold", "flood")  # see lying_relay.py
 # These kinds choose their nodes from the edges.
 EDGE_KINDS: Final[dict[str, Kind]] = {
     "kill_edge": Kind(30, (0.2, 10.0), any_node, _KILLED_AGAIN_MS),
     "pause_edge": Kind(45, _LONGER_THAN_ANY_TIMEOUT, any_node),
+    "encrypt_edge": Kind(120, (0.0, 0.0), any_node),
     "cut_site": Kind(60, (2.0, 25.0), _all_nodes),  # an edge gives up a member after 20 s
     **dict.fromkeys(LIE_KINDS, Kind(120, (3.0, 10.0), _all_nodes)),
 }

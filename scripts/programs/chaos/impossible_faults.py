@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import os
 import resource
+import shutil
 import socket
 import subprocess
 import sys
+
+from scripts.programs.chaos.fault_plan import STORE_KINDS
 
 NEVER_MADE = (
     "power loss, and writes that a disk loses before a sync (tests/store/crash_images.py); lost "
@@ -29,6 +32,8 @@ def find_impossible_faults() -> dict[str, str]:
             ("cut", "cut_one_way", "slow", "stall", "reset", "cut_site"),
             f"nodes cannot have addresses of their own: {reason}",
         )
+    if shutil.which("micromamba") is None:
+        found |= dict.fromkeys(STORE_KINDS, "micromamba, which installs SeaweedFS, is missing")
     return found
 
 

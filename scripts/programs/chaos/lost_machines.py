@@ -10,6 +10,7 @@ import random
 import shutil
 import signal
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -32,7 +33,7 @@ _KEPT_SYSTEM_KEYS = (NAMESPACE_PREFIX.hex(), TOKEN_PREFIX.hex())
 
 def bucket_of(directory: Path) -> Path:
     """Return the directory that is the bucket of the cluster in `directory`."""
-    return directory.parent / "bucket"
+    return directory / "archive"
 
 
 async def disturb_bucket(target: TargetCluster, seconds: float, randomness: random.Random) -> None:
@@ -60,6 +61,16 @@ def _put_back(away: Path, bucket: Path) -> None:
         away.rename(bucket)
 
 
+async def export_objects(target: TargetCluster) -> None:
+    """Check that the archive gives the values that are in the cluster's bucket, if it has one."""
+    if target.objects is not None:
+        url, key = bucket_of(target.directory).as_uri(), target.directory / archive.KEY_FILE
+        with suppress(CannotError):  # `lose_all_machines` reports an archive that stays behind
+            await in_thread(archive.wait_until_archived, target.directory)
+        options = ("--from-archive", url, "--key", f"file:{key}")
+        await target.objects.check_export("the archive", *options)
+
+
 async def lose_all_machines(target: TargetCluster) -> None:
     """Kill all members, delete their directories, and restore the cluster from its archive."""
     try:
@@ -79,7 +90,9 @@ def _lose_and_restore(target: TargetCluster) -> None:
     for node in nodes:
         signal_node(node, signal.SIGKILL)
     archive.delete_members(directory)
-    archive.restore_first_member(directory, bucket_of(directory).as_uri())
+    master_key = (read_state(directory).settings or {}).get("master_key")
+    options = ("--master-key", str(master_key)) if master_key else ()
+    archive.restore_first_member(directory, bucket_of(directory).as_uri(), *options)
     archive.start_restored(directory)
     after = _rows_of(nodes[-1])
     now_s = time.time() + target.clock_ahead_ms / 1_000

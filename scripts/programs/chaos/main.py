@@ -7,17 +7,27 @@ edges. These are killed, paused and cut off, and liars join them. Then everythin
 All nodes must become equal, and the checkers of the simulator judge the whole history (see
 kvp2p/docs/guarantees.md). DIR/history.jsonl keeps the history; --check judges it again.
 
-The preset mixed also keeps an archive in a directory, which is taken away now and then. At the end,
-all members are killed and deleted, and the cluster is restored from the archive.
+Commands run among the faults, each with its own check: counters, quotas, renames, undelete, undo,
+backups, new keys for a disk, and changes of the voters.
 
-The preset bucket runs SeaweedFS, which micromamba installs. A second namespace has its values
-there, and the caches hold a fraction of them. Its clients check each value that they read.
+By default, a run has rounds of 2.5 minutes. Each starts a new cluster, and draws a subset of all
+features, faults and commands. The last round has all of them, and at least a quarter of the time.
+The run ends at the first round with a violation. The report has the options that repeat each round,
+and lists the pairs that never had an effect in the same round.
+
+features:
+    edges             a site of writable edges
+    archive           in a directory, which is taken away now and then. At the end, all members are
+                      deleted, and the cluster is restored from the archive
+    bucket            has the values of a second namespace, and the caches hold a fraction of them.
+                      For faults of the object store it is SeaweedFS, which micromamba installs
+    encryption        of all stores
 
 presets:
 {presets}
 
-A run also fails when too few faults of a kind had an effect. Each kind needs 3 in a run of ten
-minutes or more, and 1 in a shorter run.
+A run also fails when a kind of fault had no effect. Without rounds, each kind needs 3 effects in a
+run of ten minutes or more.
 
 Exit status: 0 no violation; 1 a violation, or no cluster; 2 wrong usage.
 """
@@ -36,9 +46,10 @@ from pathlib import Path
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs.chaos.chaos_report import describe, print_table
 from scripts.programs.chaos.chaos_run import run
-from scripts.programs.chaos.fault_plan import BUCKET_KINDS, EDGE_KINDS
+from scripts.programs.chaos.fault_plan import EDGE_KINDS
 from scripts.programs.chaos.journal import read_journal
 from scripts.programs.chaos.presets import PRESETS
+from scripts.programs.chaos.swarm import run_rounds
 from scripts.programs.cluster_trial import make_parser, run_trial
 from scripts.simulator.checkers import check
 
@@ -57,11 +68,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--seed", type=int, metavar="S", help="the seed of faults and clients (default: random)"
     )
     parser.add_argument(
-        "--faults",
-        metavar="KIND,...",
-        help="make only these kinds of faults. The preset mixed can make "
-        f"{', '.join(PRESETS['mixed'].kinds)}. The preset bucket can make some of these, and "
-        f"{', '.join(BUCKET_KINDS)} (default: all that the preset can make)",
+        "--only",
+        metavar="NAME,...",
+        help="run one cluster with only these features, faults and commands. The preset mixed has "
+        + ", ".join(PRESETS["mixed"].names),
     )
     parser.add_argument(
         "--rate", type=float, metavar="R", help="writes per second, for a preset with a steady load"
@@ -70,7 +80,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--nodes", type=int, metavar="N", help="members of the cluster, 3 or more (default: 5)"
     )
     parser.add_argument(
-        "--edges", type=int, metavar="N", help="honest edges (default: 3 with mixed, 2 with bucket)"
+        "--edges", type=int, metavar="N", help="honest edges (default: 3 with mixed and bucket)"
     )
     parser.add_argument(
         "--check",
@@ -85,14 +95,15 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
             parser.error("--edges must be 0 or more, and needs the preset mixed or bucket")
         kinds = {n: one for n, one in preset.kinds.items() if parsed.edges or n not in EDGE_KINDS}
         preset = replace(preset, edges=parsed.edges, kinds=kinds)
-    if parsed.faults is not None:
-        names = parsed.faults.split(",")
-        if unknown := set(names) - preset.kinds.keys():
+    parsed.has_rounds = parsed.preset == "mixed" and parsed.only is None
+    if parsed.only is not None:
+        names = parsed.only.split(",")
+        if unknown := set(names).difference(preset.names):
             parser.error(
-                f"unknown fault {', '.join(sorted(unknown))}; this preset has "
-                f"{', '.join(preset.kinds)}"
+                f"unknown name {', '.join(sorted(unknown))}; this preset has "
+                f"{', '.join(preset.names)}"
             )
-        preset = replace(preset, kinds={name: preset.kinds[name] for name in names})
+        preset = preset.only(names)
     if parsed.rate is not None and not preset.writes_per_s:
         parser.error("--rate needs a preset with a steady load, such as --preset kill-leader")
     parsed.preset = replace(
@@ -126,7 +137,8 @@ def main() -> int:
     if arguments.check is not None:
         return check_again(arguments.check, as_json=arguments.json)
     seed = arguments.seed if arguments.seed is not None else random.randrange(1 << 32)
-    return run_trial("chaos", arguments, partial(run, arguments.preset, seed), print_table)
+    measure = partial(run_rounds if arguments.has_rounds else run, arguments.preset, seed)
+    return run_trial("chaos", arguments, measure, print_table)
 
 
 if __name__ == "__main__":

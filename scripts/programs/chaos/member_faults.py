@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import TypeVar
 
 import trio
 
 from scripts.programs.chaos.fault_plan import Strike
+from scripts.programs.chaos.patient_client import PatientClient
 from scripts.programs.chaos.target_cluster import READY_SECONDS, Effect, TargetCluster, in_thread
 from scripts.programs.cluster.data_directories import add_member
 from scripts.programs.cluster.members import move_leader, remove_node, replace_node
@@ -22,8 +24,10 @@ from scripts.programs.cluster.state_file import CannotError
 
 Result = TypeVar("Result")
 
-JOIN_SECONDS_MAX = 60.0  # how long other faults may keep a new node from joining
+RETRY_SECONDS_MAX = 60.0  # how long other faults may make a command fail
 RETRY_SECONDS = 0.5
+USUAL_VOTERS, MANY_VOTERS = 3, 5
+_SETTINGS = "/admin/v1/settings"
 
 
 async def lose(target: TargetCluster, strike: Strike) -> Effect:
@@ -67,16 +71,40 @@ async def join(target: TargetCluster, strike: Strike) -> Effect:
     return Effect(f"{name} for {strike.hold_s:.1f} s", mending_at)
 
 
-async def retry(let_join: Callable[[], Result]) -> Result:
-    """Let a new node join, and try again if that fails, as an operator would.
+async def voters(target: TargetCluster, strike: Strike) -> Effect:
+    """Choose one voter, as many as possible, or three by name. Later go back to any three."""
+    client = PatientClient(target, strike)
+    _, status = await target.leader()
+    ids = [member["node_id"] for member in status["members"] if member["name"] in target.names]
+    choices: list[object] = [1]
+    if len(ids) >= MANY_VOTERS:
+        choices += [MANY_VOTERS, client.random.sample(ids, USUAL_VOTERS)]
+    chosen = client.random.choice(choices)
+    async with AsyncExitStack() as stack:
+        # The disk and the clock of an only voter are a majority.
+        for lock in ("disk", "far_clock") if chosen == 1 else ():
+            await stack.enter_async_context(target.locks[lock])
+        # It is refused if a chosen member was lost meanwhile.
+        await client.insist("PUT", _SETTINGS, {"voters": chosen}, accepted={"bad_request"})
+        await trio.sleep(strike.hold_s)
+        _, changed = await target.leader()
+        mending_at = trio.current_time()
+        await client.insist("PUT", _SETTINGS, {"voters": USUAL_VOTERS})
+        await target.wait_for_spare_voter("the change of the voters")
+    has_changed = set(changed["voters"]) != set(status["voters"])
+    return Effect(f"{len(changed['voters'])} voters" if has_changed else "", mending_at)
 
-    Joining needs a leader, and other faults may leave the cluster without one for some seconds.
-    Raises the last CannotError after JOIN_SECONDS_MAX.
+
+async def retry(command: Callable[[], Result]) -> Result:
+    """Run a command, and try again if it fails, as an operator would.
+
+    For example, joining needs a leader, and other faults may leave the cluster without one for some
+    seconds. Raises the last CannotError after RETRY_SECONDS_MAX.
     """
-    deadline = trio.current_time() + JOIN_SECONDS_MAX
+    deadline = trio.current_time() + RETRY_SECONDS_MAX
     while True:
         try:
-            return await in_thread(let_join)
+            return await in_thread(command)
         except CannotError:
             if trio.current_time() > deadline:
                 raise

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from typing import Final
 
 from scripts.programs.chaos.fault_plan import (
+    ALL_KINDS,
     BUCKET_KINDS,
     EDGE_KINDS,
-    KINDS,
     Kind,
     leader,
     leader_or_any,
     no_node,
     one_side,
 )
+
+# The feature that a kind of fault needs.
+FEATURE_OF: Final = dict.fromkeys(EDGE_KINDS, "edges") | dict.fromkeys(BUCKET_KINDS, "bucket")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,41 +36,64 @@ class Preset:
     nodes: int = 5
     edges: int = 0  # of one site; only sessions use them, not a steady load
     has_archive: bool = False  # then all machines are lost at the end, and restored
-    has_bucket: bool = False  # then more clients use a namespace whose values are in SeaweedFS
+    has_bucket: bool = False  # then more clients use a namespace whose values are in a bucket
+    is_encrypted: bool = False  # all stores, from their first row on
     # How long the nodes may take to become equal after the last fault. This is long, because a node
     # may still be copying all data then, and large values may be on their way.
     equal_seconds_max: float = 60.0
     purge_after_ms: int = 5_000  # so short that a run sees deleted keys removed for good
 
+    @property
+    def features(self) -> list[str]:
+        """The names of the features that the cluster has from its start."""
+        is_used = {
+            "edges": self.edges > 0,
+            "archive": self.has_archive,
+            "bucket": self.has_bucket,
+            "encryption": self.is_encrypted,
+        }
+        return [name for name in is_used if is_used[name]]
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all its features, faults and commands."""
+        return [*self.features, *self.kinds]
+
+    def only(self, names: Collection[str]) -> Preset:
+        """Return the preset with only these of its names, and the features that they need."""
+        wanted = {*names, *(FEATURE_OF.get(name) for name in names)}
+        return replace(
+            self,
+            kinds={name: kind for name, kind in self.kinds.items() if name in wanted},
+            edges=self.edges if "edges" in wanted else 0,
+            has_archive="archive" in wanted,
+            has_bucket="bucket" in wanted,
+            is_encrypted="encryption" in wanted,
+        )
+
 
 # Nodes have 6 s to elect a leader, and the load is judged only afterwards.
 _KILL: Final = Kind(10, (2.0, 2.0), leader_or_any)
-_WITH_A_BUCKET: Final = (
-    "kill",
-    "kill_node",
-    "pause",
-    "lose",
-    "restore",
-    "full_disk",
-    "clock",
-    "cut",
+_MIXED: Final = Preset(
+    question="does every promise hold when features, faults and commands meet?",
+    minutes=10,
+    kinds=ALL_KINDS,
+    edges=3,
+    has_archive=True,
+    has_bucket=True,
+    is_encrypted=True,
 )
 
 PRESETS: Final[dict[str, Preset]] = {
-    "mixed": Preset(
-        question="does every promise hold under all kinds of faults at once?",
-        minutes=10,
-        kinds=KINDS | EDGE_KINDS,
-        edges=3,
-        has_archive=True,
-    ),
-    "bucket": Preset(
-        question="are values in a bucket right while the object store, caches and nodes fail?",
+    "mixed": _MIXED,
+    # No round of `mixed` sees an object removed: that takes 4 minutes, and an archive prevents it.
+    "bucket": replace(
+        _MIXED.only(
+            [*BUCKET_KINDS, "edges", "kill", "pause", "lose", "restore", "clock", "cut", "backup"]
+        ),
+        question="are values in a bucket right while sweeps remove objects, and nodes fail?",
         minutes=6,
-        kinds=BUCKET_KINDS | {name: KINDS[name] for name in _WITH_A_BUCKET},
         nodes=3,
-        edges=2,
-        has_bucket=True,
     ),
     "kill-leader": Preset(
         question="how many writes fail while the leader and other nodes are killed?",

@@ -1,4 +1,4 @@
-"""Faults of processes, disks and clocks.
+"""Faults of processes and disks.
 
 Each function makes a planned fault, repairs it, and returns its effect.
 Keeps true: a function repairs its fault even when it is cancelled or fails.
@@ -12,9 +12,9 @@ from functools import partial
 
 import trio
 
-from kvp2p.server.supervisor.backup import make_backup
 from kvp2p.server.supervisor.process_group import read_process
 from scripts.programs.chaos.fault_plan import Strike
+from scripts.programs.chaos.store_commands import back_up
 from scripts.programs.chaos.target_cluster import (
     SPAWN_SECONDS,
     Effect,
@@ -22,7 +22,6 @@ from scripts.programs.chaos.target_cluster import (
     TargetCluster,
     in_thread,
 )
-from scripts.programs.cluster.clock_fault import shift_clock
 from scripts.programs.cluster.data_directories import restore_member
 from scripts.programs.cluster.disk_fault import limit_disk, unlimit_disk
 from scripts.programs.cluster.signals import signal_node, stop_node
@@ -113,7 +112,7 @@ async def restore(target: TargetCluster, strike: Strike) -> Effect:
     """Replace the data of a node by an older backup, as `kvp2p restore` does."""
     (name,) = strike.nodes
     backup = target.directory / f"{name}.backup"
-    await in_thread(partial(make_backup, target.node(name).directory, backup, overwrites=True))
+    await back_up(target, name, backup)
     await trio.sleep(strike.hold_s)
     async with target.losing_a_disk(strike):
         await in_thread(stop_node, target.node(name))
@@ -139,22 +138,6 @@ async def full_disk(target: TargetCluster, strike: Strike) -> Effect:
         with trio.CancelScope(shield=True):
             await in_thread(unlimit_disk, target.node(name))
     return Effect(reason, mending_at)
-
-
-async def clock(target: TargetCluster, strike: Strike) -> Effect:
-    """Make the wall clock of a node wrong for a while."""
-    (name,) = strike.nodes
-    target.clock_ahead_ms = max(target.clock_ahead_ms, strike.amount)
-    try:
-        await in_thread(shift_clock, target.directory, name, strike.amount)
-        offset_ms = (await target.status(name)).get("clock_offset_ms")
-        await trio.sleep(strike.hold_s)
-    finally:
-        mending_at = trio.current_time()
-        with trio.CancelScope(shield=True):
-            await in_thread(shift_clock, target.directory, name, 0)
-    text = f"by {strike.amount:+} ms for {strike.hold_s:.1f} s"
-    return Effect(text if offset_ms == strike.amount else "", mending_at)
 
 
 kill_node = partial(_kill_one, role="node")

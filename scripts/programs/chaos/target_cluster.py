@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import trio
 
@@ -30,7 +30,8 @@ from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.simulator.history import Measured
 
 NAMESPACE = "chaos"  # of the sessions
-OBJECTS = "objects"  # the namespace whose values are in the bucket. Edges have only these two
+OBJECTS = "objects"  # the namespace whose values are in the bucket
+OWN_PREFIX = "own-"  # of the titles of namespaces that one command creates and deletes
 SITE = "shop"
 POLL_SECONDS = 0.05
 # How long a node may take to become ready, and the nodes to have a leader. This is long, because a
@@ -72,6 +73,12 @@ class Outage(NamedTuple):
     leader: str
 
 
+class BucketValues(Protocol):
+    """Knows the values of the namespace OBJECTS."""
+
+    async def check_export(self, copy: str, *options: str) -> None: ...
+
+
 class TargetCluster:
     """A cluster made with `start --faults`. `names` are its first members, and `edges` its honest
     edges. Faults may add other nodes for a while.
@@ -80,17 +87,19 @@ class TargetCluster:
     def __init__(self, directory: Path, journal: Journal, store: SeaweedFs | None = None) -> None:
         self.directory = directory
         self.store = store
+        self.objects: BucketValues | None = None  # in a run with a bucket
         self.journal = journal
         self.names = tuple(node.name for node in read_state(directory).nodes)
         self.edges: tuple[str, ...] = ()
         self.clock_ahead_ms = 0  # the clock of a leader was ahead by at most this
         self.outages: list[Outage] = []
-        # A lock for each node, and for each kind of fault that happens once at a time.
+        # A lock for each node, and for each kind of fault that happens once at a time. A fault
+        # takes several in this order: nodes as in `names`, "join", "disk", "far_clock".
         self.locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 
     async def add_edges(self, count: int) -> None:
         """Start a site of writable edges."""
-        titles = [NAMESPACE, OBJECTS] if self.store else [NAMESPACE]
+        titles = [NAMESPACE, OBJECTS, f"{OWN_PREFIX}*"]
         add = partial(add_edges, self.directory, count, titles, site=SITE, is_writable=True)
         self.edges = tuple(edge.name for edge in await in_thread(add))
 
@@ -151,12 +160,18 @@ class TargetCluster:
         """
         async with self.locks["disk"], self.outage(strike):
             yield
-            with trio.move_on_after(READY_SECONDS):
-                while (await self.leader())[1]["spare_voters"] < 1:  # noqa: ASYNC110  there is no event to wait for
-                    await trio.sleep(POLL_SECONDS)
-                return
-            text = f"{READY_SECONDS:.0f} s after its new disk, the cluster lacks a voter"
-            self.journal.add_alarm(strike.nodes[0], "L", text)
+            await self.wait_for_spare_voter(f"the new disk of {strike.nodes[0]}")
+
+    async def wait_for_spare_voter(self, cause: str) -> None:
+        """Wait until the voters have stopped changing, and one may be lost. Or record an alarm."""
+        with trio.move_on_after(READY_SECONDS):
+            while True:
+                _, status = await self.leader()
+                if status["spare_voters"] >= 1 and not status["next_voters"]:
+                    return
+                await trio.sleep(POLL_SECONDS)
+        text = f"it lacks a voter {READY_SECONDS:.0f} s after {cause}"
+        self.journal.add_alarm("the cluster", "L", text)
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait until a condition holds, and return True. Return False after `seconds`.

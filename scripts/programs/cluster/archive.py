@@ -28,20 +28,26 @@ ARCHIVED_SECONDS_MAX = 60.0
 
 def run_kvp2p(directory: Path, *arguments: str) -> Any:
     """Run a command against the running members, and return its JSON. Raises CannotError."""
+    done = call_kvp2p(directory, *arguments)
+    if done.returncode:
+        raise CannotError(f"`kvp2p {' '.join(arguments[:2])}` has failed: {done.stderr.strip()}")
+    return json.loads(done.stdout)
+
+
+def call_kvp2p(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run a command with --json against the running members. Its files stay in `directory`."""
     state = read_state(directory)
     nodes = [one for one in state.nodes if one.is_alive()] or state.nodes
     variables = {"KVP2P_URL": ",".join(one.data_url for one in nodes)}
     variables |= {"KVP2P_CA_FILE": nodes[0].ca_file} if nodes[0].is_alive() else {}
-    done = subprocess.run(
-        [sys.executable, "-m", "kvp2p", *arguments, "--json"],
-        env={**os.environ, **variables, "KVP2P_TOKEN": state.admin_token},
+    as_json = () if arguments[0] == "export" else ("--json",)  # an export is always JSON
+    return subprocess.run(
+        [sys.executable, "-m", "kvp2p", *arguments, *as_json],
+        env={**os.environ, **variables, "KVP2P_TOKEN": state.admin_token, "TMPDIR": str(directory)},
         capture_output=True,
         text=True,
         check=False,
     )
-    if done.returncode:
-        raise CannotError(f"`kvp2p {' '.join(arguments[:2])}` has failed: {done.stderr.strip()}")
-    return json.loads(done.stdout)
 
 
 def start_archive(directory: Path, url: str) -> None:

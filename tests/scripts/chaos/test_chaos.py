@@ -95,6 +95,18 @@ async def test_cluster_is_restored_with_its_edge_after_all_machines_are_lost(
 
 
 @pytest.mark.long
+async def test_commands_keep_their_promises_with_encrypted_stores_and_a_bucket(
+    directory: Path,
+) -> None:
+    names = ("count", "quota", "undelete", "backup", "encrypt", "far_clock")
+    kinds = {name: KINDS[name]._replace(hold_s=(1.0, 1.0)) for name in names}
+    preset = replace(SMALL, kinds=kinds, has_bucket=True, is_encrypted=True)
+    document = await run(preset, 1, directory)
+    assert document["violations"] == []
+    assert document["faults"] == dict.fromkeys(kinds, 1)
+
+
+@pytest.mark.long
 async def test_values_of_a_bucket_stay_right_when_the_object_store_is_killed(
     directory: Path,
 ) -> None:

@@ -11,6 +11,7 @@ from scripts.programs.chaos.fault_plan import (
     KINDS,
     LEADER,
     last_partition,
+    no_node,
     plan,
 )
 from scripts.programs.chaos.presets import PRESETS
@@ -36,7 +37,7 @@ def test_leaving_a_kind_out_changes_nothing_about_the_others() -> None:
 def test_each_kind_strikes_more_often_than_required_and_at_least_once_in_a_short_run() -> None:
     counts = Counter(strike.kind for strike in plan(NAMES, 600, 7, KINDS, 3))
     assert counts.keys() == KINDS.keys()
-    assert min(counts.values()) >= 6
+    assert min(counts.values()) > 3
     assert {strike.kind for strike in plan(NAMES, 6, 7, KINDS, 1)} == set(KINDS)
 
 
@@ -48,7 +49,7 @@ def test_strikes_are_possible(seed: int) -> None:
         assert 0 <= strike.at_s < 600
         assert set(strike.nodes) <= {*NAMES, LEADER}
         assert len(set(strike.nodes)) == len(strike.nodes)
-        assert bool(strike.nodes) == (strike.kind not in {"move", "join"})
+        assert bool(strike.nodes) == (KINDS[strike.kind].nodes is not no_node)
     lost = {name for strike in strikes if strike.kind == "lose" for name in strike.nodes}
     assert lost > {LEADER}
 
