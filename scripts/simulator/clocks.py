@@ -13,6 +13,7 @@ from typing import Final
 from scripts.simulator.virtual_time import MS
 
 _MILLION: Final = 1_000_000
+DRIFT_PPM_MAX = 200  # the drift of a poor quartz clock
 
 
 @dataclass(slots=True)

@@ -58,6 +58,10 @@ from scripts.simulator.virtual_time import MS, SECOND
 FIRST_TERM = 1
 
 
+class NotReached(Exception):
+    """A cluster without faults has not done in time what it must do [L]."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterPlan:
     """What a simulated cluster consists of. `nodes` is the number of all nodes. The first
@@ -106,6 +110,7 @@ class Cluster:
         # The only voter began a handover, and its operator has not learnt the outcome.
         self.has_unknown_handover = False
         self._writes = 0
+        self._on_new_host: list[Callable[[Host], None]] = []
         self._seeds = seeds
         self._host_type = host_type
         self._world = World(self.schedule, self.network, self.trace, self.recorder)
@@ -180,6 +185,40 @@ class Cluster:
         whether `is_over()` has returned true.
         """
         return self.schedule.run_until(self.schedule.now_ns + int(seconds * SECOND), is_over)
+
+    def wait(self, what: str, seconds: float, condition: Callable[[], bool]) -> bool:
+        """Wait for a condition, for up to `seconds`. Return whether it became true."""
+        self.note(f"wait until {what}")
+        end_ns = self.schedule.now_ns + seconds * SECOND
+        while not condition():
+            if self.schedule.now_ns >= end_ns:
+                return False
+            self.run_for(0.1)
+        return True
+
+    def reach(self, what: str, seconds: float, condition: Callable[[], bool]) -> None:
+        """Wait for a condition. Raises NotReached after `seconds`."""
+        if not self.wait(what, seconds, condition):
+            raise NotReached(f"{seconds:.0f} s after all faults this is still not true: {what}")
+
+    def for_each_host(self, attach: Callable[[Host], None]) -> None:
+        """Call `attach` for each node, and later for each one that replaces a lost node."""
+        self._on_new_host.append(attach)
+        for host in self.hosts:
+            attach(host)
+
+    def commit(self, *operations: Operation) -> Outcome:
+        """Write through the leader of a healthy cluster, and wait. Raises NotReached."""
+        outcomes: list[Outcome | None] = []
+        for _ in range(20):
+            leader = self.running_leader() or self.alive()[0]
+            outcomes.clear()
+            self.write(leader, *operations, on_outcome=outcomes.append)
+            self.run_for(10.0, lambda: bool(outcomes))
+            if outcomes and outcomes[0] is not None and outcomes[0].ending is Ending.ACKED:
+                return outcomes[0]
+            self.run_for(0.5)
+        raise NotReached(f"a cluster without faults has not taken a write: {outcomes}")
 
     def write(
         self,
@@ -282,6 +321,8 @@ class Cluster:
         new = self._make_host(index, f"{lost.name}b")
         new.seeds = tuple(host.url for host in self.hosts if host is not lost)
         self.hosts[index] = new
+        for attach in self._on_new_host:
+            attach(new)
         self.note(f"{self.hosts[index].name} replaces {lost.name}")
         return self.hosts[index]
 

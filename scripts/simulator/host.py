@@ -319,6 +319,16 @@ class Host:
         self.note(f"> Persist {ticket} {show_batch(batch)}")
         self.disk.submit(ticket, batch, self.on_persisted, self.on_persist_failed)
 
+    def after_each_batch(self, look: Callable[[Batch], None]) -> None:
+        """Call `look` right after each transaction of this node's store."""
+        earlier = self.disk.on_applied
+
+        def on_applied(batch: Batch, result: BatchResult) -> None:
+            earlier(batch, result)
+            look(batch)
+
+        self.disk.on_applied = on_applied
+
     def on_persisted(self, ticket: int, batch: Batch, result: BatchResult) -> None:
         """Report a durable batch to the machine."""
         self.deliver(Persisted(ticket, result))

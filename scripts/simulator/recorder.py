@@ -24,8 +24,9 @@ from kvp2p.core.data.operations import (
     UndeleteNamespace,
     is_atomic,
 )
+from kvp2p.core.data.system_rows import decode_namespace, namespace_of_key
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.ids import EpochId, Version, moved_version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, moved_version
 from kvp2p.core.machine.events import Effect, Event, Judged, Notice, Received, Send
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch, BatchResult
@@ -63,12 +64,24 @@ def _condition_of(operation: Put | Delete) -> str:
     ]
 
 
-def to_requested(operation: Operation, hidden_s: int = 0) -> Requested:
-    """Return an operation as the history records it. `hidden_s` is that of `ClusterPlan`."""
+def to_requested(operation: Operation, hidden_s: int = 0, clock_ms: int | None = None) -> Requested:
+    """Return an operation as the history records it. `hidden_s` is that of `ClusterPlan`.
+
+    An absolute expiry counts from the leader's `clock_ms`. Without that, it may come at once.
+    """
     match operation:
+        case Put(namespace=namespace, key=key) if (
+            namespace == SYSTEM_NAMESPACE and namespace_of_key(key)
+        ):
+            # For clients, a change of the storage is a rename that keeps the title.
+            stored = decode_namespace(key, operation.value)
+            return to_requested(RenameNamespace(stored.namespace, stored.title))
         case Put(
             namespace=namespace, key=key, value=value, metadata=metadata, expires_in=expires_in_s
         ):
+            if operation.expires_at:
+                left_ms = 0 if clock_ms is None else 1_000 * operation.expires_at - clock_ms
+                expires_in_s = max(1, left_ms // 1_000)
             content, condition = content_of(value, metadata), _condition_of(operation)
             what = (namespace.hex(), key.hex(), content, expires_in_s, condition)
             return Requested("put", *what, operation.is_atomic, operation.is_chunked)
@@ -237,7 +250,7 @@ class Recorder:
     def _on_judged(self, host: Host, event: Judged) -> None:
         group, (outcomes, entries) = event.group, event.judgement
         accepted = [
-            (version, to_requested(operation, self._hidden_s))
+            (version, to_requested(operation, self._hidden_s, group.wall_ms))
             for write, outcome in zip(group.writes, outcomes, strict=True)
             if write and outcome.ending is Ending.ACKED and outcome.version is not None
             if outcome.created or not isinstance(write[0], CreateNamespace)

@@ -1,4 +1,4 @@
-"""What a seed decides about a run: the cluster, its settings, its clients and its faults.
+"""What a seed decides about a run: the cluster, its settings, clients, features and faults.
 
 Decides: how extreme a run may be. The product accepts every setting that is drawn here. No fault is
 part of all runs, so no fault can hide what the others would show (*swarm testing*).
@@ -10,15 +10,19 @@ Source: Groce et al., *Swarm Testing* (2012).
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
 from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, LEADER_SKEW_MS_MAX, MEMBERS_MAX
 from kvp2p.core.machine.settings import ReplicaSettings
+from scripts.simulator.all_features import FEATURES
+from scripts.simulator.client_habits import HABITS
+from scripts.simulator.clocks import DRIFT_PPM_MAX
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.faults.all_faults import FAULTS, SCENARIOS
-from scripts.simulator.faults.disk_faults import UNMARKED_PURGE_AFTER_MS
+from scripts.simulator.faults.disk_faults import BEGIN_AN_EPOCH, UNMARKED_PURGE_AFTER_MS
 from scripts.simulator.faults.nemesis import FaultPlan
 from scripts.simulator.faults.scenarios.scenario_plan import adapt_plan
 from scripts.simulator.network_links import NetworkProfile
@@ -52,9 +56,24 @@ MANY_NODES_CHANCE: Final = 0.01
 # thousand messages. With these settings, a run still needs only a few seconds of processor time.
 SETTINGS_OF_MANY_NODES: Final = ReplicaSettings(digest_busy_ms=1_000, digest_idle_ms=5_000)
 CLIENTS_OF_MANY_NODES: Final = WorkloadPlan(sessions=12, think_ms=50.0)
-# The chance that a run has a given scenario. With 50 runs, the chance to miss it is 13 %.
-SCENARIO_CHANCE: Final = 0.04
-DRIFT_PPM_MAX: Final = 200  # the drift of a poor quartz clock
+SCENARIO_CHANCE: Final = 0.35  # that a run has one of the scenarios
+# Keepers, archivers and edges act every few seconds. So a run with them is longer. To make up for
+# that, it has fewer nodes and slower clients.
+LONG_SAFETY_S: Final = 30.0
+LONG_NODES_MAX: Final = 5
+KIND_CHANCES: Final = (0.1, 0.25, 0.5)  # that a feature has a certain one of its own faults
+_OF_FEATURES: Final = (
+    *FEATURES,
+    *(kind for feature in FEATURES.values() for kind in feature.KINDS),
+)
+NAMES: Final = (*HABITS, *_OF_FEATURES, *FAULTS, *SCENARIOS)  # all that a seed may draw
+_NEVER_WITH: Final = {
+    # Nothing is promised for a new epoch or a second copy after an unmarked copy of a disk.
+    "leader_rolled_back": {*BEGIN_AN_EPOCH, "restore"},
+    # A store that loses rows unnoticed uploads a snapshot that no restore accepts.
+    "rows_are_damaged": {"archive", *FEATURES["archive"].KINDS},
+    "join": set(SCENARIOS),  # a scenario needs all nodes
+}
 # The sizes of the history: enough for a whole run, enough for about ten rows, and none.
 HISTORY_BYTES: Final = (HISTORY_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT, 2_000, 0)
 
@@ -67,6 +86,12 @@ class RunPlan:
     workload: WorkloadPlan
     faults: tuple[FaultPlan, ...]
     safety_s: float
+    features: tuple[str, ...] = ()  # their names, and those of their own faults
+
+    @property
+    def names(self) -> frozenset[str]:
+        """Return the names of all features and faults."""
+        return frozenset((*self.features, *(fault.kind for fault in self.faults)))
 
     @property
     def keeps_history(self) -> bool:
@@ -78,28 +103,103 @@ class RunPlan:
         )
 
 
-def draw_plan(seeds: Seeds) -> RunPlan:
-    """Draw the plan of a run. It has several kinds of faults, or one scenario."""
-    if seeds.random("many nodes").random() < MANY_NODES_CHANCE:
-        return _draw_swarm(seeds, MANY_NODES, 3)
+def can_meet(first: str, second: str) -> bool:
+    """Return whether a run may have both of two different `NAMES`."""
+    if first in SCENARIOS and second in SCENARIOS:
+        return False
+    return second not in _NEVER_WITH.get(first, ()) and first not in _NEVER_WITH.get(second, ())
+
+
+def draw_plan(seeds: Seeds, needs: Collection[str] = ()) -> RunPlan:
+    """Draw the plan of a run. It has at least those of the `NAMES` that are in `needs`."""
     random = seeds.random("plan")
-    plan = _draw_swarm(seeds, random.choice(NODES), random.choice((2, 3, 4, 5, 8)))
-    random = seeds.random("plot")
-    # Damage has a generator of its own, so all other runs are the same without it.
-    *others, name = SCENARIOS
-    if seeds.random("damaged disk").random() >= SCENARIO_CHANCE:
-        if random.random() >= SCENARIO_CHANCE * len(others):
-            return plan
-        name = random.choice(others)
-    cluster, workload = adapt_plan(name, plan.cluster, plan.workload)
-    return replace(
-        plan, cluster=cluster, workload=workload, faults=(FaultPlan(name, SCENARIOS[name].every_s),)
+    nodes, count = random.choice(NODES), random.choice((2, 3, 4, 5, 8))
+    scenario = _draw_scenario(seeds.random("plot"), needs)
+    features = list(_draw_features(seeds, needs))
+    if scenario:
+        nodes, count = 3, random.choice((0, 1, 3))  # `adapt_plan` may add nodes
+    elif _is_long(features):
+        nodes, count = min(nodes, LONG_NODES_MAX), count - 1
+    elif seeds.random("many nodes").random() < MANY_NODES_CHANCE:
+        nodes, count = MANY_NODES, 3
+    drawn = [*features, *_draw_faults(seeds, nodes)[:count]]
+    names = {scenario, *needs, *(name for name in drawn if can_meet(name, scenario))}
+    return plan_with(seeds, names - {""}, nodes)
+
+
+def plan_with(seeds: Seeds, names: Collection[str], nodes: int = 3) -> RunPlan:
+    """Draw a plan with just these features and faults, and at least these habits of clients.
+
+    A scenario or a fault may need more than `nodes`.
+    """
+    assert set(names) <= set(NAMES), f"unknown names: {set(names) - set(NAMES)}"
+    kinds = [name for name in FAULTS if name in names]
+    nodes = max([nodes, *(FAULTS[name].nodes_min for name in kinds)])
+    plan = _draw_swarm(seeds, nodes, tuple(_draw_rhythm(seeds, name, len(kinds)) for name in kinds))
+    plan = replace(plan, features=tuple(name for name in _OF_FEATURES if name in names))
+    if _is_long(names):
+        plan = _lengthen(plan)
+    for name in NAMES:
+        if name in names and name in SCENARIOS:
+            plan = _add_scenario(plan, name)
+        elif name in names and name in HABITS:
+            plan = replace(plan, workload=replace(plan.workload, **HABITS[name].settings))
+    return plan
+
+
+def _is_long(names: Collection[str]) -> bool:
+    return any(feature.HOST_TYPES for name, feature in FEATURES.items() if name in names)
+
+
+def _draw_scenario(random: Random, needs: Collection[str]) -> str:
+    """Return the name of a scenario, or ""."""
+    drawn = random.choice(list(SCENARIOS))
+    if random.random() >= SCENARIO_CHANCE or not all(can_meet(drawn, name) for name in needs):
+        drawn = ""
+    return next((name for name in SCENARIOS if name in needs), drawn)
+
+
+def _draw_features(seeds: Seeds, needs: Collection[str]) -> Iterator[str]:
+    """Yield the names of some features, and of some faults of each."""
+    # Features come together more often than by chance. So more pairs meet at the same cost.
+    richness = seeds.random("richness").choice((0.2, 0.6, 2.2))
+    for name, feature in FEATURES.items():
+        random = seeds.random(f"lot of {name}")
+        is_needed = not {name, *feature.KINDS}.isdisjoint(needs)
+        if random.random() < richness * feature.CHANCE or is_needed:
+            yield name
+            chance = random.choice(KIND_CHANCES)
+            yield from (kind for kind in feature.KINDS if random.random() < chance)
+
+
+def _lengthen(plan: RunPlan) -> RunPlan:
+    clients = replace(
+        plan.workload,
+        sessions=3,
+        think_ms=400.0,
+        keys=min(plan.workload.keys, 16),
+        namespace_share=0.04,
+        rename_share=0.03,
+        contend_ms=10 * plan.workload.contend_ms,
     )
+    settings = replace(plan.cluster.settings, digest_busy_ms=500, digest_idle_ms=2_000)
+    faults = tuple(replace(fault, every_s=2 * fault.every_s) for fault in plan.faults)
+    cluster = replace(plan.cluster, settings=settings)
+    return replace(plan, cluster=cluster, workload=clients, faults=faults, safety_s=LONG_SAFETY_S)
 
 
-def _draw_swarm(seeds: Seeds, nodes: int, kinds_max: int) -> RunPlan:
+def _add_scenario(plan: RunPlan, name: str) -> RunPlan:
+    cluster, workload = adapt_plan(name, plan.cluster, plan.workload)
+    if plan.safety_s == LONG_SAFETY_S:
+        workload = replace(
+            workload, sessions=plan.workload.sessions, think_ms=plan.workload.think_ms
+        )
+    faults = (FaultPlan(name, SCENARIOS[name].every_s), *plan.faults)
+    return replace(plan, cluster=cluster, workload=workload, faults=faults)
+
+
+def _draw_swarm(seeds: Seeds, nodes: int, faults: tuple[FaultPlan, ...]) -> RunPlan:
     random = seeds.random("swarm")
-    faults = _draw_faults(seeds, nodes, kinds_max)
     kinds = [fault.kind for fault in faults]
     offsets_ms_max = random.choice((0, 20, 2_000, 60_000))
     return RunPlan(
@@ -135,25 +235,18 @@ def _draw_swarm(seeds: Seeds, nodes: int, kinds_max: int) -> RunPlan:
     )
 
 
-def _draw_faults(seeds: Seeds, nodes: int, count: int) -> tuple[FaultPlan, ...]:
-    """Draw up to `count` kinds of faults. The greater `count` is, the less often each of them
-    strikes.
+def _draw_faults(seeds: Seeds, nodes: int) -> list[str]:
+    """Return the faults that fit a cluster, in random order. Each draws its own lot."""
+    fitting = [name for name, kind in FAULTS.items() if nodes >= kind.nodes_min]
+    return sorted(
+        fitting, key=lambda name: seeds.random(f"lot of {name}").random() / FAULTS[name].chance
+    )
 
-    Each kind draws a number from its own random generator. This function takes the kinds with the
-    smallest numbers.
-    """
-    lots = []
-    for name, kind in FAULTS.items():
-        random = seeds.random(f"lot of {name}")
-        if nodes >= kind.nodes_min:
-            lots.append(
-                (
-                    random.random() / kind.chance,
-                    name,
-                    kind.every_s * random.choice((0.7, 1.0, 1.5)) * max(1.0, count / 4),
-                )
-            )
-    return tuple(FaultPlan(name, every_s) for _, name, every_s in sorted(lots)[:count])
+
+def _draw_rhythm(seeds: Seeds, name: str, count: int) -> FaultPlan:
+    """The more kinds of faults a run has, the less often each of them strikes."""
+    factor = seeds.random(f"pace of {name}").choice((0.7, 1.0, 1.5)) * max(1.0, count / 4)
+    return FaultPlan(name, FAULTS[name].every_s * factor)
 
 
 def _draw_drifts(random: Random, nodes: int) -> tuple[int, ...]:

@@ -1,4 +1,4 @@
-"""One run: a seed becomes a cluster with clients and faults, and a report.
+"""One run: a seed becomes a cluster with clients, features and faults, and a report.
 
 Decides: the phases of a run. In the *safety* phase faults strike while clients write and read. In
 the *liveness* phase there are no more faults: within given times all nodes must become equal, and
@@ -19,11 +19,14 @@ from dataclasses import dataclass, field
 from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.ids import NamespaceId
 from scripts.simulator.administrator import Administrator
+from scripts.simulator.all_features import FEATURES
 from scripts.simulator.checkers import Figures, Violation, check, figures
 from scripts.simulator.checkers.watch_streams import count_watching
-from scripts.simulator.cluster import Cluster
+from scripts.simulator.client_habits import count_habits
+from scripts.simulator.cluster import Cluster, NotReached
 from scripts.simulator.faults.all_faults import FAULTS, SCENARIOS
 from scripts.simulator.faults.nemesis import Nemesis, Strike
+from scripts.simulator.feature import Stage
 from scripts.simulator.history import Expected, Record
 from scripts.simulator.host import Host, MachineFailed
 from scripts.simulator.run_plan import RunPlan, draw_plan
@@ -73,7 +76,7 @@ class Report:
     acked: int
     unknown: int
     refused: int
-    fired: dict[str, int]
+    fired: dict[str, int]  # how often each fault, command, feature and habit had an effect
     hidden: int  # reads that found an expired value
     nodes: int
     # from the end of all faults until all nodes were equal
@@ -88,10 +91,7 @@ class Report:
     acts: tuple[Act, ...] = field(repr=False)
     lines: tuple[str, ...] = field(repr=False)
     history: tuple[Record, ...] = field(repr=False)
-    edges: int = 0
-    edge_acked: int = 0  # writes through edges
-    archive: dict[str, int] = field(default_factory=dict)  # counts of restores and the like
-    bucket: dict[str, int] = field(default_factory=dict)  # counts of removals and the like
+    features: dict[str, dict[str, int]]  # the counts of each feature
 
     @property
     def is_good(self) -> bool:
@@ -100,7 +100,9 @@ class Report:
 
 
 class Simulation:
-    """A run. `host_type` is the class of its nodes: `Host`, or a subclass with a planted bug."""
+    """A run. `host_type` may have a planted bug. It is the class of the members, or of the
+    processes of a feature.
+    """
 
     def __init__(
         self,
@@ -108,13 +110,14 @@ class Simulation:
         *,
         plan: RunPlan | None = None,
         part: Part | None = None,
-        host_type: type[Host] = Host,
+        host_type: type = Host,
         printer: Callable[[str], None] | None = None,
     ) -> None:
         seeds = Seeds(seed)
         self.seed = seed
         self.plan = plan if plan is not None else draw_plan(seeds)
-        self.cluster = Cluster(seeds, self.plan.cluster, host_type, printer)
+        member_type = host_type if issubclass(host_type, Host) else Host
+        self.cluster = Cluster(seeds, self.plan.cluster, member_type, printer)
         self.part = part
         acts, strikes = (None, None) if part is None else (part.acts, part.strikes)
         self.workload = Workload(self.cluster, seeds.child("workload"), self.plan.workload, acts)
@@ -122,6 +125,11 @@ class Simulation:
         self.nemesis = Nemesis(
             self.cluster, seeds.child("faults"), self.plan.faults, FAULTS | SCENARIOS, strikes
         )
+        stage = Stage(self.cluster, self.workload.namespaces, self.plan.names, host_type)
+        self.features = stage.features
+        for name, feature_type in FEATURES.items():
+            if name in self.plan.features:
+                self.features[name] = feature_type(stage, seeds.child(name))
         self._administrator = Administrator(self.cluster, seeds.random("administrator"))
         self._reunited_ns: int | None = None
         self._safety_began_ns = 0
@@ -134,7 +142,7 @@ class Simulation:
         """Run all phases and all checkers."""
         began = time.perf_counter()
         try:
-            self._boot() and self._safety() and self._liveness()
+            self._run_phases()
             self._check()
         except MachineFailed as failure:
             where = (
@@ -144,6 +152,14 @@ class Simulation:
         except EndlessRun as failure:
             self._violations.append(Violation("C10", str(failure)))
         return self._report(time.perf_counter() - began)
+
+    def _run_phases(self) -> None:
+        try:
+            self._boot()
+            self._safety()
+            self._liveness()
+        except NotReached as failure:
+            self._violations.append(Violation("L", str(failure)))
 
     def _check(self) -> None:
         self.cluster.history.extend(
@@ -161,23 +177,28 @@ class Simulation:
             self.cluster.history.append(expected)
         self._violations.extend(check(self.cluster.history))
 
-    def _boot(self) -> bool:
+    def _boot(self) -> None:
         cluster = self.cluster
         cluster.start()
         started = [host for host in cluster.hosts if host.is_alive]
-        return self._reach("boot", BOOT_S_MAX, lambda: cluster.are_equal(started))
+        cluster.reach("boot", BOOT_S_MAX, lambda: cluster.are_equal(started))
+        for name, feature in self.features.items():
+            feature.boot()
+            cluster.reach(f"boot of {name}", BOOT_S_MAX, lambda: cluster.are_equal(started))
 
-    def _safety(self) -> bool:
+    def _safety(self) -> None:
         cluster = self.cluster
-        cluster.note(f"safety phase: {', '.join(plan.kind for plan in self.plan.faults)}")
+        cluster.note(f"safety phase: {', '.join(sorted(self.plan.names))}")
         self._safety_began_ns = cluster.schedule.now_ns
         self._administrator.start()
         self.workload.start()
         self.watchers.start()
         self.nemesis.start()
+        for feature in self.features.values():
+            feature.start()
         if self.part is not None:
             cluster.run_for(self.part.safety_s)
-            return True
+            return
         cluster.run_for(self.plan.safety_s)
         self.nemesis.strike_missing_only()
         waited_s = 0
@@ -191,7 +212,6 @@ class Simulation:
             waited_s += 1
             if waited_s % CHECK_EVERY_S == 0 and self._has_failed():
                 break  # after a violation, this loop might not end by itself
-        return True
 
     def _has_failed(self) -> bool:
         """Return whether a claim is violated already. Ignore I10, because some writes have not
@@ -199,36 +219,39 @@ class Simulation:
         """
         return any(violation.claim != "I10" for violation in check(self.cluster.history))
 
-    def _liveness(self) -> bool:
+    def _liveness(self) -> None:
         cluster = self.cluster
         cluster.note("liveness phase: all faults have ended")
         self._safety_ended_ns = cluster.schedule.now_ns
         self.workload.stop()
         self.watchers.slow_down()
         self.nemesis.stop()
+        for feature in self.features.values():
+            feature.stop()
         began_ns = cluster.schedule.now_ns
-        is_equal = self._reach("every write ends", 15.0, self.workload.is_idle) and self._reach(
-            "all nodes are equal", CONVERGE_S_MAX, lambda: cluster.are_equal(cluster.hosts)
-        )
+        cluster.reach("every write ends", 15.0, self.workload.is_idle)
+        cluster.reach("all nodes are equal", CONVERGE_S_MAX, self._are_equal)
         self._recovery_s = (cluster.schedule.now_ns - began_ns) / SECOND
-        if not is_equal or not self._probe():
-            return False
-        if not self._reach(
-            "all have one log", CONVERGE_S_MAX, lambda: cluster.are_equal(cluster.hosts)
-        ):
-            return False
+        self._probe()
+        cluster.reach("all have one log", CONVERGE_S_MAX, self._are_equal)
         self._reunited_ns = cluster.schedule.now_ns
-        # These two waits may time out. The checkers then find the problem in the stores.
+        cluster.reach("every write of a feature ends", CONVERGE_S_MAX, self._are_features_idle)
         if not self._has_failed():  # a run that has failed need not wait for this
-            self._purge()
-        self._wait("all values have all chunks", ALL_CHUNKS_S_MAX, cluster.has_all_chunks)
-        if not (self._settle() and self._finish_watchers()):
-            return False
+            self._finish_features_and_purge()
+        # This wait may time out. The checkers then find the problem in the stores.
+        cluster.wait("all values have all chunks", ALL_CHUNKS_S_MAX, cluster.has_all_chunks)
+        self._settle()
+        self._finish_watchers()
         cluster.readers.read_everything(cluster.hosts[0])
         self.workload.contenders.check_total()
-        return True
 
-    def _probe(self) -> bool:
+    def _are_equal(self) -> bool:
+        return self.cluster.are_equal(self.cluster.hosts)
+
+    def _are_features_idle(self) -> bool:
+        return all(feature.is_idle() for feature in self.features.values())
+
+    def _probe(self) -> None:
         """Write through every node until each one has acknowledged a write."""
         cluster = self.cluster
         namespace = NamespaceId(bytes(16))
@@ -250,17 +273,26 @@ class Simulation:
 
         for host in cluster.hosts:
             send(host)
-        return self._reach(
+        self.cluster.reach(
             "every node accepts writes", PROBE_S_MAX, lambda: len(has_acked) == len(cluster.hosts)
         )
+
+    def _finish_features_and_purge(self) -> None:
+        cluster = self.cluster
+        expired_ns = cluster.schedule.now_ns + int(EXPIRY_S * SECOND)
+        for feature in self.features.values():
+            feature.recover()
+        if self.plan.workload.expiry_share:
+            # Wait until values have expired. Then observers check that clients cannot read them any
+            # more [C7], and a Purge must remove them.
+            cluster.run_for(max(0, expired_ns - cluster.schedule.now_ns) / SECOND)
+        self._purge()
+        for feature in self.features.values():
+            feature.finish()
 
     def _purge(self) -> None:
         """Wait until all garbage is purged [I8], unless that would take hours."""
         cluster = self.cluster
-        if self.plan.workload.expiry_share:
-            # Wait until values have expired. Then observers check that clients cannot read them any
-            # more [C7], and a Purge must remove them.
-            cluster.run_for(EXPIRY_S)
         if (
             cluster.plan.settings.purge_after_ms > PURGE_S_MAX * 1_000
             or cluster.stamps_ahead_ms() > 0
@@ -268,10 +300,10 @@ class Simulation:
             # A full purge would take too long. For example, a tombstone with a stamp of a fast
             # clock is purged only after the leader's clock has passed this stamp.
             return
-        self._wait("all garbage is purged", PURGE_S_MAX, cluster.is_purged)
+        cluster.wait("all garbage is purged", PURGE_S_MAX, cluster.is_purged)
         self._is_purged = True
 
-    def _settle(self) -> bool:
+    def _settle(self) -> None:
         """Compare all nodes once more at rest, and let every machine check its invariants.
 
         First wait for several digests, because after a single digest a node may estimate the
@@ -282,39 +314,17 @@ class Simulation:
             host.check()
         # A Purge may still be on its way, if `_purge` has not waited for it. So wait until the
         # nodes are equal again.
-        return self._reach(
-            "all nodes are equal at rest",
-            CONVERGE_S_MAX,
-            lambda: self.cluster.are_equal(self.cluster.hosts),
-        )
+        self.cluster.reach("all nodes are equal at rest", CONVERGE_S_MAX, self._are_equal)
 
-    def _finish_watchers(self) -> bool:
+    def _finish_watchers(self) -> None:
         """Let all watchers catch up, at a moment when the nodes are equal."""
-        cluster = self.cluster
-        return self._reach(
+        self.cluster.reach(
             "all watchers have caught up",
             CONVERGE_S_MAX,
-            lambda: cluster.are_equal(cluster.hosts) and self.watchers.try_to_finish(),
+            lambda: (
+                self._are_equal() and self._are_features_idle() and self.watchers.try_to_finish()
+            ),
         )
-
-    def _reach(self, what: str, seconds: float, condition: Callable[[], bool]) -> bool:
-        """Wait for a condition. If it does not become true within `seconds`, record a violation."""
-        is_reached = self._wait(what, seconds, condition)
-        if not is_reached:
-            self._violate("L", f"{seconds:.0f} s after all faults this is still not true: {what}")
-        return is_reached
-
-    def _wait(self, what: str, seconds: float, condition: Callable[[], bool]) -> bool:
-        """Wait for a condition, for up to `seconds`. Return whether it became true."""
-        self.cluster.note(f"wait until {what}")
-        for _ in range(int(seconds * 10)):
-            if condition():
-                return True
-            self.cluster.run_for(0.1)
-        return False
-
-    def _violate(self, claim: str, text: str) -> None:
-        self._violations.append(Violation(claim, text))
 
     def _report(self, real_s: float) -> Report:
         cluster = self.cluster
@@ -322,13 +332,16 @@ class Simulation:
             cluster.schedule.now_ns if self._safety_ended_ns is None else self._safety_ended_ns
         )
         endings = [getattr(record, "ending", "") for record in cluster.history]
+        fired = self.nemesis.fired | count_habits(cluster.history)
+        for feature in self.features.values():
+            fired.update(feature.effects())
         return Report(
             seed=self.seed,
             violations=tuple(self._violations),
             acked=cluster.recorder.acked,
             unknown=endings.count("unknown") + endings.count("lost"),
             refused=endings.count("refused"),
-            fired=dict(self.nemesis.fired),
+            fired=fired,
             hidden=cluster.readers.hidden,
             nodes=len(cluster.hosts),
             recovery_s=self._recovery_s,
@@ -342,4 +355,5 @@ class Simulation:
             acts=tuple(self.workload.acted),
             lines=tuple(cluster.trace.lines),
             history=tuple(cluster.history),
+            features={name: dict(feature.counts) for name, feature in self.features.items()},
         )

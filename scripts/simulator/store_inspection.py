@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import (
+    ROW_HEAD_BYTES,
     STATE_HASH_MASK,
     ChunkId,
     Kind,
@@ -105,6 +106,16 @@ def _live_namespaces(txn: ReadTransaction) -> tuple[str, ...]:
         if namespace is not None and is_value(row):
             live.append(namespace.hex())
     return tuple(live)
+
+
+def namespaces_in(txn: ReadTransaction) -> list[system_rows.StoredNamespace]:
+    """Return the namespaces of a store, also the hidden ones."""
+    rows = system_rows_under(txn, system_rows.NAMESPACE_PREFIX)
+    return [
+        system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+        for key, row in rows
+        if is_value(row)
+    ]
 
 
 def _log(txn: ReadTransaction) -> Iterator[StoredPosition]:

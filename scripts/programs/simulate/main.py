@@ -8,8 +8,8 @@
     scripts/simulate --traffic            the bytes that a node sends, with 3 and with 24 members
     scripts/simulate --edges              the figures of a mesh of 10 000 edges
 
-Every fifth seed (4, 9, 14 and so on) has edges, and relays that lie.
-Every tenth seed (8, 18, 28 and so on) has values in a bucket.
+Each seed draws its own subset of all features, faults and commands of an operator. After several
+seeds, the report lists the pairs of them that never had an effect in the same run.
 
 A seed determines the whole run: at the same commit it gives the same events on every machine. After
 a violation the program prints the seed, the commit, the violated claim and the last events. With
@@ -225,7 +225,7 @@ def grade_all(options: argparse.Namespace, jobs: int) -> int:
     """Grade the simulator, and return the exit status."""
     first = options.first or 0
     firsts = range(first, first + options.ranges * RANGE_STEP, RANGE_STEP)
-    names = [options.planted] if options.planted else ALL_PLANTED_BUGS
+    names = [options.planted] if options.planted else list(ALL_PLANTED_BUGS)
     return grade(
         names, [range(one, one + GRADE_SEEDS) for one in firsts], jobs, by_checkers=options.checkers
     )

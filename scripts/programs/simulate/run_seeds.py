@@ -16,22 +16,17 @@ from multiprocessing import get_context
 from typing import Protocol, TypeVar
 
 from scripts.programs.progress import elapsed, progress
-from scripts.simulator.archive.hosts import ArchiverHost
-from scripts.simulator.archive.simulation import ArchiveSimulation, has_archive
-from scripts.simulator.bucket.hosts import KeeperHost
-from scripts.simulator.bucket.simulation import BucketSimulation, has_bucket
 from scripts.simulator.checkers import Violation
-from scripts.simulator.edges.simulation import EdgeSimulation, has_edges
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import (
-    PLANTED_ARCHIVE_BUGS,
-    PLANTED_BUCKET_BUGS,
-    PLANTED_BUGS,
-    PLANTED_EDGE_BUGS,
+    ALL_PLANTED_BUGS,
+    needs_of,
 )
 from scripts.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from scripts.simulator.real_nodes.real_host import RealHost
 from scripts.simulator.real_nodes.real_simulation import simulate
+from scripts.simulator.run_plan import draw_plan
+from scripts.simulator.seeds import Seeds
 from scripts.simulator.simulation import Part, Report, Simulation
 
 Printer = Callable[[str], None]
@@ -92,21 +87,9 @@ def run_seed(
         return simulate(
             seed, host_type=PLANTED_DRIVER_BUGS[planted] if planted else RealHost, printer=printer
         )
-    if planted in PLANTED_EDGE_BUGS:
-        return EdgeSimulation(
-            seed, part=part, bug=PLANTED_EDGE_BUGS[planted], printer=printer
-        ).run()
-    if planted in PLANTED_ARCHIVE_BUGS or (has_archive(seed) and not planted):
-        bug = PLANTED_ARCHIVE_BUGS[planted] if planted else ArchiverHost
-        return ArchiveSimulation(seed, part=part, bug=bug, printer=printer).run()
-    if planted in PLANTED_BUCKET_BUGS or (has_bucket(seed) and not planted):
-        keeper = PLANTED_BUCKET_BUGS[planted] if planted else KeeperHost
-        return BucketSimulation(seed, part=part, bug=keeper, printer=printer).run()
-    if has_edges(seed) and not planted:
-        return EdgeSimulation(seed, part=part, printer=printer).run()
-    return Simulation(
-        seed, part=part, host_type=PLANTED_BUGS[planted] if planted else Host, printer=printer
-    ).run()
+    plan = draw_plan(Seeds(seed), needs_of(planted) if planted else ())
+    host_type = ALL_PLANTED_BUGS[planted] if planted else Host
+    return Simulation(seed, plan=plan, part=part, host_type=host_type, printer=printer).run()
 
 
 def _without_history(planted: str | None, is_real: bool, seed: int) -> Report:

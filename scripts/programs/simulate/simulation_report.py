@@ -10,8 +10,11 @@ from statistics import median
 
 from scripts.programs import ROOT
 from scripts.programs.simulate.run_seeds import AnyReport
+from scripts.simulator.all_features import FEATURES
 from scripts.simulator.atomic_views import PART_IN_SNAPSHOT, PART_WITHOUT_HISTORY, WHOLE
 from scripts.simulator.checkers.watch_streams import describe_watching
+from scripts.simulator.pairs import describe_pairs
+from scripts.simulator.run_plan import NAMES, can_meet
 from scripts.simulator.simulation import Report
 
 TRACE_LINES_SHOWN = 60
@@ -57,10 +60,10 @@ def show_failure(
 
 def show_totals(reports: Sequence[Report], seconds: float) -> None:
     """Print figures over all runs, which took `seconds` together."""
-    faults: Counter[str] = Counter()
+    effects: Counter[str] = Counter()
     watching: Counter[str] = Counter()
     for report in reports:
-        faults.update(report.fired)
+        effects.update(report.fired)
         watching.update(report.figures.watching)
     processor_s = sum(report.real_s for report in reports)
     hours = sum(report.virtual_s for report in reports) / 3600
@@ -79,19 +82,22 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         "readers": _describe_readers(reports),
         "watchers": describe_watching(watching),
         "atomic": _describe_atomic_views(reports),
-        "edges": f"{sum(one.edges for one in reports)} in "
-        f"{sum(bool(one.edges) for one in reports)} runs; "
-        f"{sum(one.edge_acked for one in reports)} writes through them acked",
-        "archive": _describe_counts([one.archive for one in reports]),
-        "bucket": _describe_counts([one.bucket for one in reports]),
-        "faults": f"{faults.total()}: "
-        f"{', '.join(f'{kind} {count}' for kind, count in sorted(faults.items()))}",
+        **{
+            name: _describe_counts(
+                [report.features[name] for report in reports if name in report.features]
+            )
+            for name in FEATURES
+        },
+        "effects": ", ".join(f"{kind} {count}" for kind, count in sorted(effects.items())),
         "recovery": f"until all nodes were equal: median {median(recoveries_s):.1f} s, "
         f"maximum {recoveries_s[-1]:.1f} s",
         "simulated": f"{hours:.2f} cluster-hours, {node_hours:.2f} node-hours in {seconds:.1f} s: "
         f"{hours / seconds * 60:.2f} cluster-hours ({node_hours / seconds * 60:.2f} node-hours) "
         f"per minute, {hours / processor_s * 60:.2f} per minute of one process",
     }
+    if len(reports) > 1:
+        runs = [{name for name, count in report.fired.items() if count} for report in reports]
+        lines = {"pairs": "\n  ".join(describe_pairs(NAMES, runs, can_meet)), **lines}
     for name, text in lines.items():
         print(f"{name:<12} {text}")
 
@@ -110,7 +116,7 @@ def _describe_atomic_views(reports: Sequence[Report]) -> str:
 
 def _describe_counts(runs: list[dict[str, int]]) -> str:
     counts = sorted(sum(map(Counter, runs), Counter[str]()).items())
-    return f"in {sum(map(bool, runs))} runs" + "".join(f", {what} {n}" for what, n in counts)
+    return f"in {len(runs)} runs" + "".join(f", {what} {n}" for what, n in counts)
 
 
 def _describe_readers(reports: Sequence[Report]) -> str:

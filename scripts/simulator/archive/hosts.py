@@ -1,22 +1,20 @@
-"""The archiver process of a simulated member, and what goes wrong between it and the bucket.
+"""The archiver process of a simulated member.
 
-Decides: how long a request takes, and how it fails.
 Keeps true: the contract of `kvp2p/core/archive/uploader.py`. Each request gets one result, unless
 the process ends first. A request that is on its way may still take effect after that.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.archive.uploader import (
     ArchiveUploader,
     BucketAction,
+    ListFolder,
     UploaderRequest,
     UploaderResult,
     UploaderSettings,
@@ -27,58 +25,14 @@ from kvp2p.core.errors import BucketError
 from kvp2p.core.machine.events import Notice, Write
 from kvp2p.server.archiver.main import TICK_SECONDS, WRITE_DEADLINE_MS, perform
 from scripts.simulator.archive.bucket import MemoryBucket
+from scripts.simulator.archive.weather import BucketWeather
 from scripts.simulator.host import Host, MachineFailed
 from scripts.simulator.virtual_time import MS, SECOND
 
 KEY: Final = b"the key of a simulated archive.."
-TIMEOUT_S: Final = 10
-# A request fails at once, fails although it is stored, hangs, or hangs and is stored late.
-FAILURES: Final = ("refused", "stored", "hangs", "late")
+IDLE_TICK_S: Final = 0.5  # a process without work gets fewer ticks, to save processor time
 
 Result = int | FolderListing | Outcome | BucketError | None
-_T = TypeVar("_T")
-
-
-@dataclass(slots=True)
-class BucketWeather:
-    """The faults of a bucket at present. `struck` counts the requests that have failed, by kind."""
-
-    delay_ms: float = 20.0
-    failure_share: float = 0.0
-    failures: tuple[str, ...] = FAILURES
-    unreachable_from: set[str] = field(default_factory=set)  # names of members
-    is_read_only: bool = False  # only runs with values in the bucket have this fault
-    struck: Counter[str] = field(default_factory=Counter)
-
-    def send(
-        self,
-        host: Host,
-        random: Random,
-        at_bucket: Callable[[], _T],
-        answer: Callable[[_T | BucketError], None],
-    ) -> str:
-        """Let a request of a member travel to the bucket and back. Return its failure, or ""."""
-        after = host.world.schedule.after
-        delay_ns = self.delay_ms * (0.2 + 1.6 * random.random()) * MS
-        failure = ""
-        if host.name in self.unreachable_from or random.random() < self.failure_share:
-            failure = "refused" if self.unreachable_from else random.choice(self.failures)
-            self.struck[failure] += 1
-        error = BucketError(f"the simulated bucket has failed: {failure}")
-        if failure in ("hangs", "late"):
-            after(TIMEOUT_S * SECOND, lambda: answer(error))
-            delay_ns = 2 * TIMEOUT_S * random.random() * SECOND
-        elif failure:
-            after(2 * delay_ns, lambda: answer(error))
-
-        def arrive() -> None:
-            result = at_bucket()
-            if not failure:
-                after(delay_ns, lambda: answer(result))
-
-        if failure not in ("refused", "hangs"):
-            after(delay_ns, arrive)
-        return failure
 
 
 class ArchiverHost:
@@ -98,19 +52,20 @@ class ArchiverHost:
         self.settings = settings
         self.random = random
         self.machine: ArchiveUploader | None = None
-        self.is_down = False  # a fault has ended this process alone
         self._life = 0  # of the member's process
         self._schedule = host.world.schedule
         self._tick()
 
     def _tick(self) -> None:
         host = self.host
-        if self.is_down or not host.is_alive or host.life != self._life:
+        is_down = self.weather.keeps_down(host)
+        if is_down or not host.is_alive or host.life != self._life:
             self.machine, self._life = None, host.life
-        if host.is_alive and not host.is_paused and not self.is_down:
+        if host.is_alive and not host.is_paused and not is_down:
             self.machine = self.machine or ArchiveUploader(self.settings, bytes(32), self.random)
             self._handle(self.machine, UploaderTick())
-        self._schedule.after(TICK_SECONDS * SECOND, self._tick)
+        is_uploader = self.machine is not None and self.machine.is_uploader
+        self._schedule.after((TICK_SECONDS if is_uploader else IDLE_TICK_S) * SECOND, self._tick)
 
     def _handle(self, machine: ArchiveUploader, event: UploaderTick | UploaderResult) -> None:
         host = self.host
@@ -156,6 +111,10 @@ class ArchiverHost:
     def request(self, action: BucketAction, answer: Callable[[Result], None]) -> None:
         """Send a request to the bucket."""
         failure = self.weather.send(
-            self.host, self.random, lambda: perform(self.bucket, KEY, action), answer
+            self.host,
+            self.random,
+            lambda: perform(self.bucket, KEY, action),
+            answer,
+            writes=not isinstance(action, ListFolder),
         )
         self.host.note(f"archiver sends {type(action).__name__} {str(action[0])[42:]} {failure}")

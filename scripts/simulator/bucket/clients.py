@@ -1,6 +1,7 @@
 """The clients and the operator of a run with a bucket.
 
-Decides: what they write, and when. An upload may be committed late, or never.
+Decides: what they write, and when. An upload may be committed late, or never. They
+also write to the namespaces of all other clients, and move these.
 Keeps true: no two puts have the same value. One namespace always stays local.
 """
 
@@ -29,11 +30,12 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import bucket_of
 from scripts.simulator.bucket.hosts import KeeperHost
-from scripts.simulator.bucket.promises import namespaces_in
+from scripts.simulator.faults.all_faults import FAULTS
+from scripts.simulator.feature import Stage
+from scripts.simulator.store_inspection import namespaces_in
 from scripts.simulator.virtual_time import SECOND
 
 LOCAL: Final = NamespaceId(b"is always local.")
@@ -52,11 +54,14 @@ def storage_put(txn: ReadTransaction, namespace: StoredNamespace, threshold: int
 
 
 class BucketClients:
-    """Writes through the members of `keepers`. With `expects_acks`, no local write may fail."""
+    """Writes through the members of `keepers`."""
 
-    def __init__(self, keepers: list[KeeperHost], random: Random, *, expects_acks: bool) -> None:
+    def __init__(self, stage: Stage, keepers: list[KeeperHost], random: Random) -> None:
         self.is_stopped = False
-        self._keepers, self._random, self._expects_acks = keepers, random, expects_acks
+        self._keepers, self._random = keepers, random
+        self._has_archiver = "archive" in stage.drawn
+        # No fault of the bucket may fail a local write.
+        self._expects_acks = len(keepers) == 1 and stage.drawn.isdisjoint(FAULTS)
         self._cluster, self._promises = keepers[0].cluster, keepers[0].promises
         self._after = self._cluster.schedule.after
         self._numbers = count()
@@ -66,12 +71,15 @@ class BucketClients:
         if self.is_stopped:
             return
         random = self._random
-        self._after(random.uniform(0, 0.2) * SECOND, self.act)
+        self._after(random.uniform(0, 0.25) * SECOND, self.act)
         keeper = random.choice(self._keepers)
         with keeper.host.disk.store.read() as txn:
             namespaces = namespaces_in(txn)
             if not namespaces or bucket_of(txn) is None:
                 return
+            own = [stored for stored in namespaces if stored.namespace in (LOCAL, *MOVED)]
+            if own and random.random() < 0.5:
+                namespaces = own
             namespace, key = random.choice(namespaces), b"%d" % random.randrange(_KEYS)
             operation = self._command(txn, namespace) if random.random() < 0.12 else None
         if operation is not None or random.random() < 0.15:
@@ -85,6 +93,8 @@ class BucketClients:
         if namespace.namespace == LOCAL:
             version = row_version(txn.row(SYSTEM_NAMESPACE, BUCKET_KEY) or b"")
             keep = bucket_put(structs.replace(bucket, keep_s=random.choice(KEEP_S)), version)
+            if self._has_archiver:
+                return keep
             archive = archive_put(ArchiveRow("memory://archive", "", 2 * KEEP_S[-1]), None)
             return random.choice((keep, archive, Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY)))
         row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace.namespace))
@@ -101,9 +111,8 @@ class BucketClients:
         expires_at = 0
         if random.random() < 0.1:
             clock_s = self._cluster.estimated_clock_ms(keeper.host) // 1_000
-            expires_at = clock_s + TTL_SECONDS_MIN + random.choice((2, 10_000))
+            expires_at = clock_s + random.choice((15, 10_000))
         put = Put(namespace.namespace, key, value, metadata, expires_at)
-        self._promises.on_put(put)
         delay_s = random.choice((0, 0, 0, 0, 0, random.uniform(0, 12), None))
 
         def commit(naming: Put | BucketError) -> None:

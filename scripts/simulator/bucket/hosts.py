@@ -3,7 +3,7 @@
 Decides: how the requests of the keeper reach the bucket and the member's process.
 Keeps true: the contract of `kvp2p/core/bucket/keeper.py`. A request that is on its way may still
 take effect after the process has ended.
-An object has the plain value here, and no value is in chunks. Real nodes test both.
+An object has the plain value here, and a value moves back without chunks. Real nodes test both.
 """
 
 from __future__ import annotations
@@ -29,22 +29,27 @@ from kvp2p.core.bucket.keeper_state import (
     PutList,
 )
 from kvp2p.core.data.bucket_row import epoch_folder, object_name, object_names
-from kvp2p.core.data.entry import ValueObject, decode_object, encode_object, make_object_id
+from kvp2p.core.data.entry import (
+    ValueObject,
+    decode_object,
+    encode_object,
+    make_object_id,
+)
 from kvp2p.core.data.operations import Operation, Outcome, Put, refused, unknown
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged
 from kvp2p.core.ids import Now, version_ms
-from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.core.machine.events import Notice, Write
+from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import bucket_of
 from kvp2p.server.bucket.housekeeping import BUSY_SECONDS, TICK_SECONDS, perform_for_sweep
 from kvp2p.server.bucket.objects import chunks_of_put
 from scripts.simulator.archive.bucket import MemoryBucket
-from scripts.simulator.archive.hosts import KEY, BucketWeather
+from scripts.simulator.archive.hosts import IDLE_TICK_S, KEY
+from scripts.simulator.archive.weather import BucketWeather
 from scripts.simulator.bucket.promises import BucketPromises
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.host import Host, MachineFailed
-from scripts.simulator.virtual_time import MS, SECOND
+from scripts.simulator.virtual_time import SECOND
 
 Answer = Callable[[Any], None]
 
@@ -83,13 +88,17 @@ class KeeperHost:
         self.cluster, self.host, self.weather, self.promises = cluster, host, weather, promises
         self.settings, self.random = settings, random
         self.machine: BucketKeeper | None = None
-        self.is_down = False  # a fault has ended this process alone
+        self.waiting = 0  # writes without an outcome
         self._life = 0  # of the member's process
         self._after = cluster.schedule.after
         self._tick()
 
     def new_machine(self) -> BucketKeeper:
         return BucketKeeper(self.settings, self.random)
+
+    def rest(self) -> None:
+        """Restart with the settings of a real node. So the next sweep comes after the run."""
+        self.settings, self.machine = KeeperSettings(), None
 
     def now(self) -> Now:
         return Now(self.host.now().mono_ns, self.cluster.estimated_clock_ms(self.host))
@@ -100,14 +109,16 @@ class KeeperHost:
 
     def _tick(self) -> None:
         host = self.host
-        if self.is_down or not host.is_alive or host.life != self._life:
+        is_down = self.weather.keeps_down(host)
+        if is_down or not host.is_alive or host.life != self._life:
             self.machine, self._life = None, host.life
         is_busy = False
-        if host.is_alive and not host.is_paused and not self.is_down:
+        if host.is_alive and not host.is_paused and not is_down:
             self.machine = self.machine or self.new_machine()
             self._handle(self.machine, KeeperTick())
             is_busy = self.machine.is_busy
-        self._after((10 * BUSY_SECONDS if is_busy else TICK_SECONDS) * SECOND, self._tick)
+        idle_s = TICK_SECONDS if host is self.cluster.recorder.last_leader else IDLE_TICK_S
+        self._after((10 * BUSY_SECONDS if is_busy else idle_s) * SECOND, self._tick)
 
     def _handle(self, machine: BucketKeeper, event: KeeperTick | KeeperResults) -> None:
         host = self.host
@@ -165,9 +176,9 @@ class KeeperHost:
             if isinstance(result, ArchiveError):
                 answer(result)
             else:
-                self.write(
-                    result if isinstance(result, Put) else put._replace(value=result), answer
-                )
+                moved = result if isinstance(result, Put) else put._replace(value=result)
+                self.promises.on_move(moved)
+                self.write(moved, answer)
 
         if put.to_bucket:
             self.upload(put, write)
@@ -182,30 +193,37 @@ class KeeperHost:
         with self.host.disk.store.read() as txn:
             row, cluster, epoch = bucket_of(txn), txn.identity.cluster, txn.epoch.id
             uploaded_ms = max(clock_ms, version_ms(txn.position), row.cutoff_ms if row else 0)
+            chunks = chunks_of_put(put)
+            contents = (
+                [txn.chunk(chunk) or b"" for chunk in chunks.ids] if put.is_chunked else [put.value]
+            )
+        if put.is_chunked and not all(contents):
+            answer(BucketError("a chunk of the value is gone"))
+            return
+        content = b"".join(contents)
         object_id = make_object_id(uploaded_ms, self.random.randbytes(10))
-        value = encode_object(ValueObject(chunks_of_put(put), epoch, object_id, bytes(32)))
-        self.promises.on_upload(object_id, put.value)
+        value = encode_object(ValueObject(chunks, epoch, object_id, bytes(32)))
+        self.promises.on_upload(object_id, contents)
 
         def arrive() -> Put:
-            self.promises.bucket.put(object_name(cluster, epoch, object_id), put.value)
-            return put._replace(value=value, to_bucket=False, is_object=True)
+            self.promises.bucket.put(object_name(cluster, epoch, object_id), content)
+            return put._replace(value=value, to_bucket=False, is_chunked=False, is_object=True)
 
         self._send(arrive, answer, writes=True)
 
     def _send(self, arrive: Callable[[], object], answer: Answer, *, writes: bool) -> None:
-        if writes and self.weather.is_read_only:
-            self._after(MS, lambda: answer(BucketError("the simulated bucket is read-only")))
-        else:
-            self.weather.send(self.host, self.random, arrive, answer)
+        self.weather.send(self.host, self.random, arrive, answer, writes=writes)
 
     def write(self, operation: Operation, answer: Callable[[Outcome], None]) -> None:
-        """Send a write to the member's process."""
+        """Send a write to the member's process. The history has it, as that of a client."""
         host = self.host
         if not host.is_alive:
             answer(refused("node_unavailable", "the node process has ended"))
             return
-        deadline_ns = host.now().mono_ns + WRITE_DEADLINE_MS * MS
-        host.request(
-            lambda number: Write(number, (operation,), deadline_ns),
-            lambda outcome: answer(outcome or unknown("the node process has ended")),
-        )
+
+        def ended(outcome: Outcome | None) -> None:
+            self.waiting -= 1
+            answer(outcome or unknown("the node process has ended"))
+
+        self.waiting += 1
+        self.cluster.write(host, operation, on_outcome=ended)

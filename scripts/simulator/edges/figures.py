@@ -147,14 +147,14 @@ class Measurement:
         cluster.run_for(3.0)
         mesh.create_signing_key()
         for number, namespace in enumerate(self._namespaces):
-            mesh.commit(CreateNamespace(namespace, cluster.account, f"menu-{number}"))
-            mesh.commit(self._put(namespace))
+            self.cluster.commit(CreateNamespace(namespace, cluster.account, f"menu-{number}"))
+            self.cluster.commit(self._put(namespace))
         puts = [
             mesh.join(f"till-{one}", f"shop-{one // SITE_EDGES}", ("menu-*",), is_writable=False)
             for one in range(self._count)
         ]
         for first in range(0, len(puts), _ADMITTED_AT_ONCE):
-            mesh.commit(*puts[first : first + _ADMITTED_AT_ONCE])
+            self.cluster.commit(*puts[first : first + _ADMITTED_AT_ONCE])
         cluster.run_for(1.0)
 
     def _put(self, namespace: NamespaceId) -> Put:
@@ -184,7 +184,7 @@ class Measurement:
         self._on_step("all edges return at once")
         for edge in self.mesh.edges:
             edge.crash((), is_silent=False)
-        version = self.mesh.commit(self._put(self._namespaces[0])).version or VERSION_ZERO
+        version = self.cluster.commit(self._put(self._namespaces[0])).version or VERSION_ZERO
         before = {one: one.accepted for one in self.mesh.publishers.values()}
         for edge in self.mesh.edges:
             edge.start()

@@ -83,7 +83,6 @@ class Inspector:
         self.blind: set[tuple[EdgeHost, int]] = set()
         self.liars: set[str] = set()  # the names of the edges that have ever lied
         self.checks_lag = True
-        self.has_failed = False
         self._seen: dict[EdgeHost, _Seen] = {}
         self._everywhere_ns: dict[Version, int] = {}  # when the last member got a position
         self._reported: set[tuple[str, str]] = set()
@@ -97,7 +96,6 @@ class Inspector:
         for claim, text in problems:
             if (name, claim) not in self._reported:
                 self._reported.add((name, claim))
-                self.has_failed = True
                 cluster.note(f"{name} violates {claim}: {text}")
                 cluster.history.append(Alarm(cluster.schedule.now_ns, name, claim, text))
 

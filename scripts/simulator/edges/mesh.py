@@ -18,16 +18,16 @@ from kvp2p.core.data.edges import (
     decode_row_value,
     edge_put,
 )
-from kvp2p.core.data.operations import Ending, Operation, Outcome, Put
+from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.core.transaction.batches import AppendBatch, Batch, BatchResult
+from kvp2p.core.transaction.batches import AppendBatch, Batch
 from kvp2p.core.transaction.store_port import Identity
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost, Surroundings
 from scripts.simulator.edges.network import EdgeNetwork, Place
-from scripts.simulator.host import Host, MachineFailed
+from scripts.simulator.host import Host
 from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.seeds import Seeds
 from scripts.simulator.virtual_time import MS
@@ -54,6 +54,7 @@ class Mesh:
         self.on_applied: Callable[[Host, Batch], None] = lambda _host, _batch: None
         self.signing = next_signing_row(cluster.cluster, CLUSTER_KEY, bytes(32), None)
         self._edge_type, self._publisher_type = edge_type, publisher_type
+        cluster.for_each_host(self._attach)
         self._follow_members()
 
     def place_of(self, name: str) -> Place:
@@ -62,9 +63,6 @@ class Mesh:
         return MAP_MS * random.random(), MAP_MS * random.random()
 
     def _follow_members(self) -> None:
-        for host in self.cluster.hosts:
-            if host not in self.publishers:
-                self._attach(host)
         self.network.member_urls = [host.url for host in self.cluster.hosts]
         for publisher in self.publishers.values():
             publisher.follow_member()
@@ -73,34 +71,19 @@ class Mesh:
     def _attach(self, host: Host) -> None:
         place, random = self.place_of(host.name), self.seeds.random(f"publisher {host.name}")
         publisher = self.publishers[host] = self._publisher_type(self.around, host, place, random)
-        record = host.disk.on_applied
 
-        def on_applied(batch: Batch, result: BatchResult) -> None:
-            record(batch, result)
+        def on_applied(batch: Batch) -> None:
             self.on_applied(host, batch)
             if publisher.ends and not isinstance(batch, AppendBatch):
                 self.cluster.schedule.after(0, publisher.follow_member)
 
-        host.disk.on_applied = on_applied
+        host.after_each_batch(on_applied)
 
     # --- what an administrator does
 
-    def commit(self, *operations: Operation) -> Outcome:
-        """Write through the leader of a healthy cluster, and wait for the outcome."""
-        outcomes: list[Outcome | None] = []
-        for _ in range(20):
-            leader = self.cluster.running_leader() or self.cluster.alive()[0]
-            outcomes.clear()
-            self.cluster.write(leader, *operations, on_outcome=outcomes.append)
-            self.cluster.run_for(10.0, lambda: bool(outcomes))
-            if outcomes and outcomes[0] is not None and outcomes[0].ending is Ending.ACKED:
-                return outcomes[0]
-            self.cluster.run_for(0.5)
-        raise MachineFailed(f"a cluster without faults has not taken a write: {outcomes}")
-
     def create_signing_key(self) -> None:
         """Write the first signing key."""
-        self.commit(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(self.signing)))
+        self.cluster.commit(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(self.signing)))
 
     def system_row(self, key: bytes) -> bytes | None:
         """Return a system row of the leader."""

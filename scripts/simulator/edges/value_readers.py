@@ -1,4 +1,4 @@
-"""The clients that read large values through the caches of edges, and the writer of objects.
+"""The clients that read large values through the caches of edges.
 
 Decides: which edge reads which value.
 Keeps true: it raises an alarm unless all of this holds.
@@ -11,29 +11,19 @@ than an earlier one, nor absent.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Final
 
-from kvp2p.core.data.bucket_row import BucketRow, bucket_put
 from kvp2p.core.data.entry import (
-    ROW_HEAD_BYTES,
-    ValueObject,
     chunk_id,
-    decode_chunk_list,
-    encode_object,
     listed_chunks,
-    make_object_id,
-    row_version,
 )
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Put
-from kvp2p.core.data.system_rows import decode_namespace, namespace_key, namespace_put
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.transaction.chunk_rows import shown_of, shown_row
 from kvp2p.store.reads.cached_values import needs_cache
-from scripts.simulator.chunked_uploads import split_in_chunks
 from scripts.simulator.commit_ledger import Problem
 from scripts.simulator.edges.hosts import EdgeHost
 from scripts.simulator.edges.inspector import Inspector, visible_namespaces
@@ -44,21 +34,12 @@ _KEYS: Final = 5
 
 
 class ValueReaders:
-    """Acts until `is_stopped` is set. The objects are in `namespace`."""
+    """Acts until `is_stopped` is set. It writes large values to `namespace`."""
 
     def __init__(self, inspector: Inspector, namespace: NamespaceId, random: Random) -> None:
         self.is_stopped = False
         self._inspector, self._mesh = inspector, inspector.mesh
         self._namespace, self._random = namespace, random
-
-    def set_bucket(self) -> None:
-        """Let the namespace have objects."""
-        key = namespace_key(self._namespace)
-        self._mesh.commit(bucket_put(BucketRow("file:///bucket"), None))
-        row = self._mesh.system_row(key)
-        assert row is not None, "the namespace was created"
-        stored = replace(decode_namespace(key, row[ROW_HEAD_BYTES:]), bucket_threshold=1_024)
-        self._mesh.commit(namespace_put(stored, row_version(row)))
 
     def start(self) -> None:
         """Begin to act."""
@@ -75,19 +56,12 @@ class ValueReaders:
             self.read(edge, *self._random.choice(found))
 
     def _write(self) -> None:
-        """Write an object, or a value in chunks."""
+        """Write a value in chunks. In a run with a bucket, it may become an object."""
         cluster, random = self._mesh.cluster, self._random
         if not cluster.alive():
             return
         host, key = random.choice(cluster.alive()), b"large %d" % random.randrange(_KEYS)
         put = Put(self._namespace, key, random.randbytes(2_500), is_chunked=True)
-        if random.random() < 0.6:
-            listed, chunks = split_in_chunks(put)
-            assert isinstance(listed, Put), "only its value has changed"
-            self._mesh.around.bucket.update(chunks)
-            names = (make_object_id(host.now().wall_ms, random.randbytes(10)), bytes(32))
-            stored = ValueObject(decode_chunk_list(listed.value), cluster.epoch_of(host), *names)
-            put = Put(self._namespace, key, encode_object(stored), is_object=True)
         cluster.write(host, put)
 
     def read(

@@ -96,9 +96,9 @@ FAULTS: Final[dict[str, FaultKind]] = {
 }
 
 
-# Each of these scenarios runs alone, without the faults above.
+# A run has at most one of these scenarios. Its other faults strike afterwards.
 SCENARIOS: Final[dict[str, FaultKind]] = {
-    steps.__name__: FaultKind(partial(play, steps.__name__, steps), every_s=8.0)
+    steps.__name__: FaultKind(partial(play, steps.__name__, steps), every_s=8.0, is_scenario=True)
     for steps in (
         return_after_purge,
         late_entries,
@@ -115,6 +115,6 @@ SCENARIOS: Final[dict[str, FaultKind]] = {
         votes_are_split,
         voter_forgets_its_acks,
         members_behind_relays,
-        rows_are_damaged,  # `draw_plan` expects it last
+        rows_are_damaged,
     )
 }

@@ -19,7 +19,7 @@ from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.virtual_time import SECOND
 
 UNMARKED_PURGE_AFTER_MS = 14_400_000  # longer than a run, whatever a fault does to the clocks
-_BEGIN_AN_EPOCH = frozenset({"force_leader", "force_two_leaders", "lose_leader_disk"})
+BEGIN_AN_EPOCH = frozenset({"force_leader", "force_two_leaders", "lose_leader_disk"})
 
 
 def may_be_unmarked(nemesis: Nemesis) -> bool:
@@ -33,7 +33,7 @@ def may_be_unmarked(nemesis: Nemesis) -> bool:
     settings, defaults = plan.settings, ReplicaSettings()
     return (
         plan.voters == 1
-        and not nemesis.fired.keys() & _BEGIN_AN_EPOCH
+        and not nemesis.fired.keys() & BEGIN_AN_EPOCH
         and nemesis.cluster.has_one_epoch()
         and settings.purge_after_ms >= UNMARKED_PURGE_AFTER_MS
         and settings.log_age_ms >= defaults.log_age_ms

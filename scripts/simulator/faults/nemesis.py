@@ -49,6 +49,7 @@ class FaultKind:
     every_s: float = 6.0
     chance: float = 0.4
     nodes_min: int = 2
+    is_scenario: bool = False  # it needs a calm cluster, so the other faults wait for its end
 
 
 class Nemesis:
@@ -70,6 +71,7 @@ class Nemesis:
         self.fired: dict[str, int] = {plan.kind: 0 for plan in plans}
         self.struck: list[Strike] = []  # in the order of time
         self.is_stopped = False
+        self.is_in_scenario = False
         # Nodes that a fault has stopped and will start again itself. Other faults must not start
         # them.
         self.kept_down: list[Host] = []
@@ -90,14 +92,24 @@ class Nemesis:
         def strike() -> None:
             if self.is_stopped:
                 return
-            is_due = not (self._only_missing and self.fired[plan.kind])
-            if is_due if self._only is None else (plan.kind, number) in self._only:
+            is_due = self._is_due(plan.kind)
+            if self._only is not None:
+                is_due = (plan.kind, number) in self._only
+            if is_due and not self.is_in_scenario:
                 self.struck.append((plan.kind, number))
                 random = self._seeds.random(f"{plan.kind} {number}")
                 self._kinds[plan.kind].strike(self, random)
             self._strike_later(plan, number + 1, 1.0)
 
         self.after(plan.every_s * (0.5 + self._rhythms[plan.kind].random()) * factor, strike)
+
+    def _is_due(self, kind: str) -> bool:
+        if self._kinds[kind].is_scenario:
+            is_repeated = len(self._plans) == 1 and not self._only_missing
+            return is_repeated or not self.fired[kind]
+        if any(self._kinds[missing].is_scenario for missing in self.missing()):
+            return False
+        return not (self._only_missing and self.fired[kind])
 
     def strike_missing_only(self) -> None:
         """From now on, start only kinds of faults that have not had an effect yet.

@@ -11,8 +11,6 @@ docstring says what the bug does, and which rule it breaks.
 from __future__ import annotations
 
 from scripts.simulator.archive.hosts import ArchiverHost
-from scripts.simulator.bucket.simulation import KeeperBug
-from scripts.simulator.edges.simulation import EdgeBug
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import (
     archive_bugs,
@@ -98,7 +96,7 @@ PLANTED_BUGS: dict[str, type[Host]] = {
 }
 
 # Each of these is a subclass of `EdgeHost` or `PublisherHost`. With one, every seed has edges.
-PLANTED_EDGE_BUGS: dict[str, EdgeBug] = {
+PLANTED_EDGE_BUGS: dict[str, type] = {
     "edge ignores signatures": edge_bugs.SignatureIgnored,
     "edge ignores a gap": edge_bugs.GapIgnored,
     "edge keeps purged rows": edge_bugs.SnapshotKeepsRows,
@@ -122,7 +120,7 @@ PLANTED_ARCHIVE_BUGS: dict[str, type[ArchiverHost]] = {
 }
 
 # With one of these, every seed has values in a bucket.
-PLANTED_BUCKET_BUGS: dict[str, KeeperBug] = {
+PLANTED_BUCKET_BUGS: dict[str, type] = {
     "leader ignores the cutoff": bucket_bugs.CutoffIgnored,
     "hold without the history": bucket_bugs.HistoryForgotten,
     "hold without the archive": bucket_bugs.RetentionIgnored,
@@ -135,4 +133,19 @@ PLANTED_BUCKET_BUGS: dict[str, KeeperBug] = {
     "failed move counts as done": bucket_bugs.FailedMoveIgnored,
 }
 
-ALL_PLANTED_BUGS = [*PLANTED_BUGS, *PLANTED_EDGE_BUGS, *PLANTED_ARCHIVE_BUGS, *PLANTED_BUCKET_BUGS]
+ALL_PLANTED_BUGS: dict[str, type] = {
+    **PLANTED_BUGS,
+    **PLANTED_EDGE_BUGS,
+    **PLANTED_ARCHIVE_BUGS,
+    **PLANTED_BUCKET_BUGS,
+}
+
+
+def needs_of(name: str) -> list[str]:
+    """Return the features without which a bug cannot show."""
+    bugs = {
+        "edges": PLANTED_EDGE_BUGS,
+        "archive": PLANTED_ARCHIVE_BUGS,
+        "bucket": PLANTED_BUCKET_BUGS,
+    }
+    return [feature for feature, names in bugs.items() if name in names]

@@ -55,6 +55,7 @@ def draw_real_plan(seeds: Seeds) -> RunPlan:
         ),
         workload=replace(plan.workload, chunked_share=plan.workload.chunked_share * CHUNKED_SHARE),
         faults=tuple(fault for fault in plan.faults if fault.kind not in MESSAGE_FAULTS),
+        features=(),  # their processes need simulated members
     )
 
 

@@ -1,15 +1,15 @@
-"""Short runs with edges: one member, one site, and chosen faults."""
+"""Short runs with edges: one member, and chosen faults."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 
 from kvp2p.core.machine.settings import ReplicaSettings
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.edges.hosts import EdgeHost
-from scripts.simulator.edges.simulation import EdgeBug, EdgeSimulation, MeshPlan
 from scripts.simulator.run_plan import RunPlan
-from scripts.simulator.simulation import Part, Report
+from scripts.simulator.simulation import Part, Report, Simulation
 from scripts.simulator.workload import WorkloadPlan
 
 SECONDS = 25.0
@@ -34,8 +34,8 @@ BUG_RUNS: dict[str, tuple[tuple[str, ...], str]] = {
 }
 
 
-def short_run(seed: int, kinds: tuple[str, ...], bug: EdgeBug = EdgeHost) -> Report:
-    """Run a site of four edges with these faults and lies."""
+def short_run(seed: int, kinds: tuple[str, ...], bug: type = EdgeHost) -> Report:
+    """Run edges with these faults and lies."""
     part = Part(SECONDS, frozenset(), frozenset(product((1,), range(1_000))))
-    mesh = MeshPlan((4,), kinds)
-    return EdgeSimulation(seed, plan=PLAN, mesh_plan=mesh, part=part, bug=bug).run()
+    plan = replace(PLAN, features=("edges", *kinds))
+    return Simulation(seed, plan=plan, part=part, host_type=bug).run()

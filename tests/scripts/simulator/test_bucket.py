@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from scripts.programs.simulate.run_seeds import run_seed
 from scripts.simulator.bucket.hosts import KeeperHost
-from scripts.simulator.bucket.simulation import BucketSimulation, KeeperBug
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.faults.all_faults import FAULTS
 from scripts.simulator.faults.nemesis import FaultPlan
 from scripts.simulator.planted_bugs import PLANTED_BUCKET_BUGS
 from scripts.simulator.run_plan import RunPlan
-from scripts.simulator.simulation import Report
+from scripts.simulator.simulation import Report, Simulation
 from scripts.simulator.workload import WorkloadPlan
 
 pytestmark = pytest.mark.slow
@@ -20,33 +18,29 @@ pytestmark = pytest.mark.slow
 FAULT_OF_BUG = {
     "hold by the wall clock": "clock",
     "copy removes its source": "force_leader",
-    "failed move counts as done": "outage",
-    "move without a condition": "slow",
+    "failed move counts as done": "bucket_outage",
+    "move without a condition": "bucket_slow",
 }
 
 
-def short_run(seed: int, bug: KeeperBug = KeeperHost, fault: str = "calm") -> Report:
+def short_run(seed: int, bug: type = KeeperHost, fault: str = "calm") -> Report:
     """Run one member, or three if it takes that for the fault."""
     nodes = 3 if fault == "force_leader" else 1
     faults = (FaultPlan(fault, 6.0),) if fault in FAULTS else ()
-    plan = RunPlan(ClusterPlan(nodes=nodes, voters=nodes), WorkloadPlan(), faults, 30.0)
-    return BucketSimulation(
-        seed, plan=plan, bucket_faults=["calm" if faults else fault], bug=bug
-    ).run()
+    cluster, clients = (
+        ClusterPlan(nodes=nodes, voters=nodes),
+        WorkloadPlan(sessions=1, think_ms=1_000.0),
+    )
+    plan = RunPlan(cluster, clients, faults, 30.0, ("bucket", fault))
+    return Simulation(seed, plan=plan, host_type=bug).run()
 
 
 def test_forced_leader_copies_moves_and_removes_objects_and_breaks_no_promise() -> None:
     report = short_run(1, fault="force_leader")
     assert report.violations == ()
-    assert min(report.bucket[what] for what in ("copies", "moved values", "removals")) > 0
-
-
-@pytest.mark.long
-def test_seed_with_a_bucket_gives_the_same_good_run_twice() -> None:
-    first, second = run_seed(8, None), run_seed(8, None)
-    assert first.violations == ()
-    assert first.bucket["removals"]
-    assert first.trace_digest == second.trace_digest
+    assert (
+        min(report.features["bucket"][what] for what in ("copies", "moved values", "removals")) > 0
+    )
 
 
 @pytest.mark.long

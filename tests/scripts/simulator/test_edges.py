@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from scripts.programs.simulate.edge_figures import show_figures
-from scripts.programs.simulate.run_seeds import run_seed
 from scripts.simulator.edges import figures
 from scripts.simulator.edges.faults import EDGE_FAULTS
 from scripts.simulator.edges.lies import LIES
@@ -18,16 +17,7 @@ from tests.scripts.simulator.edge_runs import short_run
 def test_site_keeps_its_promises(kinds: tuple[str, ...]) -> None:
     report = short_run(0, kinds)
     assert report.violations == ()
-    assert len(report.fired) > len(kinds) // 2
-
-
-@pytest.mark.slow
-@pytest.mark.long
-def test_seed_with_edges_gives_the_same_good_run_twice() -> None:
-    first, second = run_seed(4, None), run_seed(4, None)
-    assert first.violations == ()
-    assert first.edges
-    assert first.trace_digest == second.trace_digest
+    assert len(report.fired.keys() & kinds) > len(kinds) // 2
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from zlib import crc32
 
 import pytest
 
@@ -12,72 +13,63 @@ from kvp2p.core.machine.events import Effect, Event
 from kvp2p.core.machine.shared_state import SharedState
 from kvp2p.store.checks.consistency import Damage, StoreCheck
 from scripts.simulator import simulation as simulation_module
+from scripts.simulator.all_features import FEATURES
 from scripts.simulator.atomic_views import WHOLE
+from scripts.simulator.client_habits import HABITS
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.faults.all_faults import FAULTS, SCENARIOS
 from scripts.simulator.faults.nemesis import FaultPlan
 from scripts.simulator.history import from_line, to_line
 from scripts.simulator.host import Host, Machine
-from scripts.simulator.run_plan import HISTORY_BYTES, MANY_NODES, NODES, VOTERS, RunPlan, draw_plan
+from scripts.simulator.run_plan import (
+    HISTORY_BYTES,
+    MANY_NODES,
+    NAMES,
+    NODES,
+    VOTERS,
+    RunPlan,
+    draw_plan,
+    plan_with,
+)
 from scripts.simulator.seeds import Seeds
 from scripts.simulator.simulation import ACKED_MIN, Report, Simulation
 from scripts.simulator.workload import WorkloadPlan
 
-# The runs of these seeds together contain every fault, every scenario and every size of cluster.
-QUICK_SEED = 2
-DEFAULT_SEEDS = (19,)
-LONG_SEEDS = (
-    0,
-    3,
-    4,
-    7,
-    8,
-    9,
-    17,
-    20,
-    25,
-    27,
-    32,
-    33,
-    36,
-    42,
-    43,
-    49,
-    64,
-    77,
-    93,
-    97,
-    188,
-    451,
-    493,
+PLAN = RunPlan(ClusterPlan(nodes=1), WorkloadPlan(think_ms=100.0), (), 8.0)
+# These runs together have every fault, scenario and feature, and the extreme sizes of a cluster.
+LONG_RUNS = (
+    *(([name], 3) for name in SCENARIOS),
+    *((list(FAULTS)[first::7], nodes) for first, nodes in enumerate((3, 3, 3, 4, 5, 5, 7))),
+    ([*FEATURES, *HABITS, "crash_leader"], 3),
+    (["cut"], MANY_NODES),
 )
 
 
 def explain(report: Report) -> str:
-    """Return the violations of a run, its last events, and the command that repeats it."""
+    """Return the violations of a run, and its last events."""
     violations = "\n".join(map(str, report.violations))
     events = "\n".join(report.lines[-80:])
-    command = f"scripts/simulate --seed {report.seed} --trace"
-    return f"seed {report.seed}\n{violations}\n{events}\nreproduce: {command}"
+    return f"seed {report.seed}\n{violations}\n{events}"
 
 
 @pytest.mark.parametrize(
-    "seed",
+    ("names", "nodes"),
     [
-        QUICK_SEED,
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in DEFAULT_SEEDS),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in LONG_SEEDS),
+        (["crash_leader"], 1),
+        pytest.param(["crash_leader", "cut"], 3, marks=pytest.mark.slow),
+        *(pytest.param(*run, marks=pytest.mark.long, id="+".join(run[0])) for run in LONG_RUNS),
     ],
 )
-def test_cluster_keeps_all_promises_under_the_faults_of_a_seed(
-    seed: int, record_property: Callable[[str, object], None]
+def test_cluster_keeps_all_promises_with_these_features_and_faults(
+    names: list[str], nodes: int, record_property: Callable[[str, object], None]
 ) -> None:
-    simulation = Simulation(seed)
+    seed = crc32(names[0].encode())
+    simulation = Simulation(seed, plan=plan_with(Seeds(seed), names, nodes))
     report = simulation.run()
     record_property("simulated", (report.virtual_s, report.real_s))
     assert report.is_good, explain(report)
     assert report.acked >= ACKED_MIN
-    assert all(report.fired.values())
+    assert all(simulation.nemesis.fired.values())
     assert not any(damage_of(host) for host in simulation.cluster.hosts)
 
 
@@ -87,9 +79,12 @@ def damage_of(host: Host) -> list[Damage]:
         return StoreCheck().go_on(reader).damage
 
 
-def test_seeds_cover_every_fault_and_cluster_size() -> None:
-    plans = [draw_plan(Seeds(seed)) for seed in (QUICK_SEED, *DEFAULT_SEEDS, *LONG_SEEDS)]
-    assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS | SCENARIOS)
+@pytest.mark.slow
+def test_seeds_draw_every_feature_fault_and_cluster_size() -> None:
+    plans = [draw_plan(Seeds(seed)) for seed in range(1_000)]
+    assert {name for plan in plans for name in plan.names} == {*NAMES} - {*HABITS}
+    assert any(plan.names.issuperset(FEATURES) for plan in plans)
+    assert any(plan.names.isdisjoint(FEATURES) for plan in plans)
     assert {plan.cluster.nodes for plan in plans} == {*NODES, MANY_NODES}
     assert {plan.cluster.network.is_encoded for plan in plans} == {True, False}
     assert {plan.cluster.history_bytes_max for plan in plans} == {*HISTORY_BYTES}
@@ -109,8 +104,7 @@ def test_watchers_of_a_calm_cluster_get_every_write_without_a_reset() -> None:
 
 
 def test_different_seeds_give_different_runs() -> None:
-    plan = draw_plan(Seeds(2))
-    clusters = [Simulation(seed, plan=plan).cluster for seed in (2, 8)]
+    clusters = [Simulation(seed, plan=PLAN).cluster for seed in (2, 8)]
     for cluster in clusters:
         cluster.start()
         cluster.run_for(1)
@@ -118,9 +112,7 @@ def test_different_seeds_give_different_runs() -> None:
 
 
 def test_additional_fault_does_not_change_the_others() -> None:
-    plan = replace(
-        draw_plan(Seeds(2)), faults=(FaultPlan("crash_leader", 3.0), FaultPlan("disk_full", 2.0))
-    )
+    plan = replace(PLAN, faults=(FaultPlan("crash_leader", 3.0), FaultPlan("disk_full", 2.0)))
     more = replace(plan, faults=(*plan.faults, FaultPlan("clock", 1_000.0)))
     without, with_clock = Simulation(2, plan=plan), Simulation(2, plan=more)
     for simulation in (without, with_clock):
@@ -133,9 +125,8 @@ def test_additional_fault_does_not_change_the_others() -> None:
 
 def test_run_fails_with_too_few_acknowledged_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulation_module, "SAFETY_S_MAX", 10.0)
-    plan = draw_plan(Seeds(2))
     lazy = replace(
-        plan, workload=replace(plan.workload, think_ms=60_000.0), faults=(), safety_s=5.0
+        PLAN, workload=replace(PLAN.workload, think_ms=60_000.0), faults=(), safety_s=5.0
     )
     report = Simulation(2, plan=lazy).run()
     assert {violation.claim for violation in report.violations} == {"harness"}
@@ -146,7 +137,7 @@ def test_run_fails_with_too_few_acknowledged_writes(monkeypatch: pytest.MonkeyPa
 def test_run_fails_if_a_fault_had_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulation_module, "SAFETY_S_MAX", 10.0)
     monkeypatch.setattr(simulation_module, "ACKED_MIN", 1)
-    plan = replace(draw_plan(Seeds(2)), faults=(FaultPlan("cut", 1_000.0),), safety_s=5.0)
+    plan = replace(PLAN, faults=(FaultPlan("cut", 1_000.0),), safety_s=5.0)
     report = Simulation(2, plan=plan).run()
     assert [str(violation) for violation in report.violations] == [
         "harness: the fault cut had 0 effects; the minimum is 1"
@@ -193,7 +184,7 @@ class UnsoundHost(Host):
     [(RaisingHost, "a bug of ours"), (UnsoundHost, "an invariant does not hold")],
 )
 def test_failure_of_a_machine_is_a_violation_with_a_trace(host_type: type[Host], text: str) -> None:
-    report = Simulation(2, host_type=host_type).run()
+    report = Simulation(2, plan=PLAN, host_type=host_type).run()
     assert [violation.claim for violation in report.violations] == ["machine"]
     assert text in str(report.violations[0])
     assert report.lines, "the report has the last events"
@@ -201,6 +192,6 @@ def test_failure_of_a_machine_is_a_violation_with_a_trace(host_type: type[Host],
 
 @pytest.mark.long
 def test_history_of_a_run_is_equal_after_it_was_written_and_read() -> None:
-    report = Simulation(2).run()
+    report = Simulation(2, plan=PLAN).run()
     assert len(report.history) > 2 * ACKED_MIN
     assert tuple(from_line(to_line(record)) for record in report.history) == report.history

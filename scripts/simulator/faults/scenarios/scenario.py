@@ -3,7 +3,7 @@ that it has yielded becomes true.
 
 Clients work as usual while a scenario cuts links, stops nodes and forces leaders.
 
-Keeps true: a scenario is the only fault of its run, so nothing disturbs the order of its steps. The
+Keeps true: no other fault of the members strikes before its end, so its steps keep their order. The
 run counts it as a fault that had an effect only if it reaches its last step. At its end, all nodes
 are connected and none is paused, even if the scenario was stopped early.
 """
@@ -16,10 +16,11 @@ from types import TracebackType
 from typing import Final, Self
 
 from kvp2p.core.data.operations import Ending, Outcome
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from scripts.simulator.faults.nemesis import Nemesis
 from scripts.simulator.host import Host
 from scripts.simulator.network_links import Direction
+from scripts.simulator.store_inspection import namespaces_in
 from scripts.simulator.virtual_time import SECOND
 
 SCENARIO_S_MAX: Final = 60.0
@@ -59,7 +60,7 @@ class _Running:
         self._nemesis = nemesis
         self._name = name
         self._steps = steps
-        self._is_over = False
+        self._is_over, nemesis.is_in_scenario = False, True
         self._condition: Condition = lambda: True
         nemesis.repair_after(SCENARIO_S_MAX, self._end)
         self._poll()
@@ -68,7 +69,7 @@ class _Running:
         while not self._is_over and self._condition():
             condition = next(self._steps, None)
             if condition is None:
-                self._is_over = True
+                self._end()
                 self._nemesis.count_effect(self._name)
             else:
                 self._condition = condition
@@ -76,8 +77,9 @@ class _Running:
             self._nemesis.after(POLL_S, self._poll)
 
     def _end(self) -> None:
-        self._is_over = True
-        self._steps.close()
+        if not self._is_over:
+            self._is_over, self._nemesis.is_in_scenario = True, False
+            self._steps.close()
 
 
 class Control:
@@ -244,6 +246,8 @@ def is_fetching_snapshot(host: Host) -> bool:
 
 
 def namespace_of(host: Host) -> NamespaceId:
-    """Return the only namespace that clients use in the run of a scenario."""
+    """Return a namespace of the sessions. They delete none in the run of a scenario."""
     with host.disk.store.read() as txn:
-        return next(namespace for namespace, _ in txn.all_totals() if namespace != SYSTEM_NAMESPACE)
+        return next(
+            stored.namespace for stored in namespaces_in(txn) if stored.title.startswith("title")
+        )

@@ -1,4 +1,4 @@
-"""One run with edges: the run of `scripts/simulator/simulation.py`, with a mesh beside it.
+"""Edges as a feature of a run: a mesh beside the members, with its own clients and faults.
 
 Decides: what a seed makes of the mesh, and what must become true after the faults.
 Keeps true: it reports a violation of L unless, in this order,
@@ -6,13 +6,11 @@ Keeps true: it reports a violation of L unless, in this order,
 2. all honest edges become current while the liars go on lying, and can read the values that
    their caches miss,
 3. each site ends with one uplink for each stream, and each edge with the rows of the members.
-In and out: a seed in; a `Report` out.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
 from typing import Final
 
 from msgspec import structs
@@ -20,12 +18,13 @@ from msgspec import structs
 from kvp2p.core.data.edges import REVOKED_PREFIX
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.operations import CreateNamespace, Put, RenameNamespace
+from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import CACHE_WAIT_SECONDS
 from kvp2p.core.transaction.store_port import ReadTransaction
-from scripts.simulator.clocks import Oscillator
+from scripts.simulator.clocks import DRIFT_PPM_MAX, Oscillator
+from scripts.simulator.cluster import NotReached
 from scripts.simulator.edges.clients import EdgeClients
 from scripts.simulator.edges.committed_log import CommittedLog, Patterns, State
 from scripts.simulator.edges.faults import CACHED, EDGE_FAULTS, YEAR_MS, EdgeNemesis
@@ -35,131 +34,66 @@ from scripts.simulator.edges.lies import LIES
 from scripts.simulator.edges.mesh import Mesh
 from scripts.simulator.edges.network import uplink_of
 from scripts.simulator.edges.value_readers import ValueReaders
-from scripts.simulator.faults.all_faults import FAULTS
-from scripts.simulator.run_plan import DRIFT_PPM_MAX, RunPlan, draw_plan
+from scripts.simulator.feature import Feature, Stage
 from scripts.simulator.seeds import Seeds
-from scripts.simulator.simulation import Part, Report, Simulation
 
-EDGES_EVERY: Final = 5  # one seed of this many has edges
 CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag counts after 30 s; guess
 ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
 CUT_OFF_S_MAX: Final = 60.0
 _KEPT: Final = NamespaceId(b"never is deleted")
 _PATTERNS: Final[list[Patterns]] = [
-    ("kept", "title *"),
+    ("kept", "title *", "is moved *"),
     (_KEPT.hex(), "title 0", "title 1", "title 2"),
     ("k*t", "bank", "passing 1"),
 ]
-_MEMBERS_MAX: Final = 5
-
-EdgeBug = type[EdgeHost] | type[PublisherHost]
-
-
-def has_edges(seed: int) -> bool:
-    """Return whether `scripts/simulate` runs a seed with edges."""
-    return seed % EDGES_EVERY == EDGES_EVERY - 1
+# How many edges each site has. 1 is an edge without a site.
+_SITES: Final = ((4,), (5,), (7,), (4, 1), (3, 3), (5, 2))
 
 
-@dataclass(frozen=True, slots=True)
-class MeshPlan:
-    """How many edges each site has, and the names of the faults and lies. 1 is an edge without a
-    site.
-    """
+class Edges(Feature):
+    """The edges of a run."""
 
-    sites: tuple[int, ...]
-    kinds: tuple[str, ...]
+    NAME = "edges"
+    CHANCE = 0.18
+    KINDS = (*EDGE_FAULTS, *LIES)
+    HOST_TYPES = (EdgeHost, PublisherHost)
 
-
-def draw_mesh(seeds: Seeds) -> MeshPlan:
-    """Draw the sites, and a few kinds of faults and lies."""
-    random = seeds.random("mesh")
-    faults = random.sample(list(EDGE_FAULTS), random.choice((2, 4, 6)))
-    lies = random.sample(list(LIES), random.choice((0, 2, 3)))
-    return MeshPlan(random.choice(((5,), (7,), (4, 1), (3, 3), (5, 2))), (*faults, *lies))
-
-
-def draw_members(seeds: Seeds) -> RunPlan:
-    """Draw the plan of a run without edges, and make it smaller, but longer."""
-    attempt = 0
-    while (plan := draw_plan(seeds.child(f"members {attempt}"))).cluster.nodes > _MEMBERS_MAX:
-        attempt += 1
-    faults = plan.faults[: seeds.random("member faults").choice((0, 1, 3))]
-    faults = tuple(replace(one, every_s=2 * one.every_s) for one in faults)
-    clients = replace(
-        plan.workload,
-        sessions=3,
-        think_ms=400.0,
-        keys=min(plan.workload.keys, 16),
-        namespace_share=0.04,
-        rename_share=0.03,
-        contend_ms=10 * plan.workload.contend_ms,
-    )
-    cluster = replace(plan.cluster, joining=int(any(one.kind == "join" for one in faults)))
-    settings = replace(cluster.settings, digest_busy_ms=500, digest_idle_ms=2_000)
-    if all(one.kind in FAULTS for one in faults):
-        cluster = replace(cluster, settings=settings)
-    return RunPlan(cluster, clients, faults, 30.0)
-
-
-class EdgeSimulation(Simulation):
-    """A run with edges. `bug` is a kind of edge or publisher with a planted bug."""
-
-    def __init__(
-        self,
-        seed: int,
-        *,
-        plan: RunPlan | None = None,
-        mesh_plan: MeshPlan | None = None,
-        part: Part | None = None,
-        bug: EdgeBug = EdgeHost,
-        printer: Callable[[str], None] | None = None,
-    ) -> None:
-        seeds = Seeds(seed).child("edges")
-        super().__init__(seed, plan=plan or draw_members(seeds), part=part, printer=printer)
-        self.mesh_plan = mesh_plan or draw_mesh(seeds)
-        edge_type = bug if issubclass(bug, EdgeHost) else EdgeHost
-        publisher_type = bug if issubclass(bug, PublisherHost) else PublisherHost
-        self.mesh = Mesh(self.cluster, seeds, edge_type, publisher_type)
+    def __init__(self, stage: Stage, seeds: Seeds) -> None:
+        super().__init__(stage, seeds)
+        self.mesh = Mesh(
+            self.cluster, seeds, stage.class_of(EdgeHost), stage.class_of(PublisherHost)
+        )
+        self.mesh.around.bucket = stage.uploaded
         self.log = CommittedLog(self.cluster.hosts[0], _PATTERNS)
         self.mesh.on_applied = self.log.on_applied
         self.inspector = Inspector(self.mesh, self.log)
         # The lag is a difference of two readings of the cluster's clock, so that must not jump.
-        self.inspector.checks_lag = all(one.kind != "clock" for one in self.plan.faults)
-        self.edge_nemesis = EdgeNemesis(
-            self.inspector, self.mesh_plan.kinds, seeds.random("faults")
-        )
-        self.clients = EdgeClients(
-            self.inspector, self.workload.namespaces, seeds.random("clients")
-        )
+        self.inspector.checks_lag = "clock" not in stage.drawn
+        self.edge_nemesis = EdgeNemesis(self.inspector, self.kinds, seeds.random("faults"))
+        self.clients = EdgeClients(self.inspector, stage.namespaces, seeds.random("clients"))
         self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))
         self._random = seeds.random("sites")
 
-    def _boot(self) -> bool:
-        return super()._boot() and self.add_edges()
-
-    def add_edges(self) -> bool:
-        """Let the edges join and start. Return whether all members know them."""
+    def boot(self) -> None:
+        """Let the edges join and start."""
         mesh, cluster, random = self.mesh, self.cluster, self._random
         mesh.create_signing_key()
-        mesh.commit(CreateNamespace(_KEPT, cluster.account, "new"))
-        self.readers.set_bucket()
-        # The history does not record that change of the namespace's row, so another one follows.
-        mesh.commit(RenameNamespace(_KEPT, "kept"))
-        for number, size in enumerate(self.mesh_plan.sites):
+        cluster.commit(CreateNamespace(_KEPT, cluster.account, "kept"))
+        for number, size in enumerate(random.choice(_SITES)):
             site, patterns = f"site{number}" if size > 1 else None, random.choice(_PATTERNS[:2])
             for _ in range(size):
                 name = f"e{len(mesh.edges) + 1}"
-                mesh.commit(mesh.join(name, site, patterns, is_writable=random.random() < 0.8))
+                cluster.commit(mesh.join(name, site, patterns, is_writable=random.random() < 0.8))
             if size > 2 and random.random() < 0.3:
                 self._take_uplink(mesh.edges[-1], mesh.edges[-size:-1])
-        is_known = self._reach("boot", 30.0, lambda: cluster.are_equal(cluster.alive()))
+        cluster.reach("boot", 30.0, lambda: cluster.are_equal(cluster.alive()))
         for edge in mesh.edges:
             edge.oscillator = Oscillator(random.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX))
             edge.clock_offset_ms = random.choice((0, 0, 0, -YEAR_MS, YEAR_MS))
             edge.sync_ms = random.choice((0.5, 5.0, 50.0))
             edge.cached = random.choice(CACHED)
             edge.start()
-        return is_known
+        self.counts["edges"] = len(mesh.edges)
 
     @staticmethod
     def _take_uplink(edge: EdgeHost, relays: list[EdgeHost]) -> None:
@@ -168,66 +102,55 @@ class EdgeSimulation(Simulation):
         with edge.store.write() as txn:
             txn.set_enrolment(enrolment)
 
-    def _safety(self) -> bool:
-        self.cluster.note(f"faults of edges: {', '.join(self.mesh_plan.kinds)}")
+    def start(self) -> None:
         self.clients.start()
         self.readers.start()
         self.edge_nemesis.start()
-        return super()._safety()
 
-    def _liveness(self) -> bool:
+    def stop(self) -> None:
         self.clients.is_stopped = self.readers.is_stopped = True
         self.edge_nemesis.stop()
-        if self.inspector.has_failed:
-            self.workload.stop()
-            self.nemesis.stop()
-            return self._wait("every write ends", 30.0, self._is_idle)
-        return super()._liveness()
+        self.counts["writes"] = self.clients.acked
 
-    def _is_idle(self) -> bool:
-        return self.workload.is_idle() and not self.clients.waiting
+    def is_idle(self) -> bool:
+        return not self.clients.waiting
 
-    def _purge(self) -> None:
-        # The wait for expiries and purges is long. So the edges recover before it, not after it.
-        if self.recover_edges():
-            super()._purge()
-            self.reach_current("at the end")
-
-    def recover_edges(self) -> bool:
-        """Wait for each step of the recovery. Return whether all have come in time."""
-        self.mesh.commit(Put(_KEPT, b"after the faults", b"all edges get this"))
-        if not (self._reach("every write at an edge ends", 60.0, self._is_idle)):
-            return False
-        if not (self.reach_current("although relays lie") and self._read_values()):
-            return False
+    def recover(self) -> None:
+        self.cluster.commit(Put(_KEPT, b"after the faults", b"all edges get this"))
+        self.reach_current("although relays lie")
+        self._read_values()
         self.edge_nemesis.stop_lies()
-        return (
-            self.reach_current("without lies")
-            and self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
-            and self._converge_without_uplink()
-        )
+        self.reach_current("without lies")
+        self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
+        self._converge_without_uplink()
 
-    def reach_current(self, when: str) -> bool:
+    def finish(self) -> None:
+        self.reach_current("at the end")
+
+    def effects(self) -> dict[str, int]:
+        fed = sum(edge.summary().state.position != VERSION_ZERO for edge in self.mesh.edges)
+        return {self.NAME: fed, **self.edge_nemesis.fired}
+
+    def reach_current(self, when: str) -> None:
         """Wait until all honest edges have the rows of the members."""
-        return self._reach_none(f"all edges are current {when}", CURRENT_S_MAX, self._behind)
+        self._reach_none(f"all edges are current {when}", CURRENT_S_MAX, self._behind)
 
-    def _read_values(self) -> bool:
+    def _read_values(self) -> None:
         self.cluster.run_for(CACHE_WAIT_SECONDS)  # the fetches that began during the faults end
         failures = self.readers.read_misses(self._served())
 
         def find() -> Iterator[str]:
             return (f"{name}: {failure}" for name, failure in failures.items())
 
-        return self._reach_none("all edges read values that they miss", CURRENT_S_MAX, find)
+        self._reach_none("all edges read values that they miss", CURRENT_S_MAX, find)
 
-    def _reach_none(self, what: str, seconds: float, find: Callable[[], Iterator[str]]) -> bool:
+    def _reach_none(self, what: str, seconds: float, find: Callable[[], Iterator[str]]) -> None:
         self.cluster.note(f"wait until {what}")
         for _ in range(int(seconds)):
             if next(find(), None) is None:
-                return True
+                return
             self.cluster.run_for(1.0)
-        self._violate("L", f"after {seconds:.0f} s it is not true that {what}: {'; '.join(find())}")
-        return False
+        raise NotReached(f"after {seconds:.0f} s it is not true that {what}: {'; '.join(find())}")
 
     # --- what must become true
 
@@ -280,17 +203,19 @@ class EdgeSimulation(Simulation):
             if len(roots) != 1:
                 yield f"the roots of {group[0].lan} are {roots}"
 
-    def _converge_without_uplink(self, attempts: int = 5) -> bool:
+    def _converge_without_uplink(self, attempts: int = 5) -> None:
         """Let one edge of a site miss a write. Then cut the uplink, and let this edge return."""
         group, network = max(self._groups(), key=len, default=[]), self.mesh.network
         leaves = [
             x for x in group if not any(y.subscribed_at for y in x.machine.state.links.values())
         ]
         if len(group) < 2 or not leaves:
-            return True
+            return
         late, others = leaves[0], [one for one in group if one is not leaves[0]]
         late.crash(self.mesh.edges, is_silent=True)
-        version = self.mesh.commit(Put(_KEPT, b"before the cut", b"one edge misses this")).version
+        version = self.cluster.commit(
+            Put(_KEPT, b"before the cut", b"one edge misses this")
+        ).version
 
         def lacking(edges: list[EdgeHost]) -> Iterator[str]:
             assert version is not None, "the write was acknowledged"
@@ -300,25 +225,17 @@ class EdgeSimulation(Simulation):
             return sum(one.machine.state.counters.snapshots for one in others)
 
         before = snapshots()
-        is_spread = self._reach_none("a write spreads", CURRENT_S_MAX, lambda: lacking(others))
-        if is_spread and snapshots() > before and attempts:
+        self._reach_none("a write spreads", CURRENT_S_MAX, lambda: lacking(others))
+        if snapshots() > before and attempts:
             # The promise holds as far as the kept deltas reach back. So try it with another write.
             late.start()
-            return self.reach_current("again") and self._converge_without_uplink(attempts - 1)
+            self.reach_current("again")
+            self._converge_without_uplink(attempts - 1)
+            return
         network.cut(uplink_of(late.lan))
         late.start()
-        is_equal = is_spread and self._reach_none(
-            "a site converges by itself", CUT_OFF_S_MAX, lambda: lacking(group)
-        )
+        self._reach_none("a site converges by itself", CUT_OFF_S_MAX, lambda: lacking(group))
         network.heal(uplink_of(late.lan))
-        return is_equal
-
-    def _report(self, real_s: float) -> Report:
-        report = super()._report(real_s)
-        fired = {**report.fired, **self.edge_nemesis.fired}
-        return replace(
-            report, fired=fired, edges=len(self.mesh.edges), edge_acked=self.clients.acked
-        )
 
 
 def _live_rows(txn: ReadTransaction, held: set[NamespaceId] | None) -> dict[RowKey, bytes]:
