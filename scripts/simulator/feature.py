@@ -73,4 +73,4 @@ class Feature:
 
     def effects(self) -> Mapping[str, int]:
         """Return how often the feature itself, by its `NAME`, and each kind had an effect."""
-        raise NotImplementedError
+        return {self.NAME: self.counts.total()}

@@ -55,7 +55,7 @@ MANY_NODES_CHANCE: Final = 0.01
 # In a large cluster each write takes a transaction on every node, and each round of digests takes a
 # thousand messages. With these settings, a run still needs only a few seconds of processor time.
 SETTINGS_OF_MANY_NODES: Final = ReplicaSettings(digest_busy_ms=1_000, digest_idle_ms=5_000)
-CLIENTS_OF_MANY_NODES: Final = WorkloadPlan(sessions=12, think_ms=50.0)
+CLIENTS_OF_MANY_NODES: Final = WorkloadPlan(sessions=12, think_ms=50.0, tired_after=200)
 SCENARIO_CHANCE: Final = 0.35  # that a run has one of the scenarios
 # Keepers, archivers and edges act every few seconds. So a run with them is longer. To make up for
 # that, it has fewer nodes and slower clients.
@@ -270,6 +270,7 @@ def _draw_workload(random: Random) -> WorkloadPlan:
         # With 75 s, all values have expired at the end of a run. With 245 s, only some have.
         expires_in_s_max=random.choice((75, 245)),
         contend_ms=random.choice((0.0, 40.0, 100.0)),
+        tired_after=random.choice((250, 250, 600)),
     )
 
 

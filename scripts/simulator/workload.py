@@ -9,6 +9,7 @@ In and out: a cluster and a plan in. The cluster records what happens.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from random import Random
 
@@ -43,6 +44,7 @@ RACED_KEYS = 3  # keys of each namespace that conditional writes use
 PAGE_KEYS_MAX = 8  # few, so that a list has several pages
 WAIT_MS = 2_000  # timeout of a read that waits for a version
 HURRIED_MS = 300
+TIRED_FACTOR = 6
 UNDELETE_CHANCE = 0.1  # that an action concerns a hidden namespace, if there may be one
 # Observers read a value this many seconds after its expiry. A node may show an expired value for up
 # to a second [C7], so by then every node must hide it.
@@ -81,6 +83,8 @@ class WorkloadPlan:
     hurried_share: float = 0.3  # writes with a deadline that is shorter than most cuts
     # The mean time between two actions of `contending_clients.py`. With 0, they do nothing.
     contend_ms: float = 0.0
+    # After this many acknowledged writes all clients are slower, which saves processor time.
+    tired_after: float = math.inf
 
 
 class Workload:
@@ -135,7 +139,12 @@ class Workload:
                 self.contenders.act(random)
             self._contend_later(number + 1)
 
-        self.cluster.schedule.after(random.expovariate(1.0) * self.plan.contend_ms * MS, act)
+        self.cluster.schedule.after(self.draw_pause_ms(random, self.plan.contend_ms) * MS, act)
+
+    def draw_pause_ms(self, random: Random, usual_ms: float) -> float:
+        """Return the time until the next action of a client."""
+        is_tired = self.cluster.recorder.acked > self.plan.tired_after
+        return random.expovariate(1.0) * usual_ms * (TIRED_FACTOR if is_tired else 1)
 
     def stop(self) -> None:
         """Let the sessions send no more writes.
@@ -193,7 +202,9 @@ class _Session:
         self._seen: dict[tuple[NamespaceId, bytes], Version] = {}
 
     def act_later(self, at_least_ms: float = 0.0) -> None:
-        delay_ms = at_least_ms + self._pace.expovariate(1.0) * self.workload.plan.think_ms
+        delay_ms = at_least_ms + self.workload.draw_pause_ms(
+            self._pace, self.workload.plan.think_ms
+        )
         self.cluster.schedule.after(delay_ms * MS, self._act)
 
     def _act(self) -> None:

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import wraps
 
+from kvp2p.core.data.archive_row import ARCHIVE_KEY
+from kvp2p.core.data.bucket_row import BUCKET_KEY
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import NamespaceId
 from scripts.simulator.checkers.serializability import check_serializability
@@ -38,6 +40,9 @@ from scripts.simulator.history import (
     Reunited,
     Watched,
 )
+
+# Each epoch has its own settings of archive and bucket, as `kvp2p/docs/operations.md` says.
+_OF_ONE_EPOCH = ((SYSTEM, ARCHIVE_KEY.hex()), (SYSTEM, BUCKET_KEY.hex()))
 
 
 def on_final_branch(checker: Checker) -> Checker:
@@ -128,7 +133,7 @@ def check_nothing_vanishes_in_silence(history: Sequence[Record]) -> Iterator[Vio
             if position is None or not position.has_disk or (version, key) in journal:
                 continue
             later, row = list(_later(version, following)), rows.get(key)
-            if position.is_kept or any(map(_replaces(operation), later)):
+            if position.is_kept or key in _OF_ONE_EPOCH or any(map(_replaces(operation), later)):
                 continue
             if _has_purged_namespace(operation, later, hides):
                 continue
