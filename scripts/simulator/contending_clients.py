@@ -28,6 +28,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Version
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.host import Host
+from scripts.simulator.title_clients import TitleClients
 from scripts.simulator.virtual_time import SECOND
 
 ACCOUNTS: Final = tuple(b"account %d" % number for number in range(5))
@@ -51,6 +52,7 @@ class ContendingClients:
         self._namespaces: list[NamespaceId] = []  # those that come and go
         self._spared_until_ns: dict[NamespaceId, int] = {}
         self._values = 0
+        self._titles = TitleClients(cluster, self._write, self._unique)
 
     def act(self, random: Random) -> None:
         """Do one action at a random node."""
@@ -62,7 +64,7 @@ class ContendingClients:
             self._create(host, random, "bank")
             return
         actions = (self._transfer, self._use_lock, self._use_namespace, self._use_token)
-        (action,) = random.choices(actions, (3, 3, 4, 1))
+        (action,) = random.choices((*actions, self._titles.act), (3, 3, 4, 1, 2))
         action(host, random)
 
     def check_total(self) -> None:

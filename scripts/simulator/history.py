@@ -39,6 +39,8 @@ class Requested:
     Only `create`, `rename` and `undelete` have a `title`. A `create` has no `namespace` if its
     client does not know which id the node has drawn. `drop` deletes a namespace forever, and `hide`
     so that it can be undeleted. A `hide` has `expires_in_s` if that may end during the run.
+
+    With `by_title`, the client has named this title, and its node has chosen `namespace`.
     """
 
     kind: Literal["put", "delete", "create", "rename", "drop", "hide", "undelete"]
@@ -50,6 +52,7 @@ class Requested:
     is_atomic: bool = False
     is_large: bool = False
     title: str = ""
+    by_title: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from dataclasses import replace
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Append, Heartbeat, Message, RequestVote, TimeoutNow, Vote
 from kvp2p.core.data.operations import (
+    MAY_BE_BY_TITLE,
     Condition,
     CreateNamespace,
     Delete,
@@ -69,6 +70,9 @@ def to_requested(operation: Operation, hidden_s: int = 0, clock_ms: int | None =
 
     An absolute expiry counts from the leader's `clock_ms`. Without that, it may come at once.
     """
+    if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
+        by_id = to_requested(operation._replace(by_title=""), hidden_s, clock_ms)
+        return replace(by_id, by_title=operation.by_title)
     match operation:
         case Put(namespace=namespace, key=key) if (
             namespace == SYSTEM_NAMESPACE and namespace_of_key(key)

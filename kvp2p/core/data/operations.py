@@ -69,6 +69,10 @@ class Put(NamedTuple):
 
     With `is_increment`, which needs `is_atomic`, the leader adds `value` (`encode_amount`) to the
     counter at the key, and stores the sum. A counter that exists keeps its expiry.
+
+    `by_title` is the title by which the client has named the namespace, or "" for its id. The
+    leader refuses the whole write unless the namespace has this title. So it is enough that one
+    operation of a write has it.
     """
 
     namespace: NamespaceId
@@ -84,16 +88,18 @@ class Put(NamedTuple):
     to_bucket: bool = False
     is_object: bool = False
     is_increment: bool = False
+    by_title: str = ""
 
 
 class Delete(NamedTuple):
-    """Store a tombstone, even if the key does not exist. `is_atomic` is that of `Put`."""
+    """Store a tombstone, even if the key does not exist. The fields are those of `Put`."""
 
     namespace: NamespaceId
     key: bytes
     condition: Condition = Condition.ALWAYS
     if_version: Version | None = None
     is_atomic: bool = False
+    by_title: str = ""
 
 
 class CreateNamespace(NamedTuple):
@@ -127,10 +133,12 @@ class DeleteNamespace(NamedTuple):
 
     With `is_undoable`, hide it instead, for as long as the settings of the cluster say. That must
     be the only operation of its write. Without it, the namespace may be a hidden one.
+    `by_title` is that of `Put`.
     """
 
     namespace: NamespaceId
     is_undoable: bool = False
+    by_title: str = ""
 
 
 class UndeleteNamespace(NamedTuple):
@@ -141,6 +149,7 @@ class UndeleteNamespace(NamedTuple):
 
 
 Operation = Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace | UndeleteNamespace
+MAY_BE_BY_TITLE: Final = (Put, Delete, DeleteNamespace)
 
 # The hashes of the tokens that must not be revoked when a write is applied. The first is that of
 # its caller, which the caller's node has checked against a store that may be behind. A write that
@@ -159,6 +168,7 @@ MODES = ("", "instant")  # the same
 OPERATION_OVERHEAD_BYTES: Final = ROW_HEAD_BYTES + 32
 _NAMESPACE_ROW_BYTES: Final = 320  # the system row of a namespace, without the title
 _TITLE_BYTES_PER_CHAR_MAX: Final = 12  # JSON writes a character as up to two escapes
+_BY_TITLE_OVERHEAD_BYTES: Final = 8  # the heads of CBOR
 
 
 def operation_bytes(operation: Operation) -> int:
@@ -168,14 +178,29 @@ def operation_bytes(operation: Operation) -> int:
     """
     if type(operation) is Put:  # this takes half the time of a `match`
         size = OPERATION_OVERHEAD_BYTES + len(operation.key) + len(operation.value)
+        if operation.by_title:
+            size += by_title_bytes(operation.by_title)
         return size if operation.metadata is None else size + len(operation.metadata)
     match operation:
         case Delete():
-            return OPERATION_OVERHEAD_BYTES + len(operation.key)
+            size = OPERATION_OVERHEAD_BYTES + len(operation.key)
+            return size + by_title_bytes(operation.by_title)
         case CreateNamespace() | RenameNamespace() | UndeleteNamespace():
             return _NAMESPACE_ROW_BYTES + _TITLE_BYTES_PER_CHAR_MAX * len(operation.title)
         case _:
-            return _NAMESPACE_ROW_BYTES
+            return _NAMESPACE_ROW_BYTES + by_title_bytes(operation.by_title)
+
+
+def by_title_bytes(title: str) -> int:
+    """Return what `by_title` adds to the size of an operation."""
+    return _BY_TITLE_OVERHEAD_BYTES + len(title.encode()) if title else 0
+
+
+def named_by(operation: Operation, title: str) -> Operation:
+    """Return an operation with this `by_title`, if it is of a kind that has the field."""
+    if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title != title:
+        return operation._replace(by_title=title)
+    return operation
 
 
 def write_bytes(operations: tuple[Operation, ...]) -> int:
@@ -192,7 +217,7 @@ def plain_put(namespace: NamespaceId, key: bytes, value: bytes) -> Put:
 
 
 def is_plain_put(operation: Operation) -> bool:
-    """Return whether an operation is a Put without metadata, expiry, condition and chunks."""
+    """Return whether an operation is a Put with only a namespace, a key and a value."""
     return type(operation) is Put and operation[3:] == _PLAIN_REST
 
 
@@ -253,7 +278,7 @@ class Outcome(NamedTuple):
     code        "" if acknowledged, else the reason, such as `precondition_failed`,
                 `namespace_not_found`, `no_leader`, `overloaded`, `deadline_passed`, `disk_full`,
                 `outcome_unknown`, `bad_request`, `bad_expiry`, `namespace_limit`, `title_taken`,
-                `too_many_writes` (to one key), `quota_exceeded`, `not_a_counter`
+                `too_many_writes` (to one key), `quota_exceeded`, `not_a_counter`, `title_changed`
     version     the greatest version of the write's operations; for `precondition_failed` the
                 current version of the key, None if the key does not exist
     namespace   for CreateNamespace: the id of the new or existing namespace
@@ -281,6 +306,15 @@ def refused(code: str, message: str, version: Version | None = None) -> Outcome:
 def not_applied(code: str, reason: str) -> Outcome:
     """Return a refusal whose message ends by telling the client that nothing was applied."""
     return refused(code, f"{reason}; nothing was applied")
+
+
+def title_changed(title: str) -> Outcome:
+    """Return the refusal of a write whose title no longer names the namespace that it did."""
+    return refused(
+        "title_changed",
+        f"the namespace that had the title {title[:80]!r} was just renamed or deleted; "
+        "nothing was applied; retry",
+    )
 
 
 def unknown(message: str) -> Outcome:

@@ -10,6 +10,7 @@ Keeps true
 * An increment becomes a put of its sum. So the log has only values, and a join needs no addition.
 * B2: a row names only an object of this epoch that was uploaded after the cutoff.
 * A namespace of flags gets only valid flags, whichever way a write has taken.
+* A write that names a title changes only the namespace that has this title at its position.
 * A hidden namespace counts as deleted, except for an undelete and for a delete that is final.
 In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
 """
@@ -45,6 +46,7 @@ from kvp2p.core.data.entry import (
 from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.operations import (
+    MAY_BE_BY_TITLE,
     Condition,
     CreateNamespace,
     Delete,
@@ -62,6 +64,7 @@ from kvp2p.core.data.operations import (
     is_large,
     not_applied,
     refused,
+    title_changed,
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
@@ -115,8 +118,8 @@ NOT_IN_BUCKET: Final = not_applied("storage_changed", "the namespace keeps its v
 _OLD_UPLOAD: Final = not_applied(
     "deadline_passed", "the value was uploaded to the bucket too long ago, or in another epoch"
 )
-# The last fields of a Put without expiry, condition and chunks. No other operation has as many.
-_SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:]
+# The options of a Put without expiry, condition and chunks. No other operation has as many.
+_SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:-1]
 _NEEDS_NO_ROOM: Final = (Delete, DeleteNamespace, UndeleteNamespace)
 
 
@@ -194,9 +197,11 @@ class _Judge:
             row = self._row(SYSTEM_NAMESPACE, system_rows.token_key(token_hash))
             if row is None or not is_value(row):
                 return revoked
+        if (refusal := self._title_refusal(operations)) is not None:
+            return refusal
         if group.no_room is not None and not self._may_use_reserve(operations, tokens):
             return group.no_room
-        if not group.key_interval_ms and all(one[4:] == _SIMPLE_REST for one in operations):
+        if not group.key_interval_ms and all(one[4:-1] == _SIMPLE_REST for one in operations):
             return self._write_simple_puts(cast("tuple[Put, ...]", operations), tokens)
         refusal = _shape_refusal(operations)
         for operation in operations:
@@ -234,6 +239,15 @@ class _Judge:
         return Outcome(
             Ending.ACKED, version=greatest, namespace=namespace, created=created, sums=tuple(sums)
         )
+
+    def _title_refusal(self, operations: tuple[Operation, ...]) -> Outcome | None:
+        """Check the titles again, which a node has looked up in a store that may be behind."""
+        for operation in operations:
+            if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
+                key = system_rows.namespace_key(operation.namespace)
+                if _shown_title(key, self._row(SYSTEM_NAMESPACE, key)) != operation.by_title:
+                    return title_changed(operation.by_title)
+        return None
 
     def _put_of_sum(self, increment: Put) -> Put | Outcome:
         """Return the put that an increment amounts to, or a refusal. An absent key counts as 0."""
@@ -676,6 +690,13 @@ def _decode_if_valid(key: bytes, row: bytes) -> system_rows.StoredNamespace | No
 def _has_flags(key: bytes, row: bytes) -> bool:
     namespace = _decode_if_valid(key, row)
     return namespace is not None and namespace.has_flags
+
+
+@lru_cache(ACCESS_CACHED_MAX)
+def _shown_title(key: bytes, row: bytes | None) -> str:
+    """Return the title in the system row of a namespace, or "" if clients find it deleted."""
+    namespace = _decode_if_valid(key, row) if system_rows.shows_namespace(row) else None
+    return "" if namespace is None else namespace.title
 
 
 def _expiry_refusal(operation: Put, wall_ms: int) -> Outcome | None:

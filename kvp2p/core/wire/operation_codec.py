@@ -18,6 +18,7 @@ kind. A number behind the name of a field is the length of the field in bytes.
     UndeleteNamespace  [10, namespace 16, title]
     several Puts     [7, namespace 16, key, value, key, value, …]  in one namespace, without
                      metadata, expiry and condition
+    by title         [15, title, …]  all fields of a Put, a Delete or a DeleteNamespace follow
     Outcome          [ending, code, message, version 20 | null, namespace 16 | null, created,
                      visible, [sum + COUNTER_MAX, …]]
 
@@ -37,6 +38,7 @@ from typing import assert_never
 from kvp2p.core.data.entry import decode_chunk_list, decode_object
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
+    MAY_BE_BY_TITLE,
     MODES,
     TOKENS_PER_WRITE_MAX,
     Acknowledge,
@@ -96,6 +98,7 @@ _PUT_KINDS: dict[tuple[object, ...], int] = {flags: kind for kind, flags in _PUT
 _PLAIN_PUTS = 7
 _ATOMIC_DELETE = 9
 _UNDELETE = 10
+_BY_TITLE = 15
 _PUT = ("kind", "namespace", "key", "value", "metadata", "expiry", "condition")
 _DELETE = ("kind", "namespace", "key", "condition")
 _CREATE = ("kind", "namespace", "account", "title")
@@ -146,6 +149,8 @@ def decode_operations(value: CborValue) -> tuple[Operation, ...]:
             continue
         if type(one) is list and one and one[0] == _PLAIN_PUTS:
             decoded = _decode_plain_puts(one)
+        elif type(one) is list and one and one[0] == _BY_TITLE:
+            decoded = [_decode_by_title(one)]
         else:
             decoded = [_decode_operation(one)]
         namespace = _namespace_of_plain_put(decoded[0])
@@ -196,7 +201,7 @@ def _put_with_options(value: CborValue) -> Put | None:
     ):
         expires_at, expires_in = _decode_expiry(expiry)
         fields = (namespace, key, body, metadata, expires_at, _ALWAYS, None, expires_in)
-        return tuple.__new__(Put, (*fields, False, False, False, False, False))
+        return tuple.__new__(Put, (*fields, False, False, False, False, False, ""))
     return None
 
 
@@ -221,13 +226,26 @@ def _decode_plain_puts(value: list[CborValue]) -> list[Operation]:
     return puts
 
 
+def _decode_by_title(value: list[CborValue]) -> Operation:
+    operation = _decode_operation(value[2:])
+    if not isinstance(operation, MAY_BE_BY_TITLE):
+        raise RemoteProtocolError("only a put or a delete can name its namespace by title")
+    return operation._replace(by_title=_title(value[1]))
+
+
 def _encode_operation(operation: Operation) -> list[CborValue]:
+    if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
+        return [_BY_TITLE, operation.by_title, *_encode_fields(operation)]
+    return _encode_fields(operation)
+
+
+def _encode_fields(operation: Operation) -> list[CborValue]:
     match operation:
         case Put():
             namespace, key, value, metadata, expires_at = operation[:5]
             condition, if_version, expires_in = operation[5:8]
             expiry: CborValue = [expires_in] if expires_in else expires_at or None
-            kind = _PUT_KINDS[operation[8:]]
+            kind = _PUT_KINDS[operation[8:13]]
             encoded_condition = _encode_condition(condition, if_version)
             return [kind, namespace, key, value, metadata, expiry, encoded_condition]
         case Delete(namespace, key, condition, if_version, is_atomic):

@@ -2,7 +2,7 @@
 
 Decides: which puts share a write: those of one token to one namespace that arrive in one
 `RequestBatch` and have no condition, no time of expiry and no KV-Acknowledge. The node then
-handles one message instead of dozens.
+handles one message instead of dozens. They must all name the same title, or all the id.
 Keeps true:
 * I10. Each client gets the outcome of its own put, with the version of its own row. All puts of a
   write are applied, or none. If this process was paused since the first put arrived, none is sent.
@@ -32,6 +32,8 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     Tokens,
+    by_title_bytes,
+    named_by,
     operation_bytes,
     refused,
     unknown,
@@ -74,22 +76,30 @@ class MergedPuts:
         self._puts: list[Put] = []
         self._callbacks: list[OutcomeCallback] = []
         self._tokens: Tokens = ()
+        self._title = ""
         self._bytes = 0
         self._is_submitting = False
 
-    def add(self, put: Put, callback: OutcomeCallback, tokens: Tokens = ()) -> None:
-        """Add a put that `may_merge`. `callback` gets its outcome once, after `submit`."""
+    def add(
+        self, put: Put, callback: OutcomeCallback, tokens: Tokens = (), title: str = ""
+    ) -> None:
+        """Add a put that `may_merge`. `callback` gets its outcome once, after `submit`.
+
+        `title` is the one that its request has named.
+        """
         put_bytes = operation_bytes(put)
         puts = self._puts
         if puts and (
             put.namespace != puts[0].namespace
             or tokens != self._tokens
+            or title != self._title
             or self._bytes + put_bytes > WRITE_BYTES_MAX
         ):
             self.submit()
             puts = self._puts
         if not puts:
             self._began_at, self._tokens = monotonic(), tokens
+            self._title, self._bytes = title, by_title_bytes(title)
         puts.append(put)
         self._callbacks.append(callback)
         self._bytes += put_bytes
@@ -101,7 +111,8 @@ class MergedPuts:
         """Send the puts as one write."""
         if not self._puts:
             return
-        puts, callbacks = tuple(self._puts), self._callbacks
+        puts = (named_by(self._puts[0], self._title), *self._puts[1:])
+        callbacks = self._callbacks
         self._puts, self._callbacks, self._bytes = [], [], 0
         namespace, self._is_submitting = puts[0].namespace, True
         if self._pauses.has_paused_since(self._began_at):

@@ -6,6 +6,7 @@ Keeps true:
   So its write is held until the earlier ones have ended, and none starts behind it.
 * The request to put a large value is checked before its chunks are sent to the node, and again
   before the write, because the token may have been revoked meanwhile.
+* A write carries the title that its request has named, so that the leader checks it again.
 In and out: a protocol passes a function that turns a request into its operation.
 """
 
@@ -23,12 +24,17 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     Tokens,
+    named_by,
+    title_changed,
 )
 from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN, VALUE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.server.gateway.merged_puts import PAUSED, RequestBatch, may_merge
-from kvp2p.server.gateway.request.exchange import REFUSALS, Exchange
+from kvp2p.server.gateway.request.exchange import REFUSALS, REST, Exchange
 from kvp2p.server.gateway.response.errors import error_response_for, outcome_response_for
+from kvp2p.server.http.error_statuses import failure_of
+from kvp2p.server.http.path_decoding import title_in
 from kvp2p.server.http.pause_detector import PauseDetector
 from kvp2p.server.http.uploads import LargeWriteQueue, Upload
 from kvp2p.server.unix_socket.node_client import NodeClient
@@ -54,7 +60,7 @@ class Submitter:
             if upload is not None or exchange.value_bytes > BUCKET_THRESHOLD_BYTES_MIN:
                 operation = self._placed(exchange, operation)
             if upload is not None:
-                exchange.operation_of = operation_of
+                exchange.operation_of = partial(_checked_again, operation_of, operation.namespace)
                 if exchange.to_bucket and isinstance(upload, Upload):
                     upload.send_to_bucket(self.bucket_writes, self.bucket_uploads_max)
                 upload.begin()
@@ -65,7 +71,8 @@ class Submitter:
                 and may_merge(operation)
                 and operation.namespace not in checker.with_flags
             ):
-                self.batch.puts.add(operation, partial(_end, exchange), self._admit(exchange))
+                tokens, title = self._admit(exchange), _title_of(exchange)
+                self.batch.puts.add(operation, partial(_end, exchange), tokens, title)
             else:
                 self._submit(exchange, (operation,))
 
@@ -104,8 +111,9 @@ class Submitter:
         created = operations[0] if isinstance(operations[0], CreateNamespace) else None
         end = partial(_end, exchange, operation=created)
         self.batch.puts.submit()
+        named = (named_by(operations[0], _title_of(exchange)), *operations[1:])
         self.node.submit_nowait(
-            tuple(operations), WRITE_DEADLINE_MS, end, acknowledge=acknowledge, tokens=tokens
+            named, WRITE_DEADLINE_MS, end, acknowledge=acknowledge, tokens=tokens
         )
 
     def advance_upload(self, exchange: Exchange) -> None:
@@ -145,6 +153,21 @@ class Submitter:
             return ()
         view = self.batch.view
         return view.token_checker.tokens_of_write(view.view or view.open(), exchange.authorization)
+
+
+def _title_of(exchange: Exchange) -> str:
+    """Return the title that a request names, or "". The REST API has only ids, also with dashes."""
+    return "" if exchange.route in REST else title_in(exchange.namespace)
+
+
+def _checked_again(
+    operation_of: Callable[[Exchange], Operation], namespace: NamespaceId, exchange: Exchange
+) -> Operation:
+    """Return the put at the end of an upload. The audit log has noted `namespace` at its start."""
+    operation, title = operation_of(exchange), _title_of(exchange)
+    if operation.namespace != namespace:
+        raise failure_of(title_changed(title))
+    return named_by(operation, title)
 
 
 def _end(exchange: Exchange, outcome: Outcome, operation: Operation | None = None) -> None:

@@ -95,6 +95,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "not_implemented": ErrorStatus(501, "the transfer coding is not supported"),
     "not_ready": ErrorStatus(503, "the node does not have the data yet", retryable=True),
     "not_caught_up": ErrorStatus(503, "the node lacks the requested version", retryable=True),
+    "title_changed": ErrorStatus(503, "the namespace has just lost this title", retryable=True),
     "no_leader": ErrorStatus(503, "no leader takes writes", retryable=True),
     "node_unavailable": ErrorStatus(503, "the node process is restarting", retryable=True),
     "deadline_passed": ErrorStatus(503, "the write waited for too long", retryable=True),

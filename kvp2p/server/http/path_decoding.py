@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import re
 from binascii import a2b_qp
+from functools import lru_cache
 from typing import Final
 
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import KEY_BYTES_MAX, NAMESPACE_TITLE_CHARS_MAX
+from kvp2p.core.limits import ACCESS_CACHED_MAX, KEY_BYTES_MAX, NAMESPACE_TITLE_CHARS_MAX
 
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 LOOKS_LIKE_ID: Final = re.compile(r"[0-9A-Fa-f]{32}")
@@ -93,6 +94,13 @@ def decode_name(raw: bytes) -> str:
     if not text:
         raise RequestError("bad_namespace", "the namespace is empty")
     return text
+
+
+@lru_cache(ACCESS_CACHED_MAX)
+def title_in(raw: bytes) -> str:
+    """Return the title by which a valid path segment names a namespace, or "" for an id."""
+    name = decode_name(raw)
+    return "" if LOOKS_LIKE_ID.fullmatch(name) else name
 
 
 def decode_title(raw: bytes) -> str:

@@ -15,6 +15,7 @@ dictionary, in which a namespace is a key with its title as the value. The rules
 3. A write that was settled before another one was sent has the smaller version.
 4. At the position of an applied write, its conditions hold, its namespace exists, and no other
    namespace has its title. An undelete needs a hidden namespace instead, and a drop takes either.
+   A write that names a title has changed the namespace that has this title there.
 5. A refusal by the leader, and a linearizable read, is true at one position that real time allows.
 
 Two things make the dictionary uncertain. A value with an expiry may be absent at any time; C7
@@ -164,6 +165,14 @@ def _namespaces_exist(operations: Sequence[Requested]) -> list[_Fact]:
     return list(dict.fromkeys(facts))
 
 
+def _titles_hold(operations: Sequence[Requested]) -> list[_Fact]:
+    return [
+        _Fact((NAMESPACES, operation.namespace), value=operation.by_title)
+        for operation in operations
+        if operation.by_title
+    ]
+
+
 def _may_be_dropped(operations: Sequence[Requested]) -> list[_Fact]:
     """For a write that only drops a namespace, return the two states of which it needs one."""
     if [one.kind for one in operations] != ["drop"]:
@@ -224,6 +233,7 @@ class _Replay:
         operations = write.invoked.operations
         reasons = _may_be_dropped(operations)
         facts = [] if reasons else _namespaces_exist(operations)
+        facts += _titles_hold(operations)
         facts += [_condition_of(one) for one in operations if one.condition]
         facts += [fact.negated() for one in operations for fact in self._title_is_taken(one)]
         times = (write.invoked.at_ns, write.settled_ns)
@@ -240,12 +250,14 @@ class _Replay:
             conditional = [one for one in operations if one.condition]
             reasons = [_condition_of(one).negated() for one in conditional]
             # The leader stops at the first operation that fails, so it may not check later ones.
-            facts = _namespaces_exist(conditional[:1])
+            facts = _namespaces_exist(conditional[:1]) + _titles_hold(operations)
             if end.current and (key := reported_key(invoked)) is not None:
                 facts.append(_Fact(key, end.current))
         elif end.code == "namespace_not_found":
             facts = [fact.negated() for fact in _may_be_dropped(operations)]
             reasons = [fact.negated() for fact in _namespaces_exist(operations)]
+        elif end.code == "title_changed":
+            reasons = [fact.negated() for fact in _titles_hold(operations)]
         elif end.code == "title_taken":
             reasons = self._title_is_taken(operations[0])
         text = f"the answer `{end.code or 'exists'}` to write {end.write} at {show_time(end.at_ns)}"

@@ -30,6 +30,7 @@ from scripts.simulator.edges.hosts import EdgeHost
 from scripts.simulator.edges.inspector import Inspector, visible_namespaces
 from scripts.simulator.history import Ended, Invoked
 from scripts.simulator.recorder import operation_versions, to_requested
+from scripts.simulator.title_clients import titles_in
 from scripts.simulator.virtual_time import MS
 
 _THINK_MS: Final = 300
@@ -130,13 +131,15 @@ class EdgeClients:
         random, cluster = self._random, self._cluster
         with edge.store.read() as txn:
             held = sorted(visible_namespaces(txn))
+            titles = {namespace: title for title, namespace in titles_in(txn).items()}
         namespace = random.choice(held if held and random.random() < 0.9 else self._namespaces)
         self._writes += 1
         value, chance = b"%d through an edge " % self._writes, random.random()
-        put = Put(namespace, b"key %d" % random.randrange(6), value)
+        title = titles.get(namespace, "") if self._writes % 2 else ""
+        put = Put(namespace, b"key %d" % random.randrange(6), value, by_title=title)
         operations: tuple[Put | Delete, ...] = (put,)
         if chance < 0.2:
-            operations = (Delete(namespace, put.key),)
+            operations = (Delete(namespace, put.key, by_title=title),)
         elif chance < 0.35:
             other = Put(namespace, b"key 7", value + b"too", is_atomic=True)
             operations = (put._replace(is_atomic=True), other)

@@ -53,6 +53,7 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "write applied in part": condition_bugs.PartialWrite,
     "condition checked against a cache": condition_bugs.ConditionFromCache,
     "condition checked by a replica": condition_bugs.ConditionFromReplica,
+    "title not checked by the leader": condition_bugs.TitleNotChecked,
     "reply with a version too low": condition_bugs.VersionLowered,
     "write applied after its deadline": forwarding_bugs.DeadlineFromArrival,
     "forwarded write retried as new": forwarding_bugs.RetriedAsNew,

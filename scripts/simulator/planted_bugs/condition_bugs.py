@@ -7,7 +7,16 @@ from functools import cached_property
 
 from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.operations import Condition, Delete, Ending, Operation, Outcome, Put, refused
+from kvp2p.core.data.operations import (
+    Condition,
+    Delete,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    named_by,
+    refused,
+)
 from kvp2p.core.ids import Version, moved_version
 from kvp2p.core.machine.events import Effect, Event, Reply, Write
 from kvp2p.core.transaction.judge import Judgement, WriteGroup
@@ -84,6 +93,16 @@ class ConditionFromReplica(Host):
                 )
                 return
         super().deliver(event)
+
+
+class TitleNotChecked(Host):
+    """The leader trusts the namespace that the client's node has found for a title [C9]."""
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        writes = tuple(
+            tuple(named_by(operation, "") for operation in write) for write in group.writes
+        )
+        return super().judge(txn, group._replace(writes=writes))
 
 
 class VersionLowered(Host):

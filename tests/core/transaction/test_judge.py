@@ -28,6 +28,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     RenameNamespace,
+    named_by,
     refused,
 )
 from kvp2p.core.data.voters import VoterId
@@ -382,3 +383,21 @@ def test_costly_flags_block_neither_a_switch_nor_a_delete() -> None:
     small = (Put(SPACE, b"b", b"false"),), (Delete(SPACE, b"c"),)
     judgement = judged(log_of_flags().store, *[costly] * 4, *small)
     assert codes(judgement) == ["", "", "", "overloaded", "", ""]
+
+
+@pytest.mark.parametrize(
+    "write", [Put(OTHER, b"k", b"v"), Delete(OTHER, b"k"), DeleteNamespace(OTHER)]
+)
+@pytest.mark.parametrize(
+    "change",
+    [RenameNamespace(OTHER, "v"), DeleteNamespace(OTHER), DeleteNamespace(OTHER, is_undoable=True)],
+)
+def test_write_by_title_is_refused_when_the_namespace_has_lost_the_title(
+    write: Operation, change: Operation
+) -> None:
+    by_title = (named_by(Put(SPACE, b"k", b"v"), ""), named_by(write, "u"))
+    assert codes(judged(two_namespaces().store, by_title)) == [""]
+    store = two_namespaces().store
+    assert codes(judged(store, (change,), by_title)) == ["", "title_changed"]
+    against_the_tail = judged(store, by_title)
+    assert (codes(against_the_tail), against_the_tail.entries) == (["title_changed"], ())

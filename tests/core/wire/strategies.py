@@ -51,6 +51,7 @@ from kvp2p.core.data.operations import (
     Put,
     RenameNamespace,
     UndeleteNamespace,
+    named_by,
 )
 from kvp2p.core.ids import (
     AccountId,
@@ -242,8 +243,9 @@ creates = st.builds(
 renames = st.builds(RenameNamespace, namespaces, titles)
 drops = st.builds(DeleteNamespace, namespaces, st.booleans())
 undeletes = st.builds(UndeleteNamespace, namespaces, titles)
+by_title = st.builds(named_by, puts() | deletes | drops, titles)
 operations: st.SearchStrategy[tuple[Operation, ...]] = st.lists(
-    st.one_of(puts(), deletes, creates, renames, drops, undeletes),
+    st.one_of(puts(), deletes, creates, renames, drops, undeletes, by_title),
     max_size=5,
 ).map(tuple)
 outcomes = st.builds(

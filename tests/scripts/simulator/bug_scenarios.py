@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 
 from kvp2p.core.data.messages import Ack, Append, Heartbeat, Message, RequestVote
-from kvp2p.core.data.operations import Condition, Ending, Put
+from kvp2p.core.data.operations import Condition, Ending, Put, RenameNamespace
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_term
 from kvp2p.core.machine.events import Effect, Send
 from kvp2p.core.machine.settings import ReplicaSettings
@@ -196,6 +196,16 @@ def lagging_node_gets_a_condition(host_type: type[Host]) -> SimulatedCluster:
     sim.run(0.01)
     sim.passes = _all
     sim.write(sim.c, Put(NAMESPACE, b"key", b"second")._replace(condition=Condition.ABSENT))
+    return sim
+
+
+def lagging_node_gets_a_title(host_type: type[Host]) -> SimulatedCluster:
+    """A follower gets a write by a title that the namespace has only in its own replica."""
+    sim = ThreeVoters(host_type)
+    sim.passes = _election(sim.a, sim.b)
+    assert sim.write(sim.a, RenameNamespace(NAMESPACE, "another title")) is Ending.ACKED
+    sim.passes = _all
+    sim.write(sim.c, Put(NAMESPACE, b"key", b"value", by_title="title"))
     return sim
 
 

@@ -108,6 +108,11 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
         "check_serializability",
         ALONE,
     ),
+    "title not checked by the leader": (
+        scenarios.lagging_node_gets_a_title,
+        "check_serializability",
+        ALONE,
+    ),
     "write applied after its deadline": (
         scenarios.write_arrives_late,
         "check_serializability",

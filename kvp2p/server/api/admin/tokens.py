@@ -94,6 +94,8 @@ class AdminTokens:
         """Create a token. Only this response contains its text."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         fields = await read_object(request)
+        if fields.get("namespaces") is not None:  # this node may lack the latest titles
+            require_acked(await self._node.read_index())
         with self._permissions.view(request, Permission.ADMIN) as (view, creator):
             text, token = _parse_token(fields, creator, view, self._permissions)
         guarded(request).subject = token.token_id
