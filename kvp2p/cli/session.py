@@ -93,6 +93,14 @@ class Session:
                     raise unknown("interrupted before the answer came") from error
                 raise interrupted() from error
 
+    def namespace_id(self, namespace: str, *, linearizable: bool = True) -> str:
+        """Look a title up once, so that all requests of a command go to one namespace.
+
+        A command that writes needs `linearizable`: the leader cannot check the title of an id.
+        """
+        with self.client() as client:
+            return client.namespace_id(namespace, linearizable=linearizable)
+
     def run_bulk(self, work: Callable[[BulkClient], Awaitable[None]], connections: int = 1) -> None:
         """Call `work` with a client that pipelines its requests."""
         import trio

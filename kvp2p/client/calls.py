@@ -325,7 +325,8 @@ class Calls:
 
         After a break, the watch calls `on_break` for each failed connection, and continues at the
         next node. `ready` follows when it has caught up. Once it has begun, it retries without a
-        time limit. It raises RequestFailed if its token or its namespace is gone.
+        time limit. It raises RequestFailed if its token or its namespace is gone. If another
+        namespace gets the title, `reset` and its keys follow.
         """
 
         def target_after(position: str | None) -> str:
@@ -359,6 +360,15 @@ class Calls:
             )
             for one in document["namespaces"]
         )
+
+    def namespace_id(self, namespace: str, *, linearizable: bool = False) -> Plan[str]:
+        """Return the id of a namespace. Calls with it stay there, even if its title moves.
+
+        `linearizable` works as in `get`.
+        """
+        target = f"/v1?name={quote(namespace, safe='')}"
+        document = _document((yield from self._nodes.read(target, linearizable=linearizable)))
+        return _typed(document.get("namespaces"), tuple[Namespace])[0].id
 
     def create_namespace(self, title: str) -> Plan[Namespace]:
         """Create a namespace, or return the one that has this title."""

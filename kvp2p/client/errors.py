@@ -45,6 +45,11 @@ class RequestFailed(KvError):
         """Whether an edge has refused a request that another node may serve."""
         return self.code in {"namespace_not_held", "member_required"}
 
+    @property
+    def is_missing_namespace(self) -> bool:
+        """Whether no namespace has the name. While titles are swapped, that lasts for a moment."""
+        return self.code in {"namespace_not_found", "namespace_not_held"}
+
 
 class ConditionFailed(RequestFailed):
     """A key does not meet the condition of the write. Read it again before you retry."""

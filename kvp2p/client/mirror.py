@@ -313,11 +313,12 @@ class MirrorSource:
                 continue
             except Exception as error:  # noqa: BLE001  the program reads it from the mirror
                 is_refused = not isinstance(error, Unavailable)
-                if is_refused and has_answer.is_set():
+                if is_refused and has_answer.is_set() and str(error) != str(mirror.error):
                     _LOG.warning("the mirror of %s gets no changes: %s", self.namespace, error)
                 mirror.error = error
                 has_answer.set()
-                await anyio.sleep(REFUSED_PAUSE_S if is_refused else PAUSE_S_MAX)
+                is_missing = isinstance(error, RequestFailed) and error.is_missing_namespace
+                await anyio.sleep(REFUSED_PAUSE_S if is_refused and not is_missing else PAUSE_S_MAX)
 
     async def _expire_and_save(self, mirror: Mirror) -> None:
         while True:

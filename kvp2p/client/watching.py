@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import math
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, Final, get_args
@@ -29,6 +30,7 @@ from kvp2p.client.steps import (
     SendRequest,
     Series,
 )
+from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 
 SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]
@@ -193,6 +195,7 @@ class ValueFetcher:
         # A URL token may not use `?version=`.
         version = put.version.encode("ascii")
         headers = ((b"If-Match", b'"%b"' % version), (b"KV-Min-Version", version))
+        title_deadline = time.monotonic() + WATCH_TITLE_WAIT_SECONDS
         while True:
             try:
                 target = target_of(self._namespace, put.key, raw=True)
@@ -203,6 +206,10 @@ class ValueFetcher:
                 if self._on_break is not None:
                     self._on_break(failure)
                 yield Pause(max(PAUSE_S_MAX, failure.retry_after_s))
+            except RequestFailed as failure:
+                if not failure.is_missing_namespace or time.monotonic() >= title_deadline:
+                    raise
+                yield Pause(PAUSE_S_MAX)
             else:
                 del self._owed[put.key]
                 yield Deliver(replace(put, value=response.body))

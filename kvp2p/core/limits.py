@@ -88,6 +88,9 @@ WATCH_STEP_ROWS_MAX: Final = 256
 WATCH_STEP_BYTES_MAX: Final = 64 * 1024
 # A watch waits this long for writes that its node lacks. Guess: a pull from a peer takes less.
 WATCH_WAIT_SECONDS: Final = 5.0
+# A watch waits this long while no namespace has its title, as during a swap. It gets no heartbeat
+# meanwhile, and clients leave a node that is silent for 25 s.
+WATCH_TITLE_WAIT_SECONDS: Final = 10.0
 WATCH_HEARTBEAT_SECONDS: Final = 10.0  # guess: well below the timeouts of usual proxies
 KEY_WAIT_SECONDS_MAX: Final = 300  # the greatest value of the header KV-Wait; guess
 URL_TOKEN_SECONDS_MIN: Final = 10  # guess: the clocks of two nodes may differ

@@ -168,6 +168,12 @@ class Handler(BaseHTTPRequestHandler):
             self.error(*node.refusal)
         elif parts.path.startswith("/admin/v1/"):
             self.admin(parts.path, body)
+        elif parts.path == "/v1" and parts.query not in {
+            "",
+            "name=settings",
+            f"name={NAMESPACE_ID}",
+        }:
+            self.error(404, "namespace_not_found")
         elif parts.path == "/v1":
             self.answer(200, {"namespaces": [{"id": NAMESPACE_ID, "title": "settings"}]})
         else:

@@ -189,6 +189,7 @@ def restore_key(
     keys.check_version("VERSION", version)
     keys.check_version("--if-match", if_match)
     name = keys.key_of(key, encoded=encoded)
+    namespace = session.namespace_id(namespace)
     try:
         with session.client() as client:
             newest = next(client.history(namespace, name), None)

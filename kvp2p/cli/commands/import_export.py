@@ -136,6 +136,7 @@ def import_file(
         writes = [one for one in items if one.key.startswith(prefix)]
         if len(writes) < len(items):
             say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
+        namespace = session.namespace_id(namespace)
         counts: dict[str, object] = {}
         if replaces or is_dry_run:
             existing = set(existing_keys(session, namespace, prefix))
@@ -250,11 +251,12 @@ def export(
             )
         return
     session = session_of(context, url, token, as_json=False)
+    point = None if at is None else point_of(at)
     with _bulk_file(output) as bulk:
-        if at is None:
+        namespace = session.namespace_id(namespace, linearizable=point is not None)
+        if point is None:
             session.run_bulk(lambda client: _copy_node(client, namespace, prefix, bulk))
         else:
-            point = point_of(at)
             keys, _ = keys_at(session, namespace, point, prefix, changed=False)
             # On the same terminal, the bar would overwrite the entries.
             is_shown = not bulk.stream.isatty()

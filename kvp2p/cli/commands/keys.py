@@ -250,6 +250,7 @@ def _delete_prefix(
 ) -> None:
     if not prefix:  # probably a variable of the shell that is not set
         usage("--prefix must not be empty; to delete all keys, import an empty list with --replace")
+    namespace = session.namespace_id(namespace)
     names = existing_keys(session, namespace, prefix)
     found = counted(len(names), "key")
     say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")

@@ -84,6 +84,7 @@ def undo(
       kvp2p undo settings --to 000000010193... --yes
     """
     point = point_of(to)
+    namespace = session.namespace_id(namespace)
     keys, version = keys_at(session, namespace, point, prefix, changed=True)
     counts = Counter(map(_since, keys))
     document: dict[str, object] = {

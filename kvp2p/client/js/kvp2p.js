@@ -10,6 +10,7 @@ const PAUSE_MS_MIN = 100;
 const PAUSE_MS_MAX = 2_000;
 const SETTLE_SECONDS = 10; // twice the deadline of a write; a node adds 1 s for each MiB
 const GET_MANY_ATTEMPTS = 5; // guess: large values seldom change
+const TITLE_WAIT_MS = 10_000; // as long as a node lets a watch wait for its title
 const INCOMPLETE = "0"; // the position of a watch until all existing keys are sent
 // For mirrors; mirror.py has the reasons.
 const MIRROR_BYTES_MAX = 64 * 2 ** 20;
@@ -265,6 +266,7 @@ export class Client {
   // Return the value of a put, or null if its key has changed. A URL token may not use `?version=`.
   async #largeValue(namespace, { key, version }, { signal, onBreak }) {
     const headers = { "If-Match": quoted(version), "KV-Min-Version": version };
+    const titleDeadline = performance.now() + TITLE_WAIT_MS;
     while (!signal?.aborted) {
       try {
         const request = { path: keyPath(namespace, key), query: { raw: true }, headers };
@@ -272,7 +274,8 @@ export class Client {
       } catch (cause) {
         if (signal?.aborted || cause?.code === "precondition_failed") break;
         const error = cause instanceof KvError ? cause : noToken(cause);
-        if (!error.retryable) throw error;
+        const waitsForTitle = isMissingNamespace(error) && performance.now() < titleDeadline;
+        if (!error.retryable && !waitsForTitle) throw error;
         onBreak?.(error);
         await sleep(pauseMs(Infinity, error), signal);
       }
@@ -301,9 +304,10 @@ export class Client {
         yield* this.#watchAt(node, { path, query }, state, signal);
       } catch (error) {
         if (signal?.aborted) return;
-        // A token function can replace a token that expired while the stream ran.
-        const isRenewable =
-          error.code === "unauthorized" && typeof this.#token === "function" && state.hasEvents;
+        // A token function can replace a token that expired while the stream ran, or one for the
+        // namespace that had the title before.
+        const isOutdated = error.code === "unauthorized" || isMissingNamespace(error);
+        const isRenewable = isOutdated && typeof this.#token === "function" && state.hasEvents;
         const mayMove =
           error.code === "namespace_not_held" && misdirected.add(node).size < this.#urls.length;
         if (!(error instanceof KvError && (error.retryable || isRenewable || mayMove))) throw error;
@@ -548,10 +552,12 @@ class Mirror {
         }
       } catch (error) {
         if (error.code === "start_over") continue;
-        if (this.#ended && !error.retryable) console.warn(`a mirror gets no changes: ${error}`);
+        const isNewRefusal = !error.retryable && error.message !== this.error?.message;
+        if (this.#ended && isNewRefusal) console.warn(`a mirror gets no changes: ${error}`);
         this.error = error;
         onAnswer();
-        await sleep(error.retryable ? PAUSE_MS_MAX : REFUSED_PAUSE_MS, signal);
+        const mayEndSoon = error.retryable || isMissingNamespace(error);
+        await sleep(mayEndSoon ? PAUSE_MS_MAX : REFUSED_PAUSE_MS, signal);
       }
     }
   }
@@ -812,6 +818,11 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
     // A node sends its 504 only when the write can no longer begin.
     waitSeconds: isUnknown && error?.applied !== "unknown" ? settleSeconds : 0,
   });
+}
+
+// While titles are swapped, this lasts for a moment.
+function isMissingNamespace({ code }) {
+  return code === "namespace_not_found" || code === "namespace_not_held";
 }
 
 // The outage that breaks a watch often makes its token function fail, too.

@@ -45,9 +45,9 @@ from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import ACCESS_CACHED_MAX
 from kvp2p.core.transaction.store_port import system_rows_under
-from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID, decode_name
+from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID, decode_name, title_in
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
-from kvp2p.server.tokens.url_tokens import IN_URL, parse_url_token
+from kvp2p.server.tokens.url_tokens import IN_URL, StreamTokenClaims, parse_url_token
 from kvp2p.store.reads.listing import missing_namespace, still_loading
 from kvp2p.store.reads.replica import View
 
@@ -172,7 +172,7 @@ class TokenChecker:
 
     def _look_up(self, view: View, authorization: bytes) -> Token:
         if authorization.startswith(IN_URL):
-            return _look_up_url_token(view, authorization.removeprefix(IN_URL))
+            return self._look_up_url_token(view, authorization.removeprefix(IN_URL))
         scheme, _, text = authorization.partition(b" ")
         text = text.strip()
         if scheme.lower() == b"bearer" and text:
@@ -193,6 +193,23 @@ class TokenChecker:
         if scheme.lower() != b"bearer" or not text:
             raise RequestError("unauthorized", "the Authorization header must be: Bearer <token>")
         raise RequestError("unauthorized", _UNKNOWN_AT_EDGE if self.is_edge else _UNKNOWN)
+
+    def _look_up_url_token(self, view: View, text: bytes) -> Token:
+        claims = parse_url_token(text)
+        # The id of a token is the start of its hash.
+        for key, row in system_rows_under(view.transaction, token_key(claims.parent_id)):
+            if not is_value(row):
+                continue
+            parent = _decoded_token(key, row)
+            if isinstance(claims, StreamTokenClaims):
+                token = claims.token_of(parent, self._table(view).values())
+            else:
+                token = claims.token_of(view, parent)
+            if token is not None:
+                return token
+        raise RequestError(
+            "unauthorized", "the URL token is invalid, or its parent token was revoked"
+        )
 
     def _has_tokens(self, view: View) -> bool | None:
         """Return whether the cluster has tokens that are not revoked.
@@ -267,6 +284,11 @@ class TokenChecker:
             by_title = self._titles.get((account, text))
             found = None if by_title is None else table[by_title]
         return found
+
+    def is_free_title(self, view: View, account: AccountId, segment: bytes) -> bool:
+        """Return whether a raw path segment is a title that no namespace of an account has."""
+        title = title_in(segment)
+        return bool(title) and self._find_namespace(view, account, title) is None
 
     def namespace_id(self, view: View, account: AccountId, segment: bytes) -> str:
         """Return the id of the namespace that a raw path segment names, for the audit log.
@@ -385,16 +407,6 @@ def _decoded_token(key: bytes, row: bytes) -> Token:
         raise RequestError(
             "unauthorized", "the row of this token is damaged; create another token"
         ) from error
-
-
-def _look_up_url_token(view: View, text: bytes) -> Token:
-    parsed = parse_url_token(text)
-    # The id of a token is the start of its hash.
-    for key, row in system_rows_under(view.transaction, token_key(parsed.parent_id)):
-        token = parsed.token_of(view, _decoded_token(key, row)) if is_value(row) else None
-        if token is not None:
-            return token
-    raise RequestError("unauthorized", "the URL token is invalid, or its parent token was revoked")
 
 
 def _sees(token: Token, namespace: StoredNamespace) -> bool:

@@ -14,8 +14,10 @@ every node. It never allows more than its parent, and stops working when its par
 
 A *stream token* opens only the event stream of a namespace of flags. It is `kvf_`, and base64url:
 
-    id of the parent token 8 ‖ namespace 16 ‖ BLAKE2b of the namespace, keyed with the parent's hash
+    id of the parent token 8 ‖ name 16 ‖ BLAKE2b of the name, keyed with the parent's hash
 
+The name is the id of the namespace, or the hash of its title. The token for a title opens the
+namespace that has this title at the moment, if the parent may evaluate its flags.
 Each node that knows the parent can make it, also an edge. It is always the same, and ends only with
 its parent: a provider keeps the URL of its stream. It reveals only when flags change.
 """
@@ -25,15 +27,16 @@ from __future__ import annotations
 import base64
 import re
 import struct
+from collections.abc import Iterable
 from dataclasses import replace
 from hashlib import blake2b
 from hmac import compare_digest
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
-from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.reads.replica import View
 
@@ -99,22 +102,34 @@ class StreamTokenClaims(NamedTuple):
     """The content of a stream token. Only `token_of` checks it."""
 
     parent_id: bytes
-    namespace: NamespaceId
+    name: bytes
     text: bytes
 
-    def token_of(self, view: View, parent: Token) -> Token | None:
-        """Return what the stream token allows, or None if it was not made for `parent`."""
-        is_allowed = parent.allows(Permission.EVALUATE, self.namespace, None, parent.prefixes)
-        if not (is_allowed and compare_digest(self.text, stream_token(parent, self.namespace))):
+    def token_of(self, parent: Token, namespaces: Iterable[StoredNamespace]) -> Token | None:
+        """Return what the stream token allows now, or None if it was not made for `parent`."""
+        if not compare_digest(self.text, _stream_token_text(parent, self.name)):
             return None
-        permissions = frozenset({Permission.EVALUATE})
-        return replace(parent, permissions=permissions, namespaces=frozenset({self.namespace}))
+        allowed = frozenset(
+            stored.namespace
+            for stored in namespaces
+            if parent.allows(Permission.EVALUATE, stored.namespace, stored.account, parent.prefixes)
+            and self.name in (stored.namespace, _title_hash(stored.title))
+        )
+        return replace(parent, permissions=frozenset({Permission.EVALUATE}), namespaces=allowed)
 
 
-def stream_token(parent: Token, namespace: NamespaceId) -> bytes:
-    """Return the stream token of a token and a namespace."""
-    proof = blake2b(namespace, key=parent.token_hash, digest_size=24, person=b"stream token")
-    return b"kvf_" + base64.urlsafe_b64encode(parent.token_hash[:8] + namespace + proof.digest())
+def stream_token(parent: Token, namespace: NamespaceId, title: str) -> bytes:
+    """Return the stream token for a title, or without one for the id of the namespace."""
+    return _stream_token_text(parent, _title_hash(title) if title else namespace)
+
+
+def _title_hash(title: str) -> bytes:
+    return blake2b(title.encode(), digest_size=ID_BYTES).digest()
+
+
+def _stream_token_text(parent: Token, name: bytes) -> bytes:
+    proof = blake2b(name, key=parent.token_hash, digest_size=24, person=b"stream token")
+    return b"kvf_" + base64.urlsafe_b64encode(parent.token_hash[:8] + name + proof.digest())
 
 
 def _signing_row(txn: ReadTransaction) -> SigningRow:
@@ -128,7 +143,7 @@ def parse_url_token(text: bytes) -> UrlTokenClaims | StreamTokenClaims:
     """Return the content of a URL token. Raises RequestError `unauthorized`."""
     if found := _STREAM.fullmatch(text):
         content = base64.urlsafe_b64decode(found[1])
-        return StreamTokenClaims(content[:8], NamespaceId(content[8:24]), text)
+        return StreamTokenClaims(content[:8], content[8:24], text)
     digits = text.removeprefix(_START)
     try:
         content = base64.b64decode(digits + b"=" * (-len(digits) % 4), b"-_", validate=True)

@@ -89,6 +89,11 @@ def metadata_of(row: bytes) -> bytes | None:
     return bytes(row[ROW_HEAD_BYTES : row_value_at(row)]).partition(b"\n")[0] or None
 
 
+def is_missing_namespace(error: RequestError) -> bool:
+    """Return whether an error says that this node has no namespace with the name."""
+    return error.code in ("namespace_not_found", "namespace_not_held")
+
+
 def require_namespace(transaction: ReadTransaction, namespace: NamespaceId) -> None:
     """Raise RequestError if a namespace was deleted since it was found, or has left this edge."""
     if not shows_namespace(transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))):

@@ -5,6 +5,7 @@ Decides: the order of changes and which event each one becomes, when a watcher g
 Keeps true
 * A watcher that applies all events has the keys of this node when it gets `ready`, and follows them
   from then on.
+* A watch by title starts over when another namespace has the title, and pauses while none has it.
 * I9. The existing keys are read in several short transactions. A key that changes meanwhile is left
   out, and arrives as a change before `ready`.
 In and out: read transactions and the time in, groups of events out. The same code reads a node's
@@ -23,6 +24,7 @@ from xxhash import xxh32_digest
 
 from kvp2p.core.data.entry import is_tombstone, is_value, row_expires_at, row_value_at, row_version
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, RowKey
+from kvp2p.core.data.system_rows import namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
@@ -35,6 +37,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.limits import (
     WATCH_STEP_BYTES_MAX,
     WATCH_STEP_ROWS_MAX,
+    WATCH_TITLE_WAIT_SECONDS,
     WATCH_WAIT_SECONDS,
 )
 from kvp2p.core.transaction.chunk_rows import shown_of
@@ -76,6 +79,7 @@ class Watch:
         self._listed_upto: bytes | None = None
         self._is_ready = False
         self._lacks_keys = False  # from the first of the existing keys until `ready`
+        self._title_lost_at_s: float | None = None
         if after is not None:
             position = decode_position(after, namespace, prefix)
             if position is None:
@@ -95,6 +99,29 @@ class Watch:
         self._reader = ChangeReader(
             position, self._wants, step_rows=self._step_rows, bytes_of=self._bytes_of
         )
+
+    def follow_title(self, namespace: NamespaceId) -> None:
+        """Go on with the namespace that has the title now. If it is another, `reset` comes next."""
+        self._title_lost_at_s = None
+        if namespace != self.namespace:
+            self.namespace, self.progress, self._reader = namespace, StopReason.LOST, None
+
+    def wait_for_title(self, txn: ReadTransaction, monotonic_s: float) -> bool:
+        """Pause, because no namespace has the title. Return False if the watch must end instead.
+
+        A delete ends it at once. An edge cannot tell a delete from a rename.
+        """
+        if self._title_lost_at_s is None:
+            row = txn.row(SYSTEM_NAMESPACE, namespace_key(self.namespace))
+            if txn.enrolment is None and not shows_namespace(row):
+                return False
+            self._title_lost_at_s = monotonic_s
+        return monotonic_s - self._title_lost_at_s < WATCH_TITLE_WAIT_SECONDS
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the watch waits for its title. The caller must not `read` meanwhile."""
+        return self._title_lost_at_s is not None
 
     def _wants(self, row_key: RowKey) -> bool:
         return row_key[0] == self.namespace and row_key[1].startswith(self.prefix)

@@ -109,7 +109,7 @@ _NATIVE: Final = {
         "Create namespace", schemas.NAMESPACE, statuses=(200, 201), **_WRITE
     ),
     "DELETE /v1/{namespace}": RequestForm("Delete namespace", **_WRITE),
-    "GET /v1": RequestForm("List namespaces", schemas.NAMESPACES, None, _READ),
+    "GET /v1": RequestForm("List namespaces", schemas.NAMESPACES, None, f"name {_READ}"),
     "GET /metrics": RequestForm("Get metrics", "text/plain"),
 }
 # The paths are below /admin/v1/.

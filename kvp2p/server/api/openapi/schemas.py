@@ -71,6 +71,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     **dict.fromkeys(("history", "watch", "deleted", "url_token"), (bool, "Selects this form.")),
     "prefix": (_with(str, max_length=limits.KEY_BYTES_MAX), "Only keys that begin with it."),
     "limit": (_number(1, limits.LIST_KEYS_MAX), "The most items of a page."),
+    "name": (_with(str, min_length=1), "Only the namespace with this title or id."),
     "cursor": (str, "That of the previous page."),
     "delimiter": (str, "Keys that have it after the prefix are listed as `prefixes`."),
     "version": (VERSION, "An earlier version."),

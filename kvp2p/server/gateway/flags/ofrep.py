@@ -19,6 +19,7 @@ from functools import lru_cache, partial
 from os.path import commonprefix
 from time import monotonic, thread_time
 from typing import Final
+from urllib.parse import quote
 
 import trio
 from xxhash import xxh3_128_hexdigest
@@ -27,7 +28,7 @@ from kvp2p.core.data.entry import is_value, row_value_at
 from kvp2p.core.data.flags import parse_shallow_json
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import NamespaceId, Version
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import (
     ACCESS_CACHED_MAX,
     FLAG_CONTEXT_BYTES_MAX,
@@ -44,7 +45,7 @@ from kvp2p.server.gateway.request.headers import parse_version
 from kvp2p.server.gateway.request.query import parse_query
 from kvp2p.server.gateway.response.responses import HEADS, json_response
 from kvp2p.server.gateway.response.values import ValueResponses
-from kvp2p.server.http.path_decoding import decode_key
+from kvp2p.server.http.path_decoding import decode_key, title_in
 from kvp2p.server.tokens.shares import StepQueue
 from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.tokens.url_tokens import stream_token
@@ -167,10 +168,11 @@ class OfrepHandler:
             return self._response(exchange, answers)
 
     def _response(self, exchange: Exchange, answers: list[bytes]) -> Response:
-        namespace = self._namespace(exchange)
-        token = stream_token(self._view.token(exchange.authorization), namespace)
+        namespace, title = self._namespace(exchange), title_in(exchange.namespace)
+        token = stream_token(self._view.token(exchange.authorization), namespace, title)
+        name = quote(title or namespace.hex(), safe="").encode("ascii")
         path = found[1] if (found := _PROXY_PATH.search(exchange.head)) else b""
-        body = _ALL % (b",".join(answers), path, hexlify(namespace), token)
+        body = _ALL % (b",".join(answers), path, name, token)
         tag = xxh3_128_hexdigest(body).encode()
         line = b'ETag: "%b"\r\n' % tag
         if exchange.fields.if_none_match(tag):
@@ -213,7 +215,14 @@ def _encoder_for(prefixes: tuple[bytes, ...]) -> Encoder:
 def _refetch_event(prefixes: tuple[bytes, ...], events: Sequence[Event], _position: str) -> bytes:
     if all(one.key and not one.key.startswith(prefixes) for one in events):
         return b""
-    return b'%b%b"}\n\n' % (_REFETCH, hexlify(events[-1].version))
+    return _refetch_at(events[-1].version)
+
+
+def _refetch_at(version: Version) -> bytes:
+    return b'%b%b"}\n\n' % (_REFETCH, hexlify(version))
+
+
+_REFETCH_WITHOUT_VERSION: Final = _refetch_at(VERSION_ZERO)  # for `ready` and `reset`
 
 
 class _FlagWatcher(Watcher):
@@ -226,6 +235,9 @@ class _FlagWatcher(Watcher):
     def flush(self) -> None:
         self._due = max([self._due, *(one for one in self.unsent if one.startswith(_REFETCH))])
         self.unsent = [one for one in self.unsent if one and not one.startswith(_REFETCH)]
+        if self._due == _REFETCH_WITHOUT_VERSION:
+            # The evaluation may go to a node at which the title still names the old namespace.
+            self._due = _refetch_at(self.moved_at)
         if self._due and monotonic() < self._pause_ends:
             self._watchers.flush_later(self)
         elif self._due:

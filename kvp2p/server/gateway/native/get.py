@@ -12,6 +12,7 @@ from binascii import hexlify
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import quote
 
 from kvp2p.core.data.entry import is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
@@ -158,14 +159,23 @@ class GetHandler:
         return b"[%b]" % b",".join(items)
 
     def namespaces(self, exchange: Exchange) -> Response:
-        """Answer GET of /v1: the namespaces that the token may see, in the order of their ids."""
+        """Answer GET of /v1: the namespaces that the token may see, in the order of their ids.
+
+        `?name=` selects one by its title or id. A token that may only write can do that, too.
+        """
         token = self.view.token(exchange.authorization)
-        reject_query(exchange.query)
-        if token.permissions.isdisjoint({Permission.READ, Permission.ADMIN}):
+        view, checker = self.view.open(), self.view.token_checker
+        name = parse_query(exchange.query, frozenset({b"name"})).get(b"name")
+        if name is not None:
+            permission = READ if token.has(READ) else Permission.WRITE
+            segment = quote(name, safe="").encode("ascii")
+            seen = [checker.namespace(view, token, segment, permission, keys=())]
+        elif token.has(READ):
+            seen = checker.namespaces(view, token)
+        else:
             raise RequestError(
                 "forbidden", f"the token {token.name!r} does not have the permission read"
             )
-        seen = self.view.token_checker.namespaces(self.view.open(), token)
         listed = [
             {"id": one.namespace.hex(), "title": one.title}
             | ({"bucket_threshold": one.bucket_threshold} if one.bucket_threshold else {})

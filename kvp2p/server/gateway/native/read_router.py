@@ -35,11 +35,11 @@ from kvp2p.server.gateway.request.exchange import Exchange, Response, Route
 from kvp2p.server.gateway.response.delayed import DelayedResponses
 from kvp2p.server.http.consistency import not_linearizable
 from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.listing import is_missing_namespace
 from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import is_left_behind
 
 _ASK_AGAIN_SECONDS: Final = 0.02  # guess: time for the node to store some chunks or rows
-_NO_NAMESPACE: Final = ("namespace_not_found", "namespace_not_held")
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ class ReadRouter:
                 check()
         except RequestError as error:
             # A new namespace may arrive with the version.
-            if has_version or error.code not in _NO_NAMESPACE:
+            if has_version or not is_missing_namespace(error):
                 raise
         done = trio.Event()
         exchange.stop_waiting = done.set
@@ -173,9 +173,16 @@ class ReadRouter:
         self, exchange: Exchange, seconds: int, known: Version | None, done: trio.Event
     ) -> None:
         row_key = get.row_key(self.view, exchange, READ)
+
+        def has_title_moved() -> bool:
+            try:
+                return get.row_key(self.view, exchange, READ) != row_key
+            except RequestError:  # during a swap, no namespace has the title
+                return False
+
         if not self.key_waits.is_changed(row_key, known):
             self.view.close()
-            await self.key_waits.wait(row_key, known, seconds, done)
+            await self.key_waits.wait(row_key, known, seconds, done, has_title_moved)
             exchange.arrived_at = monotonic()  # the wait does not count as latency
             if self.key_waits.is_behind(row_key, known):
                 raise RequestError(
@@ -194,6 +201,8 @@ class KeyWaits:
         self._view = view
         # For each key, the events of its reads, and the version that each client has.
         self._waits: dict[RowKey, dict[trio.Event, Version | None]] = {}
+        self._title_checks: dict[trio.Event, Callable[[], bool]] = {}
+        self._titles_checked_at = b""  # the system rows of the last check
         self._idle = trio.lowlevel.ParkingLot()
         self._checked_at = (0, 0)  # the commit and the second of the last check
 
@@ -209,18 +218,24 @@ class KeyWaits:
         return version != known and not _differs(view, version, known)
 
     async def wait(
-        self, row_key: RowKey, known: Version | None, seconds: int, done: trio.Event
+        self,
+        row_key: RowKey,
+        known: Version | None,
+        seconds: int,
+        done: trio.Event,
+        has_title_moved: Callable[[], bool],
     ) -> None:
-        """Wait until the key has changed, the time is over, or the caller sets `done`."""
+        """Wait until the key or its namespace has changed, the time is over, or `done` is set."""
         waits = self._waits.setdefault(row_key, {})
         waits[done] = known
+        self._title_checks[done] = has_title_moved
         self._checked_at = (0, 0)
         self._idle.unpark()
         try:
             with trio.move_on_after(seconds):
                 await done.wait()
         finally:
-            del waits[done]
+            del waits[done], self._title_checks[done]
             if not waits:
                 del self._waits[row_key]
 
@@ -245,6 +260,11 @@ class KeyWaits:
         if moment == self._checked_at:
             return
         self._checked_at = moment
+        if self._titles_checked_at != view.system_generation:
+            self._titles_checked_at = view.system_generation
+            for done, has_title_moved in self._title_checks.items():
+                if has_title_moved():
+                    done.set()
         for row_key, waits in self._waits.items():
             version = _version_of(view, row_key)
             for done, known in waits.items():

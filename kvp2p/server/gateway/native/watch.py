@@ -4,7 +4,7 @@ Decides: when the store is read, and which watcher is served next.
 Keeps true:
 * I9. No events are read for a client that has not accepted the previous ones. They stay in the log,
   and the client gets them at its own pace.
-* The token of a watcher is checked in the transaction that its events are read from.
+* The token and the title of a watcher are checked in the transaction that its events are read from.
 * A watcher that is new, slow or waits for a large value reads the log by itself. So it delays no
   other watcher. When it has caught up, it joins the `LiveWatchers`.
 * Other requests are served after each step, and after each millisecond of sending.
@@ -29,7 +29,7 @@ import trio
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError, StoreError
-from kvp2p.core.ids import NamespaceId
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import (
     HTTP_READING_SECONDS,
     HTTP_ROUND_SECONDS,
@@ -57,6 +57,7 @@ from kvp2p.server.gateway.response.responses import row_members, value_members
 from kvp2p.server.tokens.shares import NO_TOKEN
 from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.tokens.token_limits import TokenRules
+from kvp2p.store.reads.listing import is_missing_namespace
 from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import (
     ChangeReader,
@@ -94,7 +95,10 @@ Encoder = Callable[[Sequence[Event], str], bytes]
 
 
 class Watcher:
-    """A client that watches. `authorization` is checked again and again; `token` is its token."""
+    """A client that watches. `authorization` is checked again and again; `token` is its token.
+
+    `segment` is the title or the id of its namespace, as the path has it.
+    """
 
     permission = READ
 
@@ -106,6 +110,7 @@ class Watcher:
         token: Token,
         rules: TokenRules,
         *,
+        segment: bytes,
         encode: Encoder,
         is_chunked: bool,
     ) -> None:
@@ -118,6 +123,8 @@ class Watcher:
         self.watch = watch
         self.authorization = authorization
         self.token = token
+        self.segment = segment
+        self.moved_at = VERSION_ZERO  # the store's position when its title last changed hands
         self.encode = encode
         self.holder = NO_TOKEN  # whose place it has; `Watchers.start` sets it
         self.unsent: list[bytes] = []
@@ -235,6 +242,7 @@ class Watchers:
             authorization,
             token,
             self._rules,
+            segment=exchange.namespace,
             encode=encode,
             is_chunked=is_chunked,
         )
@@ -320,19 +328,36 @@ class Watchers:
         if self._checked_at != (view.system_generation, int(now_s)):
             self._checked_at = (view.system_generation, int(now_s))
             for watcher in list(self._all):
-                self._check_token(view, watcher)
+                self._check_again(view, watcher)
         return view, now_s
 
-    def _check_token(self, view: View, watcher: Watcher) -> None:
-        checker, namespace = self._token_checker, watcher.watch.namespace.hex().encode()
+    def _check_again(self, view: View, watcher: Watcher) -> None:
+        """Let a watcher follow its title, and end it if its token does not permit that."""
+        checker, watch = self._token_checker, watcher.watch
         try:
             checker.token(view, watcher.authorization)
             # `watch` has checked the prefixes of the token, which never change.
-            checker.authorize(
-                view, watcher.authorization, namespace, watcher.permission, KEYS_LATER
+            namespace = checker.authorize(
+                view, watcher.authorization, watcher.segment, watcher.permission, KEYS_LATER
             )
         except RequestError as error:
-            watcher.end(error)
+            if (
+                is_missing_namespace(error)
+                and checker.is_free_title(view, watcher.token.account, watcher.segment)
+                and watch.wait_for_title(view.transaction, monotonic())
+            ):
+                self._take_from_live(watcher)
+            else:
+                watcher.end(error)
+            return
+        if namespace != watch.namespace:
+            self._take_from_live(watcher)
+            watcher.moved_at = view.position
+        watch.follow_title(namespace)
+
+    def _take_from_live(self, watcher: Watcher) -> None:
+        if watcher in self._live:
+            self._live.let_go(watcher)
 
     def _read_live(self, view: View, now_s: float) -> bool:
         if self._live_read_at == (view.commit, int(now_s)):
@@ -353,12 +378,14 @@ class Watchers:
                 pause_at = monotonic() + HTTP_READING_SECONDS
 
     def _may_have_events(self, watcher: Watcher) -> bool:
+        if watcher.watch.is_paused:
+            return False
         return watcher.read_at != self._live_read_at or watcher.read_at == (0, 0)
 
     def _serve_alone(self, watcher: Watcher) -> bool:
         """Send a watcher its next events. Return whether the store has more for it."""
         view, now_s = self._open()
-        if not watcher.is_open:
+        if not watcher.is_open or watcher.watch.is_paused:
             return False
         watch = watcher.watch
         for events, position in watch.read(view.transaction, now_s):
@@ -387,7 +414,7 @@ class Watchers:
         data = b'{"lag_seconds":%d}' % int(self._lag_s())
         due_before = now - WATCH_HEARTBEAT_SECONDS
         for watcher in [one for one in self._all if one.heartbeat_at <= due_before]:
-            if watcher.is_reading:
+            if watcher.is_reading and not watcher.watch.is_paused:
                 watcher.heartbeat_at = now
                 is_live = watcher in self._live
                 position = self._live.position if is_live else watcher.watch.position
