@@ -77,6 +77,7 @@ class Calls:
 
         With `version`, return that version from the history, or None if its value is gone. With
         `min_version`, the node first waits until it has that write, such as one of another client.
+        If a recovery has dropped it, the call raises RequestFailed `version_lost`.
         `linearizable` works as in `get`.
         """
         try:
@@ -372,7 +373,9 @@ class Calls:
 
     def create_namespace(self, title: str) -> Plan[Namespace]:
         """Create a namespace, or return the one that has this title."""
-        response = yield from self._write("PUT", target_of(title))
+        response = yield from self._nodes.write(
+            "PUT", target_of(title), self._write_headers, b"", may_exist=True
+        )
         try:
             found = _typed(_document(response), Namespace)
         except RequestFailed:

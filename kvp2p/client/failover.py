@@ -4,11 +4,13 @@ Decides: a client stays with one node until this node fails, and then moves to t
 goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`. What
 an edge cannot serve goes to the next node, but the client stays with the edge.
 Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
-the newest version that this client has written, so it shows that write at any node.
+the newest version that this client has written, so it shows that write at any node. If a recovery
+has dropped this version, the client forgets it.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import random
 import threading
@@ -27,6 +29,7 @@ PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 LINEARIZABLE: Final[Headers] = ((b"KV-Consistency", b"linearizable"),)
 
+_LOG: Final = logging.getLogger("kvp2p.client")
 # Guards the newest written version of each client. A child of `fork` must not inherit it locked.
 _lock: Final = threading.Lock()
 os.register_at_fork(
@@ -53,18 +56,46 @@ class Nodes:
         is_stream: bool = False,
     ) -> Plan[Response]:
         """Send a GET. Raises RequestFailed."""
-        version = max(b"" if linearizable else self._written, (min_version or "").encode("ascii"))
-        headers: Headers = ((b"KV-Min-Version", version),) if version else ()
-        headers += LINEARIZABLE if linearizable else ()
-        return self.ask("GET", target, headers, is_stream=is_stream)
+        wanted = (min_version or "").encode("ascii")
+        while True:
+            version = max(b"" if linearizable else self._written, wanted)
+            headers: Headers = ((b"KV-Min-Version", version),) if version else ()
+            headers += LINEARIZABLE if linearizable else ()
+            try:
+                return (yield from self.ask("GET", target, headers, is_stream=is_stream))
+            except RequestFailed as failure:
+                if failure.code != "version_lost" or version == wanted:
+                    raise
+                self._forget(version)
+
+    def _forget(self, lost: bytes) -> None:
+        with _lock:
+            if self._written != lost:
+                return
+            self._written = b""
+        _LOG.warning("a recovery of the cluster has dropped the write %s", lost.decode("latin-1"))
 
     def write(
-        self, method: str, target: str, headers: Headers, body: bytes | FileBody
+        self,
+        method: str,
+        target: str,
+        headers: Headers,
+        body: bytes | FileBody,
+        *,
+        may_exist: bool = False,
     ) -> Plan[Response]:
-        """Send a write. Raises RequestFailed and OutcomeUnknown."""
+        """Send a write. Raises RequestFailed and OutcomeUnknown.
+
+        With `may_exist`, the status 200 means that nothing was written, and the version is old.
+        """
+        earlier = self._written
         response = yield from self.ask(method, target, headers, body, is_write=True)
+        version = response.headers.get(b"kv-version", b"")
+        is_new = version and not (may_exist and response.status == 200)
         with _lock:
-            self._written = max(self._written, response.headers.get(b"kv-version", b""))
+            # After a recovery, a later write may have a lower version.
+            is_later = is_new and self._written == earlier
+            self._written = version if is_later else max(self._written, version)
         return response
 
     def ask(

@@ -207,6 +207,8 @@ class ValueFetcher:
                     self._on_break(failure)
                 yield Pause(max(PAUSE_S_MAX, failure.retry_after_s))
             except RequestFailed as failure:
+                if failure.code == "version_lost":
+                    return  # a `reset` follows
                 if not failure.is_missing_namespace or time.monotonic() >= title_deadline:
                     raise
                 yield Pause(PAUSE_S_MAX)

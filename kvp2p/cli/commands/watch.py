@@ -24,7 +24,8 @@ from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.session import Session, with_session
 from kvp2p.cli.spool import SpooledValue, open_spool
-from kvp2p.client import Change, Unavailable
+from kvp2p.client import Change, RequestFailed, Unavailable
+from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 
 if TYPE_CHECKING:
     from kvp2p import Client
@@ -205,6 +206,7 @@ def _value_of(client: Client, namespace: str, change: Change) -> bytes | None:
         return None
     if change.event != "put" or change.value is not None:
         return change.value or b""
+    title_deadline = time.monotonic() + WATCH_TITLE_WAIT_SECONDS
     while True:
         try:
             version = change.version
@@ -212,6 +214,12 @@ def _value_of(client: Client, namespace: str, change: Change) -> bytes | None:
             return None if found is None else found.value
         except Unavailable as failure:
             say(f"The value of '{shown(change.key)}' cannot be read yet: {failure}")
+            time.sleep(RETRY_PAUSE_S)
+        except RequestFailed as failure:
+            if failure.code == "version_lost":
+                return None
+            if not failure.is_missing_namespace or time.monotonic() >= title_deadline:
+                raise
             time.sleep(RETRY_PAUSE_S)
 
 

@@ -1,7 +1,8 @@
 // The client of kvp2p for browsers and Node.js. kvp2p.d.ts describes each call.
 //
 // Keeps true: this module sends a write again only with proof that it was not applied [I10].
-// A read shows the earlier writes of the same client, also at another node.
+// A read shows the earlier writes of the same client, also at another node, unless a recovery of
+// the cluster has dropped them.
 // A watch yields the events of an atomic write only when all of them have arrived.
 // A mirror shows only states that the log has had.
 
@@ -80,8 +81,8 @@ export class Client {
       headers: { "KV-Wait": waitSeconds, "If-None-Match": quoted(unlessVersion) },
       waitMs: (waitSeconds ?? 0) * 1000,
       linearizable,
+      minVersion,
     };
-    if (minVersion > this.#written) request.headers["KV-Min-Version"] = minVersion;
     try {
       const { status, headers, bytes } = await this.#send(request, signal);
       return status === 304 ? "unchanged" : new Value(bytes, headers);
@@ -191,7 +192,8 @@ export class Client {
   }
 
   async createNamespace(title, { signal } = {}) {
-    return this.#json({ method: "PUT", path: namespacePath(title), isWrite: true }, signal);
+    const request = { method: "PUT", path: namespacePath(title), isWrite: true, mayExist: true };
+    return this.#json(request, signal);
   }
 
   async deleteNamespace(namespace, { signal } = {}) {
@@ -273,6 +275,7 @@ export class Client {
         return (await this.#send(request, signal)).bytes;
       } catch (cause) {
         if (signal?.aborted || cause?.code === "precondition_failed") break;
+        if (cause?.code === "version_lost") break; // a `reset` follows
         const error = cause instanceof KvError ? cause : noToken(cause);
         const waitsForTitle = isMissingNamespace(error) && performance.now() < titleDeadline;
         if (!error.retryable && !waitsForTitle) throw error;
@@ -403,7 +406,11 @@ export class Client {
     const { isWrite = false, waitMs = 0, linearizable, body } = request;
     const headers = { ...request.headers };
     if (linearizable) headers["KV-Consistency"] = "linearizable";
-    else if (!request.method && this.#written) headers["KV-Min-Version"] ??= this.#written;
+    const earlier = this.#written;
+    const isLocalRead = !request.method && !linearizable;
+    const awaitsOwnWrite =
+      isLocalRead && !headers["KV-Min-Version"] && earlier > (request.minVersion ?? "");
+    headers["KV-Min-Version"] ??= awaitsOwnWrite ? earlier : request.minVersion || null;
     const bodyBytes = body?.size ?? body?.length ?? 0;
     const settleSeconds = SETTLE_SECONDS + Math.floor(bodyBytes / 2 ** 20);
     const target = await this.#target(node, { ...request, headers });
@@ -421,11 +428,24 @@ export class Client {
       timer.close();
     }
     if (!response.ok && response.status !== 304) {
-      throw responseError(response, decodeText(bytes), isWrite, settleSeconds);
+      const error = responseError(response, decodeText(bytes), isWrite, settleSeconds);
+      if (error.code !== "version_lost" || !awaitsOwnWrite) throw error;
+      this.#forget(earlier);
+      return this.#sendTo(node, request, signal);
     }
     const version = response.headers.get("KV-Version") ?? "";
-    if (isWrite && version > this.#written) this.#written = version;
+    // After a recovery, a later write may have a lower version. A namespace that existed already
+    // has an old one.
+    const isNew = version && !(request.mayExist && response.status === 200);
+    const isLater = (isNew && this.#written === earlier) || version > this.#written;
+    if (isWrite && isLater) this.#written = version;
     return { status: response.status, headers: response.headers, bytes };
+  }
+
+  #forget(lost) {
+    if (this.#written !== lost) return;
+    this.#written = "";
+    console.warn(`a recovery of the cluster has dropped the write ${lost}`);
   }
 
   async #target(node, { method = "GET", path, query = {}, headers = {}, body }) {

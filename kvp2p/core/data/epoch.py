@@ -61,6 +61,10 @@ class Epoch(NamedTuple):
         # Only the last forks are kept, so older versions may have unknown epochs.
         return len(self.forks) < EPOCH_FORKS_MAX or version > self.forks[0]
 
+    def has_dropped(self, version: Version) -> bool:
+        """Return whether a version lies beyond the fork, in an epoch that this log has left."""
+        return version > self._last_forks().get(version_epoch(version), LAST_POSITION)
+
     def _first_forks(self) -> dict[EpochId, Version]:
         """Return for each epoch the last of its committed positions that this log has."""
         firsts = {version_epoch(fork): fork for fork in reversed(self.forks)}

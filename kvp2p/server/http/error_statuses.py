@@ -75,6 +75,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
         409, "an increment finds no whole number, or would exceed 2^53 - 1"
     ),
     "history_too_short": ErrorStatus(410, "the history of this node does not reach back that far"),
+    "version_lost": ErrorStatus(410, "a recovery has dropped the version in `KV-Min-Version`"),
     "precondition_failed": ErrorStatus(412, "a key does not meet its condition"),
     "value_too_large": ErrorStatus(413, "the value or the body is over its limit"),
     "metadata_too_large": ErrorStatus(413, "the metadata has over 1024 bytes"),

@@ -32,7 +32,6 @@ from kvp2p.core.ids import (
     VERSION_ZERO,
     NamespaceId,
     Version,
-    version_epoch,
 )
 from kvp2p.core.limits import (
     WATCH_STEP_BYTES_MAX,
@@ -217,8 +216,7 @@ def is_left_behind(txn: ReadTransaction, version: Version) -> bool:
     A greater version of an unknown epoch does not count: this node may be about to join that epoch.
     """
     epoch = txn.epoch
-    is_known = version_epoch(version) in map(version_epoch, epoch.forks)
-    return epoch.excludes(version) and (is_known or version <= txn.position)
+    return epoch.has_dropped(version) or (epoch.excludes(version) and version <= txn.position)
 
 
 def encode_position(position: Position | None, namespace: NamespaceId, prefix: bytes) -> str:

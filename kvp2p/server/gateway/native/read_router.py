@@ -5,6 +5,7 @@ Keeps true:
 * A read waits only after its token was checked. The token is checked again afterwards.
 * A linearizable read looks up its namespace and its keys only after the node has reached the
   leader's position. It uses one view, which shows a state that the log has had.
+* A version that can never arrive gets `version_lost`, and not an error that asks for a retry.
 In and out: an exchange in. Its response is returned, or set later. Raises RequestError and
 StoreError.
 Source: ReadIndex; Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4.
@@ -25,7 +26,7 @@ from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.errors import RequestError, StoreError
-from kvp2p.core.ids import Version
+from kvp2p.core.ids import Version, version_term
 from kvp2p.core.limits import WATCH_POLL_SECONDS, WRITE_DEADLINE_MS
 from kvp2p.server.gateway.current_view import READ, CurrentView
 from kvp2p.server.gateway.native import get
@@ -138,14 +139,32 @@ class ReadRouter:
         self.delayed.wait_for(exchange, read_later)
 
     async def _wait_for_version(self, version: Version) -> None:
+        if self.view.open().transaction.epoch.has_dropped(version):
+            raise _version_lost(version)
+        self.view.close()
         outcome = await self.node.await_version(version, self.min_version_wait_ms)
         # The node and this process use the same store, so a new view covers the version.
         if outcome.ending != Ending.ACKED and not self._has_version(version):
+            if await self._is_lost(version):
+                raise _version_lost(version)
             raise RequestError(
                 "not_caught_up",
                 f"this node did not reach KV-Min-Version within {self.min_version_wait_ms} ms: "
                 f"{outcome.message}",
             )
+
+    async def _is_lost(self, version: Version) -> bool:
+        """Return whether the cluster goes on without a version that a read has waited for.
+
+        An unknown epoch or term may be one that this node is about to reach. Only a node that has
+        all that its leader has can rule this out.
+        """
+        if not _is_foreign(self.view.open(), version):
+            return False
+        self.view.close()
+        outcome = await self.node.read_index(self.min_version_wait_ms)
+        self.view.close()  # a view that is open now may be older than the node's answer
+        return outcome.ending is Ending.ACKED and _is_foreign(self.view.open(), version)
 
     async def _wait_for_leader(self, exchange: Exchange) -> None:
         """Return with an open view that shows every write that had ended before this call."""
@@ -184,10 +203,28 @@ class ReadRouter:
             self.view.close()
             await self.key_waits.wait(row_key, known, seconds, done, has_title_moved)
             exchange.arrived_at = monotonic()  # the wait does not count as latency
-            if self.key_waits.is_behind(row_key, known):
+            if (
+                known
+                and self.key_waits.is_behind(row_key, known)
+                and not await self._is_lost(known)
+            ):
                 raise RequestError(
                     "not_caught_up", "this node has not received the version in If-None-Match"
                 )
+
+
+def _is_foreign(view: View, version: Version) -> bool:
+    """Return whether a version is from another branch of the log, or from a later term."""
+    is_later = version_term(version) > version_term(view.position)
+    return is_later or view.transaction.epoch.excludes(version)
+
+
+def _version_lost(version: Version) -> RequestError:
+    return RequestError(
+        "version_lost",
+        f"the version {version.hex()} will never reach this node: a restore or a forced leader has "
+        "dropped it, or it is from another cluster. Read without KV-Min-Version",
+    )
 
 
 class KeyWaits:
