@@ -21,7 +21,12 @@ from tests.system.conformance.installing import has_node
 __all__ = ["run_command"]
 
 IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
-WITH_NODE = ["test_event_readers.py", "test_javascript.py", "test_mirror_consistency.py"]
+WITH_NODE = [
+    "test_event_readers.py",
+    "test_javascript.py",
+    "test_mirror_consistency.py",
+    "test_swaps_and_recoveries.py",
+]
 collect_ignore = WITH_NODE if IS_LEFT_OUT else []
 DEADLINE_S = 180
 SETTINGS = {"audit.keys": "writes", "http.min_version_wait_ms": 300}

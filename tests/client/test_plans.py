@@ -116,3 +116,18 @@ def test_stream_ends_with_the_right_error(received: bytes, is_retried: bool) -> 
     with pytest.raises(RequestFailed) as raised:
         list(EventStream("a", None, leaves_on_lag=True).feed(received))
     assert raised.value.retryable == is_retried
+
+
+@pytest.mark.parametrize(("may_exist", "awaited"), [(False, b"1"), (True, b"2")])
+def test_read_awaits_the_last_write_even_if_a_recovery_has_lowered_the_versions(
+    *, may_exist: bool, awaited: bytes
+) -> None:
+    nodes = Nodes(["a"], 1, 0)
+    for version in (b"2", b"1"):
+        plan = nodes.write("PUT", "/", (), b"", may_exist=may_exist)
+        next(plan)
+        with pytest.raises(StopIteration):
+            plan.send(Response(200, [(b"KV-Version", version)], b"", closes=False))
+    read = next(nodes.read("/"))
+    assert isinstance(read, SendRequest)
+    assert read.headers == ((b"KV-Min-Version", awaited),)

@@ -75,10 +75,10 @@ from kvp2p.store.reads.large_values import OpenValue, read_whole_value
 from kvp2p.store.reads.listing import (
     Page,
     is_hidden,
+    is_missing_namespace,
     metadata_of,
     missing_namespace,
     page_of,
-    require_namespace,
     still_loading,
 )
 from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
@@ -201,6 +201,10 @@ class View:
         """This view as a full `ReadTransaction`. It ends with the view."""
         store = self._replica.store
         return StoreReadTransaction(store.tables(self._transaction), store.decoded)
+
+    def resolve(self, namespace: str | bytes) -> NamespaceId:
+        """Return the id of a namespace in this view, as `Replica.resolve` does."""
+        return self._replica._refresh(self._transaction).names.find(namespace)  # noqa: SLF001
 
     def stored_row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         """Return the stored row of a key, even if some of its chunks are missing.
@@ -539,16 +543,16 @@ class Replica:
         The iteration blocks until the next change, and has no end. `after` continues from the
         position of an earlier change, also one of another node. Raises RequestError `bad_position`,
         `namespace_not_found`, also when the namespace is deleted later, and ValueUnavailable.
+        If another namespace gets the title, `reset` and its keys follow.
         """
-        namespace_id = self.resolve(namespace)
         watch = Watch(
-            namespace_id,
+            self.resolve(namespace),
             _key_bytes(prefix),
             after,
             skips_existing=skip_existing,
             bytes_of=_whole_bytes,
         )
-        return follow(lambda: self.store, watch, self._given_now or self.leader_time_from_file)
+        return follow(self, namespace, watch, self._given_now or self.leader_time_from_file)
 
     # --- namespaces
 
@@ -701,21 +705,20 @@ class ReplicaChange:
 
 
 def follow(
-    store: Callable[[], LmdbStore], watch: Watch, now_s: Callable[[], float]
+    replica: Replica, name: str | bytes, watch: Watch, now_s: Callable[[], float]
 ) -> Iterator[ReplicaChange]:
     """Yield the events of a watch, and wait for more. The iteration has no end.
 
     The store is polled, so the node need not run. No transaction is open while the program handles
-    a change. So a slow program delays nothing but itself. `store` returns the open store, which is
-    another one after a fork.
+    a change. So a slow program delays nothing but itself. `name` is a title or an id.
     """
     while True:
-        store().check_in_place()
+        replica.check()
         now = now_s()
-        with store().read() as txn:
-            require_namespace(txn, watch.namespace)
+        with replica.view() as view:
+            txn, is_found = view.transaction, _follow_name(view, name, watch)
             changes: list[ReplicaChange | tuple[Event, str | None]] = []
-            for (*first, last), position in watch.read(txn, now):
+            for (*first, last), position in watch.read(txn, now) if is_found else ():
                 text = encode_position(position, watch.namespace, watch.prefix)
                 changes += [
                     *(_change(txn, event, None) for event in first),
@@ -723,9 +726,23 @@ def follow(
                 ]
         del txn
         for one in changes:  # no transaction is open while a value is fetched
-            yield one if isinstance(one, ReplicaChange) else _fetched(store(), *one)
-        if watch.progress not in {StopReason.MORE, StopReason.LOST}:
+            yield one if isinstance(one, ReplicaChange) else _fetched(replica.store, *one)
+        if not is_found or watch.progress not in {StopReason.MORE, StopReason.LOST}:
             time.sleep(WATCH_POLL_SECONDS)
+
+
+def _follow_name(view: View, name: str | bytes, watch: Watch) -> bool:
+    """Point a watch at the namespace with this name. Return False if it must wait for that."""
+    try:
+        watch.follow_title(view.resolve(name))
+    except RequestError as error:
+        if not is_missing_namespace(error):
+            return False  # an edge is still receiving it
+        is_title = isinstance(name, str) and name.lower() != watch.namespace.hex()
+        if is_title and watch.wait_for_title(view.transaction, time.monotonic()):
+            return False
+        raise
+    return True
 
 
 def _whole_bytes(row: bytes) -> int:

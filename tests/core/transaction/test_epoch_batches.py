@@ -273,3 +273,10 @@ def test_row_of_the_lost_epoch_is_hidden_while_its_successor_lacks_chunks(lost_t
     apply_all(store, SnapshotBatch(replace(part, chunks=()), part.position))
     assert shown_value(store, b"k") is None
     assert state(store).state_hash == state(kept.store).state_hash
+
+
+def test_epoch_has_dropped_only_the_versions_beyond_its_forks() -> None:
+    epoch = Epoch().forked(NEW, version(2))
+    versions = (version(2), version(3), version(3, 9, NEW))
+    assert list(map(epoch.has_dropped, versions)) == [False, True, False]
+    assert not Epoch().has_dropped(version(3, 9, NEW)), "it may still join that epoch"

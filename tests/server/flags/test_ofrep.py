@@ -23,7 +23,9 @@ from tests.server.gateway.event_streams import EventStream
 from tests.server.gateway.rig import (
     ACCOUNT,
     NAMESPACE,
+    OTHER_NAMESPACE,
     READER,
+    RESTRICTED,
     TITLE,
     WRITER,
     Reply,
@@ -125,6 +127,27 @@ async def test_stream_names_only_versions_and_ends_with_its_token(short_tmp_path
         assert await stream.summaries(1) == ["end unauthorized"]
 
 
+@pytest.mark.parametrize("token", [BROWSER, RESTRICTED])
+async def test_stream_follows_its_title_if_its_token_permits(
+    short_tmp_path: Path, token: str
+) -> None:
+    async with flags_rig(short_tmp_path) as r, await r.connect() as wire:
+        marked = StoredNamespace(OTHER_NAMESPACE, ACCOUNT, "other", 1, has_flags=True)
+        r.writer.write(Put(SYSTEM_NAMESPACE, *encode_namespace(marked)))
+        path = stream_path(await evaluate(r, token=token))
+        await wire.send(request("GET", path, token=None))
+        stream = EventStream(wire, (await wire.reply(is_head=True)).headers)
+        await stream.next()
+        r.writer.swap_titles()
+        event = await stream.next()
+        if token == RESTRICTED:
+            assert event.summary == "end namespace_not_found"
+        else:
+            with r.writer.store.read() as txn:
+                assert event.data == {"type": "refetchEvaluation", "etag": txn.position.hex()}
+        assert (await r.ask("GET", path.replace("/words/", "/other/"), token=None)).status == 404
+
+
 async def test_stream_is_silent_about_keys_outside_its_prefixes(short_tmp_path: Path) -> None:
     async with flags_rig(short_tmp_path) as r, await r.connect() as wire:
         r.writer.add_token("two", Permission.EVALUATE, prefixes=(b"a/", b"b/"))
@@ -154,7 +177,7 @@ async def test_stream_token_opens_nothing_but_its_stream(short_tmp_path: Path) -
         reply = await evaluate(r, token=READER, headers={"X-Forwarded-Prefix": "/kv"})
         path, _, token = stream_path(reply).partition("?token=")
         assert (path, hide_secrets(token)) == (
-            f"/kv/flags/{NAMESPACE.hex()}/events",
+            "/kv/flags/words/events",
             "kvf_(hidden)",
         )
         for method, target, status in (

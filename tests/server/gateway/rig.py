@@ -19,7 +19,15 @@ from typing import Any, Self
 import trio
 
 from kvp2p.core.data.entry import ChunkId, ChunkList, chunk_id, encode_chunk_list
-from kvp2p.core.data.operations import CreateNamespace, Delete, Ending, Operation, Outcome, Put
+from kvp2p.core.data.operations import (
+    CreateNamespace,
+    Delete,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    RenameNamespace,
+)
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
 from kvp2p.core.ids import (
     FIRST_EPOCH,
@@ -173,6 +181,11 @@ class Writer:
         )
         self.write(CreateNamespace(NAMESPACE, ACCOUNT, TITLE))
         self.write(CreateNamespace(OTHER_NAMESPACE, ACCOUNT, "other"))
+
+    def swap_titles(self) -> None:
+        self.write(RenameNamespace(NAMESPACE, "spare"))
+        self.write(RenameNamespace(OTHER_NAMESPACE, TITLE))
+        self.write(RenameNamespace(NAMESPACE, "other"))
 
     def revoke(self, text: str) -> None:
         self.write(Delete(SYSTEM_NAMESPACE, token_key(hash_token(text))))

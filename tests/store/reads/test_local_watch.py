@@ -11,7 +11,7 @@ import pytest
 from kvp2p import Replica
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
 from kvp2p.core.errors import RequestError
-from tests.server.gateway.rig import NAMESPACE, Writer, make_store, version_of
+from tests.server.gateway.rig import NAMESPACE, OTHER_NAMESPACE, Writer, make_store, version_of
 
 
 def test_replica_watch_blocks_until_the_next_change(tmp_path: Path) -> None:
@@ -51,3 +51,15 @@ def test_replica_watch_reads_one_large_value_at_a_time(tmp_path: Path) -> None:
         assert next(changes).value == b"a" * 100_000
         writer.put(b"b", b"replaced before it was read")
         assert [one.value for one in islice(changes, 2)] == [b"replaced before it was read", None]
+
+
+def test_replica_watch_follows_a_title_but_stays_with_an_id(tmp_path: Path) -> None:
+    with make_store(tmp_path) as store, Replica(tmp_path) as replica:
+        writer = Writer(store)
+        writer.populate()
+        by_title, by_id = replica.watch("words"), replica.watch(NAMESPACE.hex())
+        assert next(by_title).event == next(by_id).event == "ready"
+        writer.swap_titles()
+        writer.write(Put(NAMESPACE, b"old", b""), Put(OTHER_NAMESPACE, b"new", b""))
+        assert next(by_title).event == "reset"
+        assert (next(by_title).key, next(by_id).key) == ("new", "old")

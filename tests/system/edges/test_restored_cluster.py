@@ -61,7 +61,7 @@ def test_edges_follow_a_restored_cluster_only_after_their_adoption(tmp_path: Pat
         relay = cluster.add_edge("relay", {"join": [f"wss://127.0.0.1:{port}"]}, site="shop")
         till = cluster.add_edge("till", site="shop")  # it will need a tunnel through the relay
         restored = cluster.restore("r1", port)
-        cluster.admin.put("menu", "later", "only the edges will have this")
+        lost = cluster.admin.put("menu", "later", "only the edges will have this")
         restored.start()
         restored.wait_until_ready()
         with till.client() as reader, restored.client() as admin:
@@ -84,6 +84,8 @@ def test_edges_follow_a_restored_cluster_only_after_their_adoption(tmp_path: Pat
             for edge in (relay, till):
                 wait_until(partial(has_restored_data, edge))
                 assert edge.ask("GET", "/v1/menu/later").status == 404
+            for node in (restored, till):
+                assert node.ask("GET", "/v1/menu/soup", KV_Min_Version=lost).code == "version_lost"
             changes = [(one.event, one.key) for one in islice(watch, 3)]
             assert changes == [("reset", ""), ("put", "soup"), ("ready", "")]
         assert "`kvp2p edge adopt`" in relay.log()

@@ -19,7 +19,7 @@ def test_edge_beyond_the_fork_is_named_until_it_is_rewound(tmp_path: Path) -> No
         wait_until(lambda: admin.edges().summary.states["current"] == 1)
         assert [(one.upstream, one.lag_ms) for one in admin.edges().edges] == [("n1", 0)]
         make_backup(member.directory, tmp_path / "backup")
-        admin.put("menu", "lost", "only the edge will have this")
+        lost = admin.put("menu", "lost", "only the edge will have this")
         wait_until(lambda: edge.ask("GET", "/v1/menu/lost").status == 200)
         member.stop()
         shutil.rmtree(member.directory)
@@ -33,6 +33,7 @@ def test_edge_beyond_the_fork_is_named_until_it_is_rewound(tmp_path: Path) -> No
         admin.rewind_edges(admin.edges().epoch)
         edge.start()
         wait_until(lambda: edge.ask("GET", "/v1/menu/lost").status == 404)
+        assert edge.ask("GET", "/v1/menu/lost", KV_Min_Version=lost).code == "version_lost"
         wait_until(lambda: admin.edges().summary.states["current"] == 1)
         assert admin.edges().summary.beyond_fork == 0
 

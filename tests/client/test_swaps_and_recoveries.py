@@ -1,0 +1,108 @@
+"""Clients in Python and JavaScript keep running while titles are swapped, or data is restored."""
+
+import json
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvp2p import Replica
+from kvp2p.client import RequestFailed
+from kvp2p.server.supervisor.backup import make_backup
+from kvp2p.server.supervisor.restore import restore_backup
+from tests.client.rig import until_ready
+from tests.client.test_javascript import PACKAGE
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+PROGRAM = """
+import { createInterface } from "node:readline";
+const { Client } = await import(process.argv[1]);
+const kv = new Client({ url: process.argv[2], token: process.argv[3], retrySeconds: 60 });
+const mirror = await kv.mirror("menu");
+for await (const line of createInterface({ input: process.stdin })) {
+  const result = await Promise.resolve(eval(line)).catch((error) => error.code);
+  console.log(JSON.stringify(result?.text?.() ?? result ?? null));
+}
+process.exit();
+"""
+
+
+@contextmanager
+def javascript(node: Served) -> Iterator[Callable[[str], object]]:
+    """Yield a function that evaluates an expression in a program with `kv` and `mirror`."""
+    arguments = ((PACKAGE / "kvp2p.js").as_uri(), node.url, node.token)
+    command = ("node", "--input-type=module", "-e", PROGRAM, *arguments)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as run:
+
+        def evaluate(expression: str) -> object:
+            assert run.stdout is not None
+            print(expression, file=run.stdin, flush=True)
+            return json.loads(run.stdout.readline())
+
+        yield evaluate
+
+
+def rename(cluster: EdgeCluster, namespace: str, title: str) -> None:
+    path = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{namespace}"
+    assert cluster.member.ask("PUT", path, json.dumps({"title": title}).encode()).status == 200
+
+
+def test_mirrors_and_watches_at_an_edge_follow_a_swap(tmp_path: Path) -> None:
+    with edge_cluster(tmp_path) as cluster:
+        cluster.admin.put("menu", "soup", "old")
+        cluster.admin.put("secrets", "salad", "new")
+        edge = cluster.add_edge("till", is_writable=True)
+        with (
+            edge.client() as client,
+            client.mirror("menu") as mirror,
+            javascript(edge) as js,
+            Replica(edge.directory) as replica,
+        ):
+            watch, local = client.watch("menu"), replica.watch("menu")
+            assert [change.key for change in until_ready(watch)] == ["soup"]
+            assert [next(local).event for _ in range(2)] == ["put", "ready"]
+            assert js("mirror.get('soup')") == "old"
+            rename(cluster, cluster.menu, "spare")
+            wait_until(lambda: edge.ask("GET", "/v1/menu/soup").status == 421)
+            rename(cluster, cluster.secrets, "menu")
+            assert next(local).event == next(watch).event == "reset"
+            assert next(change.key for change in local if change.key) == "salad"
+            assert next(change.key for change in watch if change.key) == "salad"
+            wait_until(lambda: dict(mirror.items()) == {"salad": b"new"})
+            wait_until(lambda: js("[...mirror.snapshot().keys()]") == ["salad"])
+            client.put("menu", "bread", "fresh")
+            assert cluster.admin.get(cluster.secrets, "bread") == b"fresh"
+
+
+def test_clients_go_on_after_each_restore_of_one_backup(tmp_path: Path) -> None:
+    """The second restore drops a whole epoch, which the restored node has never heard of."""
+    with edge_cluster(tmp_path, {"http.min_version_wait_ms": 300}) as cluster:
+        member, client = cluster.member, cluster.admin
+        client.put("menu", "soup", "good")
+        make_backup(member.directory, tmp_path / "backup")
+        with client.mirror("menu") as mirror, javascript(member) as js:
+
+            def mirrored() -> tuple[object, object]:
+                return mirror["soup"], js("mirror.get('soup')")
+
+            for _ in range(2):
+                js("kv.put('menu', 'soup', 'mistake')")
+                lost = client.put("menu", "soup", "mistake")
+                wait_until(lambda: mirrored() == (b"mistake", "mistake"))
+                member.stop()
+                shutil.rmtree(member.directory)
+                restore_backup(tmp_path / "backup", member.directory, leads_alone=True)
+                member.start()
+                wait_until(lambda: member.ask("GET", "/readyz?for=writes").status == 200)
+                assert client.get("menu", "soup") == b"good"
+                assert js("kv.get('menu', 'soup')") == "good"
+                with pytest.raises(RequestFailed, match="will never reach this node"):
+                    client.find("menu", "soup", min_version=lost)
+                assert js(f"kv.get('menu', 'soup', {{minVersion: '{lost}'}})") == "version_lost"
+                wait_until(lambda: mirrored() == (b"good", "good"))
