@@ -235,9 +235,9 @@ def test_expiration_in_milliseconds_gets_a_warning(kvp2p: Run, tmp_path: Path) -
     assert "1 key will expire after the year 9999" in kvp2p("import", "settings", file).err
 
 
-def test_import_of_an_empty_file_sends_nothing(kvp2p: Run, node: Node) -> None:
+def test_import_of_an_empty_file_writes_nothing(kvp2p: Run, node: Node) -> None:
     assert kvp2p("import", "settings", "-", stdin=b"[]").status == 0
-    assert node.requests == []
+    assert not node.writes()
 
 
 def test_expiry_is_kept_by_export_and_import(kvp2p: Run, node: Node, tmp_path: Path) -> None:

@@ -16,12 +16,13 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli.commands import undo
+from kvp2p.cli.commands import import_export, keys, undo
 from kvp2p.client import RequestFailed
 from kvp2p.client.bulk_client import BulkClient
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
 from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.disks.nodes import request
 
 pytestmark = pytest.mark.slow
 
@@ -166,8 +167,9 @@ def test_undo_beyond_the_history_changes_nothing_and_names_the_archive(
         refused = run_command(*command, before, "--prefix", "k")
         assert (refused.status, refused.out) == (3, b"")
         assert f"reaches back only to {time_of(last)}" in refused.err
-        assert f"export {space} --prefix=k --at {time_of(before)} --from-archive URL" in refused.err
-        assert f"import {space} --prefix=k before.json --replace" in refused.err
+        named = kv.namespace_id(space)  # at that time, another namespace may have had the title
+        assert f"export {named} --prefix=k --at {time_of(before)} --from-archive URL" in refused.err
+        assert f"import {named} --prefix=k before.json --replace" in refused.err
     assert kv.get(space, "k") == b"wrong"
     assert run_command("undo", space, "--to", time_of(last)).status == 0
 
@@ -271,3 +273,28 @@ def test_value_that_needs_the_room_of_a_later_key_fits_the_quota(
     kv.admin("PUT", quota, {"bytes": None})
     assert "2 of 2 done, 0 refused, 0 unknown, 0 not sent" in done.err
     assert (kv.get(space, "a"), kv.get(space, "z")) == (large, b"small")
+
+
+@pytest.mark.parametrize("command", ["undo", "delete", "import"])
+def test_command_stays_with_its_namespace_when_the_title_moves(
+    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    before, first = kv.delete(space, "k"), kv.namespace_id(space)
+    kv.put(space, "k", "first")
+    account = kv.admin("GET", "/accounts")["accounts"][0]["id"]
+
+    def move_title(*_: str) -> None:
+        url = f"{kv.url}/client/v4/accounts/{account}/storage/kv/namespaces/{first}"
+        body = json.dumps({"title": f"former {space}"}).encode()
+        assert request("PUT", url, os.environ["KVP2P_TOKEN"], body).status == 200
+        kv.create_namespace(space)
+        kv.put(space, "k", "second")
+
+    module, options = {
+        "undo": (undo, ("--to", before)),
+        "delete": (keys, ("--prefix", "k")),
+        "import": (import_export, ("-", "--replace")),
+    }[command]
+    monkeypatch.setattr(module, "confirm", move_title)
+    assert run_command(command, space, *options, stdin=as_file()).status == 0
+    assert (kv.get(first, "k"), kv.get(space, "k")) == (None, b"second")

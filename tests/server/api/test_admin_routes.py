@@ -361,7 +361,7 @@ async def test_invalid_token_is_rejected_and_nothing_is_written(short_tmp_path: 
             assert (answer.status_code, answer.json()["error"]["code"]) == (400, "bad_request"), (
                 body
             )
-        assert served.node.writes == []
+        assert not any(write.operations for write in served.node.writes)
 
 
 async def test_token_with_an_unknown_namespace_or_a_long_body_is_rejected(

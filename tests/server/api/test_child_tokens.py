@@ -9,10 +9,17 @@ import httpx
 import pytest
 from starlette.requests import Request
 
-from kvp2p.core.data.operations import Acknowledge, Delete, Put, refused
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    CreateNamespace,
+    Delete,
+    Put,
+    RenameNamespace,
+    refused,
+)
 from kvp2p.core.data.system_rows import Ancestor, Token, encode_token, hash_token, token_key
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import TOKEN_ADDRESSES_MAX, TOKEN_ANCESTORS_MAX
 from kvp2p.server.api.cloudflare.tokens import ACCOUNT_RESOURCE, ADMIN_GROUP
 from kvp2p.server.api.json_responses import read_object
@@ -241,3 +248,20 @@ async def test_token_that_is_revoked_while_the_body_arrives_commands_nothing(
         path, body = f"/admin/v1/leader/{command}", {"node_id": "2" * 32}
         assert (await served.client.post(path, json=body, headers=by(stolen))).status_code == 401
         assert served.node.admin_commands == []
+
+
+async def test_new_token_gets_the_namespace_that_has_the_title_at_the_leader(
+    short_tmp_path: Path,
+) -> None:
+    async with serving_api(short_tmp_path) as served:
+        old, new = NamespaceId(b"1" * 16), NamespaceId(b"2" * 16)
+        served.node.apply((CreateNamespace(old, served.identity.account, "live"),))
+
+        def catch_up(write: SubmitWrite) -> LocalOutcome:
+            served.node.apply((RenameNamespace(old, "former"),))
+            served.node.apply((CreateNamespace(new, served.identity.account, "live"),))
+            return LocalOutcome(write.request, served.node.apply(write.operations))
+
+        served.node.script = catch_up
+        fields = {"name": "reader", "permissions": ["read"], "namespaces": ["live"]}
+        assert (await served.client.post(TOKENS, json=fields)).json()["namespaces"] == [new.hex()]

@@ -103,7 +103,7 @@ async def test_small_value_is_sent_with_its_write(short_tmp_path: Path) -> None:
         value = os.urandom(INLINE_VALUE_BYTES_MAX)
         for message in (request("PUT", "/v1/words/k", value), chunked_put(value, 1_000)):
             assert (await wire.ask(message)).status == 200
-            assert submitted(r)[-1] == Put(NAMESPACE, b"k", value)
+            assert submitted(r)[-1] == Put(NAMESPACE, b"k", value, by_title="words")
         assert not r.node.staged
 
 

@@ -48,7 +48,9 @@ async def test_put_returns_its_version_and_can_be_read_at_once(short_tmp_path: P
         assert reply.json == {"version": version}
         assert (reply.headers["etag"], reply.headers["kv-version"]) == (f'"{version}"', version)
         assert "kv-visible" not in reply.headers
-        assert r.node.submitted[-1].operations == (Put(NAMESPACE, b"a/b", b"\x00value"),)
+        assert r.node.submitted[-1].operations == (
+            Put(NAMESPACE, b"a/b", b"\x00value", by_title="words"),
+        )
         got = await wire.ask(request("GET", "/v1/words/a/b"))
         assert (got.body, got.headers["kv-version"]) == (b"\x00value", version)
 
@@ -394,8 +396,9 @@ async def test_pipelined_writes_run_together_and_are_answered_in_order(
         assert (await wire.reply()).status == 204
         assert (await wire.reply()).code == "bad_key"
         puts, deletes = [one.operations for one in r.node.submitted]
-        assert puts == tuple(Put(NAMESPACE, b"k%d" % n, b"%d" % n) for n in range(5))
-        assert deletes == (Delete(NAMESPACE, b"k0"),)
+        assert puts[0] == Put(NAMESPACE, b"k0", b"0", by_title="words")
+        assert puts[1:] == tuple(Put(NAMESPACE, b"k%d" % n, b"%d" % n) for n in range(1, 5))
+        assert deletes == (Delete(NAMESPACE, b"k0", by_title="words"),)
 
 
 async def test_second_write_in_another_packet_does_not_wait_for_the_first(
@@ -464,8 +467,8 @@ async def test_long_pipeline_of_writes_gets_all_responses(short_tmp_path: Path) 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(send)
             assert {(await wire.reply()).status for _ in range(count)} == {200}
-        puts = [put for one in r.node.submitted for put in one.operations]
-        assert puts == [Put(NAMESPACE, b"k%d" % n, b"v" * 1000) for n in range(count)]
+        puts = [put[:3] for write in r.node.submitted for put in write.operations]
+        assert puts == [(NAMESPACE, b"k%d" % n, b"v" * 1000) for n in range(count)]
 
 
 async def test_outcome_for_a_client_that_left_is_dropped(short_tmp_path: Path) -> None:

@@ -162,7 +162,7 @@ def test_edge_follows_changes_of_its_namespaces_and_returns_from_a_backup(
     make_backup(edge.directory, tmp_path / "backup")
     cluster.admin.put("secrets", "key", "now shared")
     with edge.client() as client:
-        watch = client.watch("menu", skip_existing=True)
+        watch = client.watch(cluster.menu, skip_existing=True)
         assert next(watch).event == "ready"
         cluster.admin.change_edge("changing", namespaces=["secrets"])
         with pytest.raises(RequestFailed, match="does not hold"):
