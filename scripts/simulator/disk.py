@@ -58,6 +58,7 @@ class Disk:
         self.on_next_sync: Callable[[], None] | None = None
         self.on_stall: Callable[[], None] | None = None
         self.stall_ns = 0  # extra time of the next sync, set by a fault
+        self.stalled_until_ns = 0
         self.syncs = 0
         # On a full disk, only batches that may use the reserve succeed.
         self.is_full = False
@@ -86,6 +87,7 @@ class Disk:
         # One sync in 50 takes five times as long.
         slow = 5.0 if self.random.random() < 0.02 else 1.0
         latency_ns = self.sync_ms * slow * (0.5 + self.random.random()) * MS + self.stall_ns
+        self.stalled_until_ns = self.schedule.now_ns + self.stall_ns
         if self.stall_ns and self.on_stall is not None:
             self.on_stall()
         self.stall_ns = 0

@@ -20,6 +20,8 @@ from kvp2p.core.limits import WRITE_DEADLINE_MS
 
 ABSENT_CONTENT = ""  # the content of a tombstone or an expired value
 NAMESPACES = "namespaces"  # in place of a namespace's id: the list of all namespaces
+PAUSE_MS_MAX = 6_000  # writes go on within this time [C20]
+NOTICE_MS_MAX = 3_000  # `status` knows a problem that has lasted for this time [C21]
 
 
 def content_of(value: bytes, metadata: bytes | None) -> str:
@@ -250,6 +252,45 @@ class FaultEffect:
 
 
 @dataclass(frozen=True, slots=True)
+class Health:
+    """How the nodes really are, as the program that injects the faults knows it.
+
+    voters      one set of names, or several during a change. Empty if the log has branches
+    down        nodes that cannot ack: stopped, paused, or with a full, stalled or lost disk
+    troubled    nodes with another fault, which may or may not keep them from acking
+    behind      nodes that lack a committed entry, or a chunk of any entry
+    far_behind  nodes that have lacked one for seconds
+    cut_links   pairs of nodes without an open link
+    poor_links  pairs whose link is open, but delays or loses messages
+    """
+
+    at_ns: int
+    voters: tuple[tuple[str, ...], ...]
+    down: tuple[str, ...] = ()
+    troubled: tuple[str, ...] = ()
+    behind: tuple[str, ...] = ()
+    far_behind: tuple[str, ...] = ()
+    cut_links: tuple[tuple[str, str], ...] = ()
+    poor_links: tuple[tuple[str, str], ...] = ()
+    pause_ms_max: int = PAUSE_MS_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class StatusShown:
+    """An operator ran `kvp2p status`, which listed `nodes`. With `is_well`, it exited with 0.
+
+    It promised that writes go on if any `survives` of the `voters` are lost.
+    """
+
+    at_ns: int
+    nodes: tuple[str, ...]
+    is_well: bool
+    voters: tuple[str, ...] = ()
+    survives: int = 0
+    notice_ms_max: int = NOTICE_MS_MAX
+
+
+@dataclass(frozen=True, slots=True)
 class Expected:
     """What must have happened in a run. Otherwise the run has tested too little.
 
@@ -414,6 +455,8 @@ Record = (
     | Issued
     | Alarm
     | FaultEffect
+    | Health
+    | StatusShown
     | Expected
     | Forked
     | Reunited

@@ -460,6 +460,14 @@ class Network:
         """Return whether any direction is cut now."""
         return bool(self._cuts)
 
+    def is_disturbed(self, pair: Pair) -> bool:
+        """Return whether a fault holds back, delays or loses messages of a link, except chunks."""
+        return bool(self.drop_chance or self.datagrams) or any(
+            direction in self._cuts or self._slow_ms.get((direction, lane))
+            for direction in (pair, pair[::-1])
+            for lane in (Lane.CONTROL, Lane.DATA)
+        )
+
     @contextmanager
     def cut_during(self, directions: list[Direction]) -> Iterator[None]:
         """Cut these directions while a `with` block runs."""

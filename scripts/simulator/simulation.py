@@ -29,6 +29,7 @@ from scripts.simulator.faults.nemesis import Nemesis, Strike
 from scripts.simulator.feature import Stage
 from scripts.simulator.history import Expected, Record
 from scripts.simulator.host import Host, MachineFailed
+from scripts.simulator.monitor import Monitor
 from scripts.simulator.run_plan import RunPlan, draw_plan
 from scripts.simulator.seeds import Seeds
 from scripts.simulator.virtual_time import SECOND, EndlessRun
@@ -131,6 +132,7 @@ class Simulation:
             if name in self.plan.features:
                 self.features[name] = feature_type(stage, seeds.child(name))
         self._administrator = Administrator(self.cluster, seeds.random("administrator"))
+        self._monitor = Monitor(self.cluster)
         self._reunited_ns: int | None = None
         self._safety_began_ns = 0
         self._safety_ended_ns: int | None = None
@@ -191,6 +193,7 @@ class Simulation:
         cluster.note(f"safety phase: {', '.join(sorted(self.plan.names))}")
         self._safety_began_ns = cluster.schedule.now_ns
         self._administrator.start()
+        self._monitor.start()
         self.workload.start()
         self.watchers.start()
         self.nemesis.start()
@@ -223,6 +226,7 @@ class Simulation:
         cluster = self.cluster
         cluster.note("liveness phase: all faults have ended")
         self._safety_ended_ns = cluster.schedule.now_ns
+        self._monitor.stop()
         self.workload.stop()
         self.watchers.slow_down()
         self.nemesis.stop()

@@ -12,6 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from scripts.simulator.checkers.availability import (
+    check_status_promises_only_safe_losses,
+    check_status_reports_failing_writes,
+    check_writes_go_on,
+)
 from scripts.simulator.checkers.bounds import check_bounds_hold
 from scripts.simulator.checkers.branches import (
     check_final_branch_is_serializable,
@@ -88,6 +93,9 @@ CHECKERS: tuple[Checker, ...] = (
     check_watchers_end_with_the_stored_keys,
     check_watched_expiries_are_on_time,
     check_atomic_writes_are_one_group,
+    check_status_promises_only_safe_losses,
+    check_status_reports_failing_writes,
+    check_writes_go_on,
     check_bounds_hold,
     check_positions_issued_once,
     check_stamps_grow,

@@ -58,6 +58,7 @@ from scripts.simulator.faults.scenarios.purge_scenarios import (
 from scripts.simulator.faults.scenarios.relay_scenarios import members_behind_relays
 from scripts.simulator.faults.scenarios.scenario import play
 from scripts.simulator.faults.scenarios.write_scenarios import crash_during_bulk_write, late_entries
+from scripts.simulator.faults.voter_faults import change_voters, thin_links
 
 # Most runs combine several of these faults.
 FAULTS: Final[dict[str, FaultKind]] = {
@@ -77,6 +78,8 @@ FAULTS: Final[dict[str, FaultKind]] = {
         FaultKind(flap),
         FaultKind(swizzle),
         FaultKind(slow),
+        FaultKind(thin_links, every_s=14.0),
+        FaultKind(change_voters, every_s=16.0, chance=0.8, nodes_min=3),
         FaultKind(reset, every_s=3.0),
         FaultKind(drop, every_s=4.0),
         FaultKind(datagrams, every_s=10.0, chance=0.2),

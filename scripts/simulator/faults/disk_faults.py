@@ -34,6 +34,7 @@ def may_be_unmarked(nemesis: Nemesis) -> bool:
     return (
         plan.voters == 1
         and not nemesis.fired.keys() & BEGIN_AN_EPOCH
+        and "change_voters" not in nemesis.fired
         and nemesis.cluster.has_one_epoch()
         and settings.purge_after_ms >= UNMARKED_PURGE_AFTER_MS
         and settings.log_age_ms >= defaults.log_age_ms

@@ -28,7 +28,8 @@ CHUNKED_SHARE: Final = 0.25
 # A real node takes a hundred times as much processor time as a simulated one. So no run has more
 # nodes than a scenario needs.
 NODES_MAX: Final = scenario_plan.NODES
-MESSAGE_FAULTS: Final = ("drop", "datagrams")  # left out: TCP does not lose single messages
+# left out: TCP does not lose or delay single messages
+MESSAGE_FAULTS: Final = ("drop", "datagrams", "thin_links")
 # How many events the inbox of a driver can hold. Each run uses one of these numbers. With a small
 # inbox, senders often have to wait.
 INBOXES: Final = (
