@@ -203,6 +203,8 @@ class NodeStatus(Struct, kw_only=True):
     voters: list[str] = []
     next_voters: list[str] | None = None  # only while the voters change
     spare_voters: int = 0  # how many more may fail; below 0, there is no majority
+    late_voters: list[str] = []  # only at the leader: they would not ack a put now
+    needs_all_voters: bool = False  # by default, a write waits for all voters
     restored: bool = False  # a voter whose directory was restored or copied: it cannot vote
     # Whether the node serves requests
     takes_writes: bool = False

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 from kvp2p.core.data.entry import is_tombstone, row_chunks, row_version
@@ -32,6 +32,7 @@ from kvp2p.core.ids import (
     DiskId,
     EpochId,
     Version,
+    is_same_term,
     version_term,
     with_stamp,
 )
@@ -210,7 +211,11 @@ class CommitLedger:
         log.positions.update(new)
         log.last = position
         # A later entry with other voters may have committed this one.
-        lasts = (position, *(entry.position for entry in txn.tail.entries))
+        # It is in this tail, or else among those that the same leader has written since.
+        lasts = chain(
+            (position, *(entry.position for entry in txn.tail.entries)),
+            (at for at in self._positions if at > position and is_same_term(at, position)),
+        )
         if not any(self._has_majority(self._positions[last], new[-1]) for last in lasts):
             yield Problem("I5", f"applied {position.hex()} before a majority had it on disk")
 

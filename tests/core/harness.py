@@ -233,6 +233,7 @@ def digest_of(
     defaults: dict[str, Any] = {
         "position": at,
         "last": at,
+        "ackable": at,
         "state_hash": state_hash.to_bytes(16, "big"),
         "term": max(version_term(at), bool(leader) + 0),
         "leader": node_id(leader) if leader else None,

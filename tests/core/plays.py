@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.messages import Append, Vote
+from kvp2p.core.data.messages import Append, ChunkPart, Vote
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
 from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, Version
@@ -122,3 +122,18 @@ def fill_disk(node: Node) -> None:
     node.is_disk_full = True
     node.stage(1, b"a chunk that does not fit")
     node.cluster.settle()
+
+
+def write_without_chunks_at(leader: Node, *nodes: Node) -> None:
+    """Commit a large value. These nodes get its row, and no chunk is delivered from then on."""
+    cluster = leader.cluster
+    for node in nodes:
+        node.pause()
+    request = leader.write_large(b"large", bytes(range(250)))
+    cluster.settle()
+    assert ending_of(leader, request) is Ending.ACKED
+    cluster.lost = (ChunkPart,)
+    for node in nodes:
+        node.go_on()
+    cluster.pass_ms(2_000)
+    assert all(node.machine.shared.pending.since for node in nodes)

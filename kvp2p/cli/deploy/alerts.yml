@@ -33,7 +33,8 @@ groups:
         annotations:
           summary: "Writes to {{ $labels.job }} stop if one more voter is lost"
           description: >-
-            `kvp2p status` names the missing voter. Start it. If its machine is lost, add a
+            `kvp2p status` names the voter that is missing or cannot acknowledge writes. Start it,
+            or check its link and its disk. If its machine is lost, add a
             new node, and remove the lost one with `kvp2p member remove NODE`. Do not restart
             other nodes meanwhile.
 

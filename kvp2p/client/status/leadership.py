@@ -10,19 +10,29 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
 from typing import Final
 
-from kvp2p.client.admin_documents import MemberReport
-from kvp2p.client.status.members import Answer
+from kvp2p.client.admin_documents import MemberReport, NodeStatus
+from kvp2p.client.status.members import Answer, unlinked_pairs
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.ids import Version, version_stamp
+from kvp2p.core.limits import VOTERS_MAX
 
 _SET_JOIN: Final = "set `join` in the kvp2p.toml of the other nodes"
 
 
 def are_writes_possible(answered: Sequence[Answer]) -> bool:
-    """Return whether any node takes writes, and the voters have room for them."""
-    return any(one.status.takes_writes and one.status.has_room for one in answered)
+    """Return whether any node takes writes, and the voters have room for them.
+
+    A follower only passes writes on. It does not count if its leader says that it takes none.
+    """
+    statuses = [answer.status for answer in answered]
+    refusing = {status.node_id for status in statuses if status.leader and not status.takes_writes}
+    return any(
+        status.takes_writes and status.has_room and status.leader_node_id not in refusing
+        for status in statuses
+    )
 
 
 def has_moved(answered: Sequence[Answer]) -> bool:
@@ -44,13 +54,7 @@ def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) ->
     # A leader that takes writes knows best.
     best = max(main.answered, key=_knowledge_of_leader, default=None)
     if best is not None and best.status.takes_writes:
-        status = best.status
-        voters = [names.get(node, node[:8]) for node in status.voters]
-        leader = names.get(status.leader_node_id or "", "an unknown node")
-        linked = {member.node_id for member in status.members if member.linked}
-        missing = [names.get(node, node[:8]) for node in status.voters if node not in linked]
-        able = len(names) - sum(member.no_vote for member in status.members)
-        yield _what_writes_survive(leader, voters, missing, status.spare_voters, able, len(names))
+        yield _what_writes_survive(best.status, main.answered, names)
     elif main.answered and not main.has_leader:
         yield from _why_no_node_leads(main.answered, names)
     refusals: defaultdict[str, list[str]] = defaultdict(list)
@@ -118,18 +122,53 @@ def _why_no_node_leads(members: Sequence[Answer], names: Mapping[str, str]) -> I
         )
 
 
-def _what_writes_survive(
-    leader: str, voters: Sequence[str], missing: Sequence[str], spare: int, able: int, members: int
+def _losses_survived(leader: NodeStatus, answered: Sequence[Answer]) -> int:
+    """Return how many voters may be lost. One of the others must then reach a majority."""
+    missing = unlinked_pairs(answered)
+    voters = leader.next_voters or leader.voters
+    able = set(voters[:VOTERS_MAX]) - set(leader.late_voters)
+    for losses in range(1, leader.spare_voters + 1):
+        for lost in combinations(able, losses):
+            left = able.difference(lost)
+            reached = (sum({node, peer} not in missing for peer in left) for node in left)
+            if 2 * max(reached, default=0) <= len(voters):
+                return losses - 1
+    return leader.spare_voters
+
+
+def _what_a_loss_does(
+    status: NodeStatus, answered: Sequence[Answer], names: Mapping[str, str]
 ) -> str:
-    """`able` is the number of members that may vote."""
-    if len(voters) > 1:
-        begin = f"{leader} leads. The voters are {listed(voters)}: "
-        if spare > 0:
-            which = "any one of them is" if spare == 1 else f"any {spare} of them are"
-            return f"{begin}writes go on if {which} lost."
-        problem = "one of them has a new disk or another epoch"
-        problem = f"the leader has no link to {listed(missing)}" if missing else problem
-        return f"{begin}{problem}, and writes stop if another one is lost."
+    """`status` is that of the leader, if it answers and takes writes. Only the leader gets acks."""
+    if status.needs_all_voters:
+        return "each write waits for all of them, so writes stop if one is lost"
+    if not status.leader:
+        return "the leader does not confirm that writes would survive a loss"
+    if (losses := _losses_survived(status, answered)) > 0:
+        which = "any one of them is" if losses == 1 else f"any {losses} of them are"
+        return f"writes go on if {which} lost"
+    if status.spare_voters > 0:
+        return "some lack links to each other, and writes may stop if one is lost"
+    linked = {member.node_id for member in status.members if member.linked}
+    if missing := [names.get(node, node[:8]) for node in status.voters if node not in linked]:
+        problem = f"the leader has no link to {listed(missing)}"
+    elif late := [names.get(node, node[:8]) for node in status.late_voters]:
+        problem = f"{listed(late)} cannot acknowledge writes now"
+    else:
+        return "writes may stop if one of them is lost"
+    return f"{problem}, and writes stop if another one is lost"
+
+
+def _what_writes_survive(
+    status: NodeStatus, answered: Sequence[Answer], names: Mapping[str, str]
+) -> str:
+    leader = names.get(status.leader_node_id or "", "an unknown node")
+    if len(status.voters) > 1:
+        voters = listed(names.get(node, node[:8]) for node in status.voters)
+        loss = _what_a_loss_does(status, answered, names)
+        return f"{leader} leads. The voters are {voters}: {loss}."
+    members = len(names)
+    able = members - sum(member.no_vote for member in status.members)
     if able > 2:
         return f"{leader} leads, and is the only voter: writes stop if it is lost."
     third = "a third node" if able == 2 else "three nodes"

@@ -162,6 +162,7 @@ class Digest:
     relays        the nodes between the sender and a leader that takes writes, the nearest first;
                   None if it has no route to such a leader
     lag_ms        for how long it has been behind the leader
+    ackable       the position that it would ack as a voter; VERSION_ZERO if its disk is full
     """
 
     epoch: Epoch = Epoch()
@@ -180,6 +181,7 @@ class Digest:
     has_room: bool = True
     relays: tuple[NodeId, ...] | None = None
     lag_ms: int = 0
+    ackable: Version = VERSION_ZERO
 
     @property
     def relay(self) -> NodeId | None:

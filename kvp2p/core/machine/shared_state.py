@@ -290,6 +290,13 @@ class SharedState:
         """Return the position up to which readers of this node see all writes [I3]."""
         return self.pending.visible(self.position)
 
+    @property
+    def ackable(self) -> Version:
+        """Return the position up to which this disk has the log with all chunks [I3, I6]."""
+        if not self.is_covered:
+            return VERSION_ZERO
+        return self.visible if self.pending.since else self.store.tail.last
+
     # --- time
 
     def clock_ms(self) -> int:

@@ -120,8 +120,8 @@ METRIC_HELP: Final = {
     "kvp2p_node_term": "Number of the leader's term. It rises with each election.",
     "kvp2p_node_voters": "Nodes that elect the leader and acknowledge its writes.",
     "kvp2p_node_spare_voters": (
-        "How many more voters may fail before writes stop, as this node sees it. Below 0, it"
-        " reaches no majority."
+        "How many more voters may fail before the others are no majority, as this node sees it."
+        " Below 0, it reaches no majority."
     ),
     "kvp2p_node_terms_led_total": "How often this node has begun to lead since its start.",
     "kvp2p_node_lag_seconds": (

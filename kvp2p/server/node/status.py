@@ -155,15 +155,35 @@ def write_refusal(machine: ReplicaMachine) -> str:
     if shared.exclusion:
         return shared.exclusion
     if machine.takes_writes:
-        needs_all = shared.cluster_settings.acknowledge is Acknowledge.ALL
         # Only voters are expected to have links to all voters. The leader checks each write.
         is_lacking = shared.lacks_voter() and shared.is_voter and shared.relay is None
-        return _NEEDS_ALL if needs_all and is_lacking else ""
+        return _NEEDS_ALL if _needs_all(shared) and is_lacking else _stall(machine)
     if shared.is_stopping:
         return "this node is stopping"
     return machine.forwarder.why_no_leader() or (
         "there is no leader at this moment. Writes wait until a node leads"
     )
+
+
+def _needs_all(shared: SharedState) -> bool:
+    return shared.cluster_settings.acknowledge is Acknowledge.ALL
+
+
+def _stall(machine: ReplicaMachine) -> str:
+    """Return why this node leads, but acknowledges no writes, or ""."""
+    shared, leader = machine.shared, machine.election.leader
+    if leader is None:
+        return ""
+    replication = leader.replication
+    lacks_acks = _needs_all(shared) and len(replication.keeping_up()) < len(shared.other_voters)
+    if not (replication.is_stalled or lacks_acks):
+        return ""
+    if lacks_acks or replication.commit < replication.overdue:
+        return (
+            "too few voters have stored the last writes. Check the links and disks of "
+            + machine.members.names_of(late_voters(machine) or shared.voters.nodes())
+        )
+    return "the leader's disk has not stored the last writes. Check this disk"
 
 
 def has_room(machine: ReplicaMachine) -> bool:
@@ -181,13 +201,26 @@ def put_refusal(machine: ReplicaMachine) -> str:
     return write_refusal(machine) or ("" if has_room(machine) else _NO_ROOM)
 
 
-def spare_voters(shared: SharedState) -> int:
-    """Return how many more voters may fail before writes stop.
+def late_voters(machine: ReplicaMachine) -> set[NodeId]:
+    """Return the voters that would not ack a put now. Only the leader knows them."""
+    leader = machine.election.leader
+    if leader is None:
+        return set()
+    late = machine.shared.voters.voter_ids() - leader.replication.able_voters()
+    return {voter_id.node for voter_id in late}
+
+
+def spare_voters(machine: ReplicaMachine) -> int:
+    """Return how many more voters may fail before the others are no majority.
 
     A voter counts only if this node has a link to it, and if it still has its disk. A number
-    below 0 means that there is no majority.
+    below 0 means that there is no majority. At the leader, a late voter is no spare one.
     """
-    return shared.voters.spare(shared.connected_voter_ids())
+    shared, leader = machine.shared, machine.election.leader
+    spare = shared.voters.spare(shared.connected_voter_ids())
+    if leader is None or spare < 0:
+        return spare
+    return max(0, shared.voters.spare(leader.replication.able_voters()))
 
 
 def other_epochs(machine: ReplicaMachine) -> list[OtherEpoch]:
@@ -318,7 +351,9 @@ def status_document(
         repaired_rows=machine.repair.replaced_rows,
         voters=sorted(node.hex() for node in shared.voters.nodes()),
         next_voters=sorted(one.node.hex() for one in sets[1]) if len(sets) > 1 else None,
-        spare_voters=spare_voters(shared),
+        spare_voters=spare_voters(machine),
+        late_voters=sorted(node.hex() for node in late_voters(machine)),
+        needs_all_voters=_needs_all(shared),
         purge=PurgeStatus(
             gc_horizon=store.gc_horizon.hex(),
             gc_horizon_ms=version_ms(store.gc_horizon),

@@ -220,6 +220,7 @@ class MessageGenerator(ValueGenerator):
                 None, (), (), (self.node(),), (shared.me.node,), (peer,) * RELAYS_MAX
             ),
             lag_ms=self.one_of(0, 0, 3_000, WALL_MS_MAX),
+            ackable=self.one_of(position, position, VERSION_ZERO, self.version()),
         )
 
     def _question(self) -> Question:

@@ -23,6 +23,10 @@ _FAILURES: Final = ("no_leader", "unavailable", "deadline_passed", "overloaded",
 _ANSWER_NS: Final = SECOND  # a younger write may simply be on its way
 
 
+def _is_judged(write: Ended) -> bool:
+    return write.ending == "refused" and write.code not in _FAILURES
+
+
 class _Writes:
     """The small writes with a full deadline that clients have tried since the last ack."""
 
@@ -37,9 +41,8 @@ class _Writes:
                 self._tried[record.write] = record
         elif isinstance(record, Ended) and record.ending == "acked":
             self._acked_ns, self._tried = record.at_ns, {}
-        elif isinstance(record, Ended) and record.ending == "refused":
-            if record.code not in _FAILURES:
-                self._tried.pop(record.write, None)
+        elif isinstance(record, Ended) and _is_judged(record):
+            self._tried.pop(record.write, None)
 
     def keep_failing(self, nodes: Sequence[str], since_ns: int, now_ns: int) -> bool:
         """Return whether no write was acknowledged in a span of time, although clients have tried

@@ -26,6 +26,7 @@ from scripts.simulator.planted_bugs import (
     purge_bugs,
     reader_bugs,
     repair_bugs,
+    voter_bugs,
     watch_bugs,
 )
 from scripts.simulator.planted_bugs.store_rules import host_with_rules
@@ -44,6 +45,8 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "two votes in one term": election_bugs.VotesTwice,
     "restored disk votes twice": election_bugs.RestoredDiskVotes,
     "deposed leader goes on": election_bugs.DeposedLeaderGoesOn,
+    "voter added before it can ack": voter_bugs.VoterAddedTooEarly,
+    "late voter counts as a spare one": voter_bugs.NothingIsOverdue,
     # disks
     "acknowledge before persist": disk_bugs.AcknowledgeBeforePersist,
     "position stored before its rows": disk_bugs.PositionBeforeRows,

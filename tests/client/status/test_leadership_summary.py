@@ -27,12 +27,7 @@ NO_WRITES = {"takes_writes": False, "leader": False}
             0,
             "the leader has no link to d and e, and writes stop if another one is lost.",
         ),
-        (
-            "abc",
-            "abc",
-            0,
-            "a new disk or another epoch, and writes stop if another one is lost.",
-        ),
+        ("ab", "ab", 0, "writes may stop if one of them is lost."),
     ],
 )
 def test_status_says_how_many_losses_writes_survive(
@@ -42,6 +37,11 @@ def test_status_says_how_many_losses_writes_survive(
     (line,) = describe_leadership(answered(nodes, voters=voters, spare=spare), names)
     assert line.startswith("a leads")
     assert line.endswith(told)
+
+
+def test_status_promises_nothing_if_the_leader_does_not_answer() -> None:
+    (line,) = describe_leadership(answered("bc", voters="abc", spare=1), {})
+    assert line.endswith("the leader does not confirm that writes would survive a loss.")
 
 
 def test_status_names_missing_voters_and_the_last_resort() -> None:

@@ -278,6 +278,7 @@ digests = st.builds(
     clock_ms=st.integers(0, WALL_MS_MAX),
     relays=st.none() | st.lists(nodes, max_size=3).map(tuple),
     lag_ms=u32,
+    ackable=positions,
 )
 members = st.builds(Member, nodes, u63, texts, texts, texts)
 

@@ -149,6 +149,7 @@ MESH_MESSAGES: list[Message] = [
         9,
         relays=(NODE,),
         lag_ms=10,
+        ackable=at(1),
     ),
     Pull(at(1), 2),
     PullEnd(at(1), PullResult.FORKED),

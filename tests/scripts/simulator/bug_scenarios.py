@@ -7,13 +7,15 @@ no scenario breaks a promise.
 from collections.abc import Callable
 from random import Random
 
-from kvp2p.core.data.messages import Ack, Append, Heartbeat, Message, RequestVote
+from kvp2p.core.data.messages import Ack, Append, Heartbeat, Lane, Message, RequestVote
 from kvp2p.core.data.operations import Condition, Ending, Put, RenameNamespace
+from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_term
 from kvp2p.core.machine.events import Effect, Send
 from kvp2p.core.machine.settings import ReplicaSettings
 from scripts.simulator.faults.scenarios.damage_scenarios import FRAGILE_KEYS, damage_rows
 from scripts.simulator.host import Host
+from scripts.simulator.monitor import Monitor
 from scripts.simulator.virtual_time import SECOND
 from tests.scripts.simulator.simulated_cluster import NAMESPACE, SimulatedCluster
 
@@ -85,6 +87,33 @@ def _election(candidate: Host, voter: Host) -> Rule:
 
 def _leads(host: Host) -> bool:
     return host.machine is not None and host.machine.shared.leads
+
+
+def _want_three_voters(sim: SimulatedCluster, thin_links: int) -> SimulatedCluster:
+    """Write a large value that some followers get very slowly. Then ask for three voters."""
+    cluster, leader, monitor = sim.cluster, sim.cluster.running_leader(), Monitor(sim.cluster)
+    assert leader is not None
+    victims = [host for host in cluster.hosts if host is not leader][:thin_links]
+    directions = [(host.node, victim.node) for host in cluster.hosts for victim in victims]
+    cluster.network.slow(directions, 2_000.0, [Lane.CHUNKS])
+    monitor.start()
+    sim.write(leader, Put(NAMESPACE, b"large", Random(1).randbytes(20_000), is_chunked=True))
+    sim.run(1)
+    sim.write(leader, Put(SYSTEM_NAMESPACE, SETTINGS_KEY, encode_settings(ClusterSettings(3))))
+    sim.run(10)
+    monitor.stop()
+    cluster.network.slow(directions, 0.0)
+    return sim
+
+
+def voters_grow_over_thin_links(host_type: type[Host]) -> SimulatedCluster:
+    """One voter becomes three, while the new ones still fetch a large value."""
+    return _want_three_voters(SimulatedCluster(host_type=host_type), thin_links=2)
+
+
+def voter_has_a_thin_link(host_type: type[Host]) -> SimulatedCluster:
+    """One of three voters still fetches a large value."""
+    return _want_three_voters(SimulatedCluster(voters=3, host_type=host_type), thin_links=1)
 
 
 def _commit_with_b(host_type: type[Host]) -> ThreeVoters:

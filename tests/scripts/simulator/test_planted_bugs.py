@@ -98,6 +98,16 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
         AMONG_OTHERS,
     ),
     "deposed leader goes on": (scenarios.deposed_leader_returns, "check_convergence", ALONE),
+    "voter added before it can ack": (
+        scenarios.voters_grow_over_thin_links,
+        "check_writes_go_on",
+        AMONG_OTHERS,
+    ),
+    "late voter counts as a spare one": (
+        scenarios.voter_has_a_thin_link,
+        "check_status_promises_only_safe_losses",
+        ALONE,
+    ),
     "restart loses tombstones": (
         scenarios.node_restarts_after_a_delete,
         "check_no_alarm",  # the node notices the loss, and repairs it

@@ -10,20 +10,14 @@ Source: leadership transfer, Ongaro, *Consensus: Bridging Theory and Practice* (
 
 from __future__ import annotations
 
-from typing import Final
-
 from kvp2p.core.data import system_rows
 from kvp2p.core.ids import NodeId
 from kvp2p.core.machine.election.voter_changes import VoterChanges
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.replication.leader_appends import Replication
 from kvp2p.core.machine.replication.log import Log
-from kvp2p.core.machine.shared_state import MS, SharedState, Timer
+from kvp2p.core.machine.shared_state import SharedState, Timer
 from kvp2p.core.machine.writes.write_queue import WriteQueue
-
-# A leader hands over by itself at most once in this time. Otherwise the leadership would move from
-# node to node for ever if all disks are full. Guess.
-_HANDOVER_INTERVAL_MS: Final = 60_000
 
 
 class Leader:
@@ -33,12 +27,9 @@ class Leader:
         self.shared = shared
         self.replication = Replication(shared, log, nonce)
         self.writes = WriteQueue(shared, self.replication)
-        self.changes = VoterChanges(shared, members, self.replication)
+        self.changes = VoterChanges(shared, members, self.writes)
         self.successor: NodeId | None = None  # set during a handover
         self._served = False  # what the last digest has said
-        # A node whose disk was full before it led was elected because no other disk has room.
-        pause_ms = _HANDOVER_INTERVAL_MS if shared.disk_full_reason else 0
-        self._hands_over_from_ns = shared.now.uptime_ns + pause_ms * MS
 
     def start(self, *, undoes_change: bool) -> None:
         """Add the first entry of the term. With `undoes_change`, become the only voter again."""
@@ -59,8 +50,13 @@ class Leader:
             replication.is_healthy
             and replication.is_established
             and not self.writes.closed_reason
-            # Until the successor is a voter, the handover has not begun.
-            and self.successor not in self.shared.other_voters
+            and not self._waits_for_successor()
+        )
+
+    def _waits_for_successor(self) -> bool:
+        """Return whether writes pause for a handover: only for a voter that keeps up."""
+        return self.successor is not None and any(
+            voter.voter_id.node == self.successor for voter in self.replication.keeping_up()
         )
 
     @property
@@ -79,10 +75,8 @@ class Leader:
 
     def on_heartbeat(self) -> None:
         """Begin a round, end overdue writes, and check whether the voters must change."""
-        shared, replication = self.shared, self.replication
-        replication.new_round()
-        replication.send_heartbeats()
-        replication.probe()
+        shared = self.shared
+        self.replication.on_heartbeat()
         self.writes.end_overdue()
         self.changes.on_heartbeat()
         if shared.peers or not shared.decides_alone:  # a node without peers can sleep
@@ -91,27 +85,24 @@ class Leader:
     # --- handing over
 
     def best_successor(self) -> NodeId | None:
-        """Return the best voter to hand over to, or None if no other voter answers."""
+        """Return the best voter to hand over to, or None if no other voter keeps up."""
         shared = self.shared
         able = [
-            (one.has_room, one.position, one.voter_id.node)
-            for one in self.replication.answering()
-            if one.voter_id in shared.voters.sets[-1] and one.voter_id.node not in shared.removals
+            (voter.has_room, voter.position, voter.voter_id.node)
+            for voter in self.replication.keeping_up()
+            if voter.voter_id in shared.voters.sets[-1]
+            and voter.voter_id.node not in shared.removals
         ]
         return max(able)[2] if able else None
 
-    def should_hand_over(self) -> bool:
-        """Return whether another voter should lead: this node's disk is full, or it is no voter any
-        more, or it was removed. Return True at most once in _HANDOVER_INTERVAL_MS.
+    def should_hand_over(self, successor: NodeId) -> bool:
+        """Return whether a voter should lead instead: it has room and this node's disk is full, or
+        this node is no voter any more, or it was removed.
         """
         shared = self.shared
-        is_unfit = (
-            shared.disk_full_reason or not shared.is_voter or shared.me.node in shared.removals
-        )
-        if not is_unfit or shared.now.uptime_ns < self._hands_over_from_ns:
-            return False
-        self._hands_over_from_ns = shared.now.uptime_ns + _HANDOVER_INTERVAL_MS * MS
-        return True
+        if shared.disk_full_reason and self.replication.progress[successor].has_room:
+            return True
+        return not shared.is_voter or shared.me.node in shared.removals
 
     @property
     def is_successor_ready(self) -> bool:

@@ -1,9 +1,12 @@
 """Changes of the voters: the leader adds new ones, and replaces those that are gone.
 
 Decides: which nodes should be voters, and when the leader changes them.
-Keeps true: I2. The voters change in two steps. First the leader writes the old and the new ones
-into the row, and from then on a majority of both is needed. When this entry is committed, it writes
-the new ones alone. So no old majority can elect another leader without knowing of the change.
+Keeps true
+* I2. The voters change in two steps. First the leader writes the old and the new ones into the row,
+  and from then on a majority of both is needed. When this entry is committed, it writes the new
+  ones alone. So no old majority can elect another leader without knowing of the change.
+* A change does not stop writes. It adds only nodes whose digests say that they can ack. If one of
+  them does not ack the first step in time, the leader takes that step back.
 In and out: digests and the settings of the cluster in; the row `voters` out.
 Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).
 """
@@ -11,13 +14,17 @@ Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).
 from __future__ import annotations
 
 from itertools import starmap
+from typing import Final
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.voters import VoterId, VoterIds, Voters
 from kvp2p.core.ids import DiskId, NodeId, Version, version_term
 from kvp2p.core.machine.membership.peer_selection import Membership
-from kvp2p.core.machine.replication.leader_appends import Replication
 from kvp2p.core.machine.shared_state import MS, SharedState
+from kvp2p.core.machine.writes.write_queue import WriteQueue
+
+# A failed change delays writes by an election timeout. The next one waits for this many. Guess.
+_RETRY_TIMEOUTS: Final = 4
 
 
 def may_undo_change(shared: SharedState, last: Version) -> bool:
@@ -41,10 +48,12 @@ class VoterChanges:
     It exists only while this node leads.
     """
 
-    def __init__(self, shared: SharedState, members: Membership, replication: Replication) -> None:
+    def __init__(self, shared: SharedState, members: Membership, writes: WriteQueue) -> None:
         self.shared = shared
         self.members = members
-        self.replication = replication
+        self.writes = writes
+        self.replication = writes.replication
+        self._retry_at_ns = 0
         self.is_due = False  # `advance` checks whether other nodes should be voters
         # the successor of the only voter, from the first step of their change until its end
         self._only: NodeId | None = None
@@ -70,29 +79,57 @@ class VoterChanges:
         shared, replication, voters = self.shared, self.replication, self.shared.voters
         if (not self.is_due and len(voters.sets) == 1) or replication.is_storing:
             return
-        is_given_up = self._only is not None and successor != self._only
-        if (is_given_up or not replication.is_healthy) and may_undo_change(
-            shared, replication.log.last
-        ):
-            self._only = None
-            self._write(voters.sets[0])
-        elif not replication.is_established or voters.version > shared.position:
-            pass  # the last step is not committed yet
-        elif len(voters.sets) > 1:
+        is_committed = replication.is_established and voters.version <= shared.position
+        if len(voters.sets) == 1:
+            if is_committed and self._may_begin(successor):
+                self._begin(successor)
+        elif version_term(voters.version) == shared.term:
+            self._end_own_change(successor, is_committed=is_committed)
+        elif is_committed:  # an earlier leader may have sent the second step, so it must follow
             self._write(voters.sets[1])
-        elif replication.is_healthy and shared.is_voter and not shared.is_stopping:
-            self.is_due = False
-            near, current = self._near(), voters.sets[0]
-            if successor is None:
-                wanted = self._wanted(current, near)
-            elif shared.decides_alone and successor in near:
-                self._only, wanted = successor, frozenset({VoterId(successor, near[successor])})
-            else:
-                wanted = current
-            # The first step needs a majority of the new voters, and only a write could undo it.
-            is_near = Voters((wanted,)).is_majority(set(starmap(VoterId, near.items())))
-            if wanted != current and is_near:
-                self._write(current, wanted)
+
+    def _may_begin(self, successor: NodeId | None) -> bool:
+        shared = self.shared
+        return (
+            self.replication.is_healthy
+            and shared.is_voter
+            and not shared.is_stopping
+            and (successor is not None or shared.now.uptime_ns >= self._retry_at_ns)
+            # Only the present voters have its chunks, so it must come before the first step.
+            and not self.writes.has_large_write
+        )
+
+    def _begin(self, successor: NodeId | None) -> None:
+        """Write the first step, if other nodes should be voters and can ack."""
+        self.is_due = False
+        near, current = self._near(), self.shared.voters.sets[0]
+        if successor is None:
+            wanted = self._wanted(current, near)
+        elif self.shared.decides_alone and successor in near:
+            self._only, wanted = successor, frozenset({VoterId(successor, near[successor])})
+        else:
+            wanted = current
+        is_near = Voters((wanted,)).is_majority(set(starmap(VoterId, near.items())))
+        if wanted != current and is_near:
+            self._write(current, wanted)
+
+    def _end_own_change(self, successor: NodeId | None, *, is_committed: bool) -> None:
+        """Write the second step when all added voters have acked the first, or take that back."""
+        shared, replication, voters = self.shared, self.replication, self.shared.voters
+        old, new = voters.sets
+        holders = replication.holders_of(voters.version)
+        is_given_up = self._only is not None and successor != self._only
+        is_late = voters.version <= replication.overdue or not replication.is_healthy
+        if new - old <= holders and voters.is_majority(holders) and not is_given_up:
+            if is_committed:
+                self._write(new)
+        elif is_given_up or (is_late and Voters((old,)).is_majority(holders)):
+            # Safe: no log has the second step. A later leader that writes it must first commit an
+            # entry with a majority of the old voters [I2].
+            self._only = None
+            pause_ms = _RETRY_TIMEOUTS * shared.settings.election_timeout_ms
+            self._retry_at_ns = shared.now.uptime_ns + pause_ms * MS
+            self._write(old)
 
     def _barred(self) -> frozenset[NodeId]:
         """Return the nodes that must not be voters.
@@ -102,8 +139,8 @@ class VoterChanges:
         return self.shared.removals | self.shared.no_vote
 
     def _near(self) -> dict[NodeId, DiskId]:
-        """Return the members that may vote, and have almost everything that this leader has, with
-        their disks.
+        """Return the members that may vote, and can ack almost everything that this leader has,
+        with their disks.
         """
         members = {member.node for member in self.members.all()} - self._barred()
         near = {
@@ -111,7 +148,7 @@ class VoterChanges:
             for node, digest in self.shared.digests()
             if node in members  # operators can see and remove only members
             and digest.is_covered
-            and digest.position >= self._earlier
+            and digest.ackable >= self._earlier
         }
         me = self.shared.voter_id
         return near | ({me.node: me.disk} if me.node in members else {})

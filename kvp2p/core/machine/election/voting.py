@@ -366,7 +366,7 @@ class Election:
         if leader.replication.is_healthy:
             self._heard_ns = self.shared.now.uptime_ns
         successor = None if self.is_handing_over else leader.best_successor()
-        if successor is not None and leader.should_hand_over():
+        if successor is not None and leader.should_hand_over(successor):
             self._hand_over(leader, successor)
 
     def stop(self) -> None:

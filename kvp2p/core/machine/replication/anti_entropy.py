@@ -195,6 +195,7 @@ class DigestSender:
             has_room=shared.leader_has_room() if leader is None else leader.has_room,
             relays=shared.relays,
             lag_ms=min(self.readiness.lag_ms(), WALL_MS_MAX),
+            ackable=VERSION_ZERO if shared.disk_full_reason else shared.ackable,
         )
         for peer in peers:
             shared.send(peer, digest)

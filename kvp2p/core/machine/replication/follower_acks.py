@@ -19,7 +19,7 @@ from collections import deque
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Ack, Append, Heartbeat
 from kvp2p.core.data.operations import Outcome
-from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, is_same_term
+from kvp2p.core.ids import VERSION_ZERO, NodeId, is_same_term
 from kvp2p.core.limits import FOLLOWER_TAIL_FACTOR, TAIL_BYTES_MAX, TAIL_ENTRIES_MAX
 from kvp2p.core.machine.large_values.staging import Staging, Stagings
 from kvp2p.core.machine.replication.log import Log, chunks_of_entry, stores_no_value
@@ -161,7 +161,7 @@ class Follower:
         self.advance()
         acked, has_room = self._acked, not self.shared.disk_full_reason
         # Do not ack only for a new round. The ack of its entry will report that round.
-        if acked is None or (acked.position, acked.has_room) != (self._position(), has_room):
+        if acked is None or (acked.position, acked.has_room) != (self.shared.ackable, has_room):
             self.ack()
 
     def ack(self, *, has_gap: bool = False) -> None:
@@ -170,13 +170,7 @@ class Follower:
         if not self._round or shared.leader is None or shared.leader not in shared.peers:
             return
         has_room = not shared.disk_full_reason
-        ack = Ack(shared.term, shared.disk, self._position(), self._round, has_room, has_gap)
+        ack = Ack(shared.term, shared.disk, shared.ackable, self._round, has_room, has_gap)
         if ack != self._acked:
             self._acked = ack
             shared.send(shared.leader, ack)
-
-    def _position(self) -> Version:
-        shared = self.shared
-        if not shared.is_covered:
-            return VERSION_ZERO
-        return shared.visible if shared.pending.since else shared.store.tail.last

@@ -1,7 +1,7 @@
 """Replication: a leader sends its entries to the voters, and finds out which are committed.
 
-Decides: which entries each peer gets, when an entry is committed, and whether a majority of the
-voters still answers this leader.
+Decides: which entries each peer gets, when an entry is committed, whether a majority of the
+voters still answers this leader, and which voters keep up.
 Keeps true
 * I5. An entry of this leader's term is committed when a majority has it on disk, and so are all
   entries before it. Entries of earlier terms are never counted.
@@ -39,6 +39,7 @@ from kvp2p.core.machine.shared_state import MS, SharedState, Timer
 
 _STREAM_MS: Final = 50  # commits that are closer than this are a stream; guess
 _COMMIT_NOTICE_MS: Final = 10  # the commits of a stream are announced this often; guess
+_OVERDUE_HEARTBEATS: Final = 6  # about one election timeout
 
 
 @dataclass(slots=True)
@@ -46,7 +47,8 @@ class VoterProgress:
     """What the leader knows of a voter. The fields are those of its acks."""
 
     voter_id: VoterId
-    position: Version = VERSION_ZERO
+    position: Version = VERSION_ZERO  # the greatest of this term
+    latest: Version = VERSION_ZERO  # that of the latest ack; missing chunks may set it back
     round: int = 0
     has_room: bool = True
     resent_round: int = 0  # the round in which the tail was last sent again
@@ -75,6 +77,8 @@ class Replication:
         shared.confirmed_ns = shared.now.mono_ns
         # Entries that non-voters get once this node has applied them.
         self._unpushed = deque(log.tail.entries)
+        # the end of the log at each of the last heartbeats
+        self.recent_lasts = deque([shared.position], maxlen=_OVERDUE_HEARTBEATS)
 
     @property
     def is_healthy(self) -> bool:
@@ -94,6 +98,20 @@ class Replication:
     def is_established(self) -> bool:
         """Return whether the store has an entry of this term, and so all of earlier terms."""
         return version_term(self.shared.position) == self.term
+
+    @property
+    def overdue(self) -> Version:
+        """Return the position up to which all voters have had enough time to ack."""
+        return self.recent_lasts[0]
+
+    @property
+    def is_stalled(self) -> bool:
+        """Return whether writes wait for too long: for the acks of a majority, or for this disk."""
+        shared = self.shared
+        return (
+            shared.position < self.overdue
+            or shared.disk_waits_ms() > shared.settings.election_timeout_ms
+        )
 
     def new_round(self) -> int:
         """Begin a round, and return its number. The next Append or Heartbeat carries it."""
@@ -169,6 +187,13 @@ class Replication:
 
     # --- heartbeats and acks
 
+    def on_heartbeat(self) -> None:
+        """Begin a round, and find out what the voters lack."""
+        self.recent_lasts.append(self.shared.store.tail.last)
+        self.new_round()
+        self.send_heartbeats()
+        self.probe()
+
     def send_heartbeats(self) -> None:
         """Tell the voters the commit position and the round."""
         self._announced = self.commit
@@ -192,6 +217,7 @@ class Replication:
         if progress is None or progress.voter_id.disk != ack.disk:
             progress = self.progress[peer] = VoterProgress(VoterId(peer, ack.disk))
         progress.round, progress.has_room = max(progress.round, ack.round), ack.has_room
+        progress.latest = ack.position
         # A position of an earlier term may be from a tail that went another way.
         if version_term(ack.position) == self.term and ack.position <= self.log.tail.last:
             progress.position = max(progress.position, ack.position)
@@ -220,7 +246,9 @@ class Replication:
             self._quorum_until_ns = until_ns
             shared.confirmed_ns = shared.now.mono_ns - (shared.now.uptime_ns - self.confirmed_round)
         reached = shared.voters.reached(self._positions(), VERSION_ZERO)
-        if reached > self.commit and version_term(reached) == self.term:
+        # Voters commit nothing without the entry that names them.
+        has_voters = reached >= shared.voters.version
+        if reached > self.commit and version_term(reached) == self.term and has_voters:
             self.commit = reached
             self.log.commit(reached)
             self._announce_commit()
@@ -248,6 +276,10 @@ class Replication:
         acked = {one.voter_id: one.position for one in self.progress.values()}
         return acked | {self.shared.voter_id: self.shared.store.tail.last}
 
+    def holders_of(self, position: Version) -> set[VoterId]:
+        """Return the voters that have acked a position of this term, and this node."""
+        return {voter_id for voter_id, last in self._positions().items() if last >= position}
+
     def position_of(self, node: NodeId) -> Version:
         """Return the last position of this term that another voter has acked."""
         progress = self.progress.get(node)
@@ -265,6 +297,15 @@ class Replication:
         since_ns = shared.now.uptime_ns - self._check_quorum_ns
         acks = (self.progress.get(node) for node in shared.other_voters if node in shared.peers)
         return [one for one in acks if one is not None and one.round > since_ns]
+
+    def keeping_up(self) -> list[VoterProgress]:
+        """Return the other voters that answer, and have acked all that is overdue."""
+        return [voter for voter in self.answering() if voter.latest >= self.overdue]
+
+    def able_voters(self) -> set[VoterId]:
+        """Return the voters that would ack a put now, this node included."""
+        able = {voter.voter_id for voter in self.keeping_up() if voter.has_room}
+        return able if self.shared.disk_full_reason else able | {self.shared.voter_id}
 
     def has_majority_room(self) -> bool:
         """Return False if full disks leave too few voters that can store values."""

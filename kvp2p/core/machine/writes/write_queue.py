@@ -27,6 +27,7 @@ from kvp2p.core.data.operations import (
     Operation,
     Outcome,
     Tokens,
+    is_large,
     not_applied,
     refused,
     unknown,
@@ -125,6 +126,11 @@ class WriteQueue:
     def is_idle(self) -> bool:
         """Return whether all writes have their outcome."""
         return not self._count and not self.replication.is_storing
+
+    @property
+    def has_large_write(self) -> bool:
+        """Return whether a write with chunks is about to enter the log."""
+        return any(is_large(write.operations) for write in self._queue)
 
     def submit(self, write: SubmittedWrite) -> None:
         """Add a write to the queue, or refuse it."""

@@ -88,7 +88,9 @@ def test_old_and_new_voters_are_needed_until_the_first_step_is_committed() -> No
     b.ack("c")
     assert (b.voters, request in b.replies) == (["abc", "bde"], False)
     b.ack("d")
-    assert (b.voters, b.replies[request].ending) == (["bde"], Ending.ACKED)
+    assert (b.voters, b.replies[request].ending) == (["abc", "bde"], Ending.ACKED)
+    b.ack("e")
+    assert b.voters == ["bde"], "each added voter has acked"
 
 
 def test_voters_of_a_tail_count_at_once_and_after_a_restart_until_it_is_dropped() -> None:

@@ -10,6 +10,7 @@ import pytest
 from scripts.simulator.checkers import CHECKERS, VIOLATIONS_MAX, Checker, check, figures
 from scripts.simulator.history import FaultEffect, Issued, Listing, Measured, Record
 from tests.scripts.simulator.checkers import (
+    availability_histories,
     fork_histories,
     read_histories,
     store_histories,
@@ -31,7 +32,14 @@ from tests.scripts.simulator.checkers.record_builders import (
     was_read,
 )
 
-HISTORIES = (fork_histories, store_histories, read_histories, watch_histories, write_histories)
+HISTORIES = (
+    availability_histories,
+    fork_histories,
+    store_histories,
+    read_histories,
+    watch_histories,
+    write_histories,
+)
 BAD = [bad for module in HISTORIES for bad in module.BAD]
 HARMLESS = [history for module in HISTORIES for history in module.HARMLESS]
 
