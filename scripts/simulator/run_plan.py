@@ -69,7 +69,7 @@ _OF_FEATURES: Final = (
 NAMES: Final = (*HABITS, *_OF_FEATURES, *FAULTS, *SCENARIOS)  # all that a seed may draw
 _NEVER_WITH: Final = {
     # Nothing is promised for a new epoch or a second copy after an unmarked copy of a disk.
-    "leader_rolled_back": {*BEGIN_AN_EPOCH, "restore"},
+    "leader_rolled_back": {*BEGIN_AN_EPOCH, "restore", "change_voters"},
     # A store that loses rows unnoticed uploads a snapshot that no restore accepts.
     "rows_are_damaged": {"archive", *FEATURES["archive"].KINDS},
     "join": set(SCENARIOS),  # a scenario needs all nodes

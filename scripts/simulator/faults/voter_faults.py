@@ -11,9 +11,10 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.data.messages import Lane
-from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
 from kvp2p.core.data.system_rows import SETTINGS_KEY, encode_settings
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
+from scripts.simulator.chunked_uploads import CHUNK_BYTES
 from scripts.simulator.faults.nemesis import Nemesis
 from scripts.simulator.host import Host
 
@@ -31,12 +32,29 @@ def _slow_chunks(nemesis: Nemesis, random: Random, victims: list[Host]) -> None:
     cluster, network = nemesis.cluster, nemesis.cluster.network
     directions = [(host.node, victim.node) for host in cluster.hosts for victim in victims]
     cluster.note(f"chunks reach {' '.join(victim.name for victim in victims)} slowly")
-    network.slow(directions, random.choice((200.0, 2_000.0)), [Lane.CHUNKS])
+    network.slow(directions, random.choice((200.0, 2_000.0, 2_000.0)), [Lane.CHUNKS])
     nemesis.repair_after(_LASTS_S, lambda: network.slow(directions, 0.0, [Lane.CHUNKS]))
+    _write_large_value(nemesis, random)
+
+
+def _write_large_value(nemesis: Nemesis, random: Random) -> None:
+    """Give thin links something to carry. Clients may write no large value, or soon replace it."""
+    cluster, leader = nemesis.cluster, nemesis.cluster.running_leader()
+    if leader is None:
+        return
+    namespace = NamespaceId(random.randbytes(16))
+    put = Put(namespace, b"large", random.randbytes(6 * CHUNK_BYTES), is_chunked=True)
+
+    def on_created(outcome: Outcome | None) -> None:
+        if outcome is not None and outcome.created and not nemesis.is_stopped:
+            cluster.write(leader, put)
+
+    create = CreateNamespace(namespace, cluster.account, f"large {namespace.hex()}")
+    cluster.write(leader, create, on_outcome=on_created)
 
 
 def change_voters(nemesis: Nemesis, random: Random) -> None:
-    """Let an operator choose few voters, then others, and at last the number of the plan.
+    """Let an operator choose few voters, then others, and at last those of the plan.
 
     Before the second change, the links of the non-voters often become thin.
     """
@@ -54,10 +72,15 @@ def change_voters(nemesis: Nemesis, random: Random) -> None:
         named = tuple(host.node for host in random.sample(cluster.hosts, size))
         _set_voters(nemesis, named if random.random() < 0.4 else size)
 
+    def change_back() -> None:
+        plan = cluster.plan
+        named = tuple(host.node for host in cluster.hosts[: plan.voters])
+        _set_voters(nemesis, named if plan.are_named else plan.voters, is_last=True)
+
     _set_voters(nemesis, random.choice((1, 1, 1, 3)))
     nemesis.after(1.0, disturb)
     nemesis.after(1.5 + 2 * random.random(), change)
-    nemesis.after(_LASTS_S, lambda: _set_voters(nemesis, cluster.plan.voters, is_last=True))
+    nemesis.after(_LASTS_S, change_back)
 
 
 def _set_voters(
