@@ -158,8 +158,7 @@ class BucketStatus(Struct, kw_only=True):
 
     url: str = ""
     folder: str = ""  # of the present epoch
-    keep_s: int = 0
-    effective_keep_s: int = 0  # at least the retention of the archive
+    keep_s: int = 0  # at least the retention of the archive
     is_copying: bool = False  # the folder may lack objects that the epoch has inherited
     copied_objects: int = 0
     moved_values: int = 0  # by the present move

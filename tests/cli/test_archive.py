@@ -346,8 +346,11 @@ def test_running_archive_takes_a_new_retention_but_no_other_url_or_key(
         done = kvp2p("archive", "start", *arguments)
         assert (done.status, message in done.err) == (3, True)
     before = archived.status()
+    shorter = kvp2p("archive", "start", archived.url, *archived.key, "--retention-days", "7")
+    assert "would reach back 7 days instead of 30 days" in shorter.err
+    assert (shorter.status, archived.status()["retention_s"]) == (2, before["retention_s"])
     for days in (7, 30):
-        options = ("--retention-days", str(days), "--json")
+        options = ("--retention-days", str(days), "--json", "--yes")
         found = kvp2p("archive", "start", archived.url, *archived.key, *options).document
         assert (found["retention_s"], found["earliest_ms"]) == (
             days * 86_400,
@@ -383,7 +386,8 @@ def test_archive_refuses_a_foreign_prefix_reports_a_lost_bucket_and_stops(
         assert node.command("archive", "stop", "--yes").returncode == 0
         wait_until(lambda: node.pids()["archiver"] is None)
         again = node.command("archive", "start", bucket.as_uri(), *archived.key)
-        assert "Say with --retention-days" in again.stderr
+        assert "older than the new retention, 30 days" in again.stderr
+        assert (again.returncode, node.status()["archive"]) == (2, None)
         other = ("--key", f"file:{short_tmp_path}/other.key")
         assert "Name the key" in node.command("archive", "start", bucket.as_uri(), *other).stderr
         assert not (short_tmp_path / "other.key").exists()

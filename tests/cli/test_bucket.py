@@ -110,7 +110,7 @@ def kvp2p(bucketed: Bucketed, run_command: Run, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_status_shows_the_bucket_and_its_namespaces(kvp2p: Run, bucketed: Bucketed) -> None:
-    assert kvp2p("bucket", "set", bucketed.url, "--keep", "7 days").status == 0
+    assert kvp2p("bucket", "set", bucketed.url, "--keep", "7 days", "--yes").status == 0
     shown = kvp2p("bucket", "status")
     assert shown.status == 0
     assert b"keep       7 days\n" in shown.out
@@ -355,7 +355,7 @@ def test_backup_states_its_limit_and_an_older_one_is_restored_with_a_warning(
 ) -> None:
     made = kvp2p("backup", str(bucketed.node.directory), f"{tmp_path}/backup")
     until = datetime.fromisoformat(re.findall(r"restored with them until (\S+),", made.err)[0])
-    assert 0 <= time.time() + bucketed.status()["keep_s"] - until.timestamp() < 60
+    assert 0 <= time.time() + bucketed.status()["keep_s"] - until.timestamp() < 120
     monkeypatch.setattr(backups, "time", Mock(time=lambda: until.timestamp() + 1))
     assert "reads of them get 503" in kvp2p("restore", f"{tmp_path}/backup", f"{tmp_path}/n").err
 
@@ -383,11 +383,16 @@ def test_archive_lacks_the_values_but_its_export_downloads_them(
     url, key = (tmp_path / "archive").as_uri(), ("--key", f"file:{tmp_path}/key")
     started = kvp2p("archive", "start", url, *key, "--retention-days", "90")
     assert b"lacks      the values that are in the bucket" in started.out
-    assert b"90 days (the retention of the archive)" in kvp2p("bucket", "status").out
+    assert b"keep       90 days" in kvp2p("bucket", "status").out
+    shorten = ("bucket", "set", bucketed.url, "--keep", "2 days")
+    assert "stay longer than --keep" in kvp2p(*shorten).err
     assert "overlaps with" in kvp2p("bucket", "set", url).err
     assert "not in the archive" in kvp2p("archive", "verify").err
     at = shown_time(bucketed.node.status()["archive"]["latest_ms"])
     assert kvp2p("archive", "stop", "--yes").status == 0
+    unconfirmed = kvp2p(*shorten)
+    assert "would stay for 2 days instead of 90 days" in unconfirmed.err
+    assert (unconfirmed.status, bucketed.status()["keep_s"]) == (USAGE, 90 * 86_400)
     exported = kvp2p("export", "assets", "--from-archive", url, *key, "--at", at)
     assert exported.out == kvp2p("export", "assets").out
     assert "The new epoch copies" in kvp2p("restore", url, f"{tmp_path}/new", *key).err

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvp2p.cli.commands.bucket import bucket_url
+from kvp2p.cli.commands.bucket import bucket_url, put_with_consent
 from kvp2p.cli.commands.local_node import absolute_key_file
 from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
 from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_kept, say
@@ -74,6 +74,7 @@ def start(
             help="How far back a restore can go. [default: 30 for a new archive, or unchanged]",
         ),
     ] = None,
+    yes: Yes = False,
 ) -> None:
     """Upload all data to an object store, and then each write within about a second.
 
@@ -84,6 +85,7 @@ def start(
     Each member takes the credentials from its own environment: for S3, AWS_ACCESS_KEY_ID,
     AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. A directory must be the same one at
     all members, for example on a network disk. Run the command again to change the retention.
+    It asks before it shortens the retention, and raises `kvp2p bucket set --keep` if that is less.
 
     The exit code is 1 if the archive is set up, but its uploads fail or its state is unknown.
 
@@ -99,8 +101,9 @@ def start(
         "key_place": key_place(key),
         "retention_s": retention_days and retention_days * _DAY_SECONDS,
     }
+    patient = replace(session, timeout_s=_START_SECONDS_MAX)
     try:
-        replace(session, timeout_s=_START_SECONDS_MAX).api("PUT", "/archive", asked)
+        put_with_consent(patient, object, "/archive", asked, yes=yes)
     except Failure as failure:
         if created is not None and failure.code == "bad_archive":  # no archive has this key
             created.unlink()
@@ -222,6 +225,8 @@ def verify(
 def stop(session: Session, yes: Yes = False) -> None:
     """Stop the archive. Its objects stay in the bucket, and can still be restored.
 
+    The time of `kvp2p bucket set --keep` does not change, so backups keep their values too.
+
     Example:
       kvp2p archive stop
     """
@@ -231,6 +236,8 @@ def stop(session: Session, yes: Yes = False) -> None:
         found = _status(session)
     if found.age_ms:
         say(f"The writes of the last {shown_duration(found.age_ms)} will not be uploaded.")
+    if found.uses_bucket:
+        say("Its values in the bucket stay only for the time that `kvp2p bucket status` shows.")
     if not yes:
         confirm(f"Stop uploading to {found.url}?", "the archive goes on")
     session.api("DELETE", "/archive")

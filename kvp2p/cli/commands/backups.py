@@ -113,11 +113,11 @@ def backup(
                 made = stream_backup(directory, stdout, on_progress=on_progress)
         else:
             made = make_backup(directory, file, overwrites=overwrite, on_progress=on_progress)
-    if made.manifest.bucket_keep_s:
+    if made.manifest.values_kept_until_ms:
         until = shown_time(made.manifest.values_kept_until_ms)
         say(
             "The backup lacks the values that are in the bucket. It can be restored with them "
-            f"until {until}, unless you shorten the time to keep."
+            f"until {until}, unless you confirm a shorter `kvp2p bucket set --keep`."
         )
     if as_json:
         print_json({"file": str(made.file), "bytes": made.file_bytes, **made.manifest.document()})
@@ -226,7 +226,7 @@ def _restore_backup(
         )
     manifest = made.manifest
     warn_of_removed_values(manifest)
-    if manifest.bucket_keep_s and lead_alone:
+    if manifest.values_kept_until_ms and lead_alone:
         say(COPIES_OBJECTS)
     if made.stopped_archive:
         say(
@@ -260,7 +260,7 @@ def _restore_backup(
 
 def warn_of_removed_values(manifest: Manifest) -> None:
     """Warn if a backup is so old that the bucket may lack its values."""
-    if manifest.bucket_keep_s and manifest.values_kept_until_ms < time.time() * 1_000:
+    if 0 < manifest.values_kept_until_ms < time.time() * 1_000:
         say(
             "Warning: the bucket had to keep the values of this backup only until "
             f"{shown_time(manifest.values_kept_until_ms)}. Those that were replaced or deleted "

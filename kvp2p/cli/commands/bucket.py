@@ -8,14 +8,15 @@ from __future__ import annotations
 import shlex
 import sys
 import time
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 import typer
 
 from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
-from kvp2p.cli.output import say, text_progress
-from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.cli.output import confirm, say, text_progress
+from kvp2p.cli.session import Session, Yes, print_json, with_session
 from kvp2p.cli.times import parse_duration_s
 from kvp2p.client.admin_documents import BucketStatus
 from kvp2p.client.status.bucket import bucket_remarks, describe_bucket, shown_move
@@ -23,6 +24,7 @@ from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX, BUCKET_KEEP_SECONDS_MIN
 
+_T = TypeVar("_T")
 _SET_SECONDS_MAX: Final = 60.0  # the member checks the bucket
 _STUCK_SECONDS: Final = 15.0  # a move may fail this long before the wait ends; guess
 _POLL_SECONDS: Final = 0.2
@@ -43,6 +45,7 @@ def change(
             help="How long an object stays after its last use. [default: 30 days, or unchanged]",
         ),
     ] = None,
+    yes: Yes = False,
 ) -> None:
     """Choose the object store in which namespaces can keep their large values.
 
@@ -53,8 +56,8 @@ def change(
     AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. A directory must be the same one at
     all members, for example on a network disk.
 
-    A backup has only the keys of these values. So it can be restored only within --keep. The
-    retention of the archive counts instead, if it is longer.
+    A backup has only the keys of these values. So it can be restored only within --keep. This
+    time is at least the retention of the archive. The command asks before it shortens the time.
 
     To change the URL of a bucket in use, copy all objects to the new URL, and run this command.
     Then copy the objects that were written meanwhile, and run `kvp2p scrub --bucket`.
@@ -69,8 +72,11 @@ def change(
         longest = shown_duration(1_000 * BUCKET_KEEP_SECONDS_MAX)
         usage(f"invalid --keep {keep!r}: it must be {BUCKET_KEEP_SECONDS_MIN} s to {longest}")
     before, patient = _status(session), replace(session, timeout_s=_SET_SECONDS_MAX)
-    found = patient.ask(dict[str, BucketStatus], "PUT", "/bucket", {"url": url, "keep_s": keep_s})
-    _show(session, found["bucket"])
+    asked = {"url": url, "keep_s": keep_s}
+    found = put_with_consent(patient, dict[str, BucketStatus], "/bucket", asked, yes=yes)["bucket"]
+    _show(session, found)
+    if keep_s is not None and keep_s < found.keep_s:
+        say("Objects stay longer than --keep, because the retention of the archive needs them.")
     if before is not None and before.url != url:
         say(
             f"Values that were written since your copy are still in {before.url}. Copy them too, "
@@ -80,6 +86,21 @@ def change(
             "Earlier backups and states of the archive name the old URL. Export them with "
             f"--bucket {shlex.quote(url)}, and repeat this command after a restore."
         )
+
+
+def put_with_consent(
+    session: Session, kind: type[_T], path: str, settings: Mapping[str, object], *, yes: bool
+) -> _T:
+    """Send settings. If they shorten a promised time, say so, ask, and send them again."""
+    try:
+        return session.ask(kind, "PUT", path, settings)
+    except Failure as failure:
+        if failure.code != "shortens_time":
+            raise
+        say(f"Warning: {failure.message}.")
+    if not yes:
+        confirm("Go on?", "nothing was changed")
+    return session.ask(kind, "PUT", path, {**settings, "may_shorten": True})
 
 
 def bucket_url(text: str) -> str:

@@ -272,6 +272,7 @@ def delete(
         _delete_forever(session, namespace, is_confirmed=yes)
         return
     if not yes:
+        say("If deleted namespaces exceed the quota of their account, the oldest go forever.")
         confirm(f"Delete {namespace!r} with all its keys?", "nothing was deleted")
     with session.client() as client:
         version = client.delete_namespace(namespace)

@@ -34,8 +34,7 @@ def describe_bucket(bucket: BucketStatus) -> Iterator[tuple[str, str]]:
     """Yield the lines of `kvp2p bucket status`: a name and a text."""
     yield "bucket", bucket.url
     yield "folder", bucket.folder
-    reason = " (the retention of the archive)" if bucket.effective_keep_s > bucket.keep_s else ""
-    yield "keep", shown_duration(1_000 * bucket.effective_keep_s) + reason
+    yield "keep", shown_duration(1_000 * bucket.keep_s)
     yield "last sweep", shown_time(bucket.swept_ms) if bucket.swept_ms else "-"
     if bucket.swept_ms:
         yield "stored", f"{counted(bucket.objects, 'object')}, {shown_size(bucket.stored_bytes)}"

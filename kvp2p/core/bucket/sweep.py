@@ -36,7 +36,6 @@ from kvp2p.core.data.entry import is_object, object_uploaded_ms, row_object_id
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.ids import version_ms
 from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.backlog import keep_seconds_of
 
 _TASK: Final = "the sweep"
 _SWEEPS_PER_HOLD: Final = 30  # so the row knows about as many names of lists
@@ -73,7 +72,7 @@ class _IdFilter:
 
 def hold_ms_of(state: KeeperState) -> int:
     """Return for how long an object stays after the last row has named it."""
-    return 1_000 * keep_seconds_of(state.txn, state.bucket) + state.settings.history_ms
+    return 1_000 * state.bucket.keep_s + state.settings.history_ms
 
 
 def sweep_regularly(state: KeeperState) -> KeeperTask[None]:
@@ -161,7 +160,7 @@ class _Sweep:
         if not old(state.progress):
             return set()
         progress = yield from state.commit(decided)
-        # The condition of that write does not cover the row `archive`. So look at the hold again.
+        # The hold may have grown since an earlier decision. So look at it again.
         return {one for one in old(progress) if _time_of(one) <= progress.removed_ms}
 
     def _remove(self, ids: list[bytes]) -> KeeperTask[None]:

@@ -2,7 +2,7 @@
 
 Decides: the value of this row, and in which folders an object may be.
 Keeps true: B4. Each epoch of each cluster has its own folder. `core/bucket/DESIGN.md` has the
-rules B1 to B10.
+rules B1 to B11.
 In and out: a `BucketRow` in, compact JSON out, and back. An invalid row counts as missing.
 
     {cluster}-{epoch}/objects/{first 7 digits of the id}/{id}      all in hex
@@ -70,7 +70,7 @@ class BucketProgress(Struct, frozen=True, omit_defaults=True):
 class BucketRow(Struct, frozen=True, omit_defaults=True):
     """The bucket of a cluster. Times are unix milliseconds of the leader's clock.
 
-    keep_s     how long an object stays after the last row has named it
+    keep_s     how long an object stays after the last row has named it [B11]
     cutoff_ms  the leader refuses rows whose objects were uploaded earlier [B2]. It never falls
     marker     the name of an empty object. If the bucket is used, a new URL must have it too
     is_used    a namespace has chosen the bucket at some time

@@ -15,7 +15,6 @@ from collections import Counter
 from typing import Final
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow, decode_archive_row
-from kvp2p.core.data.bucket_row import BucketRow
 from kvp2p.core.data.entry import counted_bytes, is_chunked
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, Version
@@ -28,12 +27,6 @@ ARCHIVE_ROW: Final = (SYSTEM_NAMESPACE, ARCHIVE_KEY)
 def archive_of(txn: ReadTransaction) -> ArchiveRow | None:
     """Return the archive of the cluster, or None if it has none."""
     return decode_archive_row(txn.row(*ARCHIVE_ROW))
-
-
-def keep_seconds_of(txn: ReadTransaction, bucket: BucketRow) -> int:
-    """Return how long an unused object stays at least. The rows in the archive name objects too."""
-    archive = archive_of(txn)
-    return max(bucket.keep_s, archive.retention_s if archive else 0)
 
 
 def keep_for_archive(txn: WriteTransaction, chunks: ChunkRows, entry: LogEntry) -> None:

@@ -348,7 +348,12 @@ class _Judge:
         deletes, and then no token could be revoked. So at least half of the keys must exist.
         """
         prefixes = (system_rows.TOKEN_PREFIX, system_rows.ACCOUNT_PREFIX, ARCHIVE_KEY, BUCKET_KEY)
-        if all(is_system_put(one, *prefixes) for one in operations):
+        puts = sum(is_system_put(operation, *prefixes) for operation in operations)
+        deletes = sum(
+            isinstance(operation, Delete) and operation.namespace == SYSTEM_NAMESPACE
+            for operation in operations
+        )
+        if puts and puts + deletes == len(operations):
             return self._quotas.is_of_cluster(tokens)
         if not all(isinstance(one, _NEEDS_NO_ROOM) for one in operations):
             return False

@@ -70,6 +70,9 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "method_not_allowed": ErrorStatus(405, "the path does not have this method"),
     "request_timeout": ErrorStatus(408, "the request did not arrive in time", retryable=True),
     "last_admin_token": ErrorStatus(409, "the last admin token cannot be revoked"),
+    "shortens_time": ErrorStatus(
+        409, "backups or the archive would reach back less far; `may_shorten` allows that"
+    ),
     "title_taken": ErrorStatus(409, "another namespace has this title"),
     "not_a_counter": ErrorStatus(
         409, "an increment finds no whole number, or would exceed 2^53 - 1"

@@ -35,10 +35,8 @@ from msgspec import Meta, Struct
 
 import kvp2p
 from kvp2p.client.steps import OnProgress
+from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError
-from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX
-from kvp2p.core.transaction.backlog import keep_seconds_of
-from kvp2p.core.transaction.system_state import bucket_of
 from kvp2p.core.transaction.whole_state import why_store_is_not_whole
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.supervisor.data_directory import NAME_FORM
@@ -48,7 +46,7 @@ from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 
-BACKUP_FORMAT: Final = 1
+BACKUP_FORMAT: Final = 2
 MANIFEST_FILE: Final = "manifest.json"
 STORE_FILE: Final = "store.mdb"
 MANIFEST_BYTES: Final = 8_192
@@ -92,12 +90,7 @@ class Manifest(_ManifestHead, frozen=True, kw_only=True):
     state_hash: _HexId
     other_members: _Count
     files: dict[str, StoredFile]
-    bucket_keep_s: Annotated[int, Meta(ge=0, le=BUCKET_KEEP_SECONDS_MAX)] = 0  # 0 without a bucket
-
-    @property
-    def values_kept_until_ms(self) -> int:
-        """The unix time until which the bucket has all values of this backup."""
-        return 1_000 * (int(datetime.fromisoformat(self.made_at).timestamp()) + self.bucket_keep_s)
+    values_kept_until_ms: _Count  # until then the bucket has all its values; 0 without a bucket
 
     def document(self) -> dict[str, Any]:
         """Return the fields as JSON values."""
@@ -282,7 +275,7 @@ def describe_store(
 
     The state hash of an encrypted store is left out: one could use it to test a guess of a value.
     """
-    identity, bucket = txn.identity, bucket_of(txn)
+    identity, made_ms = txn.identity, 1_000 * int(datetime.fromisoformat(made_at).timestamp())
     state_hash = 0 if encryption_state(txn).is_encrypted else txn.state_hash
     return Manifest(
         backup_format=BACKUP_FORMAT,
@@ -294,7 +287,7 @@ def describe_store(
         state_hash=f"{state_hash:032x}",
         other_members=sum(member.node != identity.node for member in txn.members),
         files=files,
-        bucket_keep_s=keep_seconds_of(txn, bucket) if bucket and bucket.is_used else 0,
+        values_kept_until_ms=values_kept_until_ms(txn, made_ms),
     )
 
 
@@ -313,6 +306,7 @@ def decode_manifest(raw: bytes, where: str) -> Manifest:
                 f" Restore it with kvp2p {head.made_by} or newer"
             )
         manifest = msgspec.convert(document, Manifest)
+        datetime.fromisoformat(manifest.made_at)  # its form also allows a month 13
         if set(manifest.files) != {CONFIG_FILE, STORE_FILE}:
             raise ValueError(
                 f"the files are {', '.join(map(ascii, manifest.files))[:200] or 'missing'};"

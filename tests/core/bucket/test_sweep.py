@@ -9,7 +9,6 @@ import pytest
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.bucket.keeper import ActionResult
 from kvp2p.core.bucket.keeper_state import KeeperAction, KeeperSettings, PutList
-from kvp2p.core.data.archive_row import ArchiveRow, archive_put
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome, Put, refused, unknown
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import VERSION_ZERO
@@ -49,23 +48,14 @@ def test_row_cannot_name_an_upload_that_a_sweep_has_listed() -> None:
     assert world.log.outcome(late).code == "deadline_passed"
 
 
-@pytest.mark.parametrize(
-    "extend",
-    [
-        lambda world: world.set_keep(2 * KEEP_S),
-        lambda world: world.log.write(archive_put(ArchiveRow("url", "", 2 * KEEP_S), None)),
-    ],
-)
-def test_longer_hold_counts_until_the_decision_is_committed(
-    extend: Callable[[World], None],
-) -> None:
+def test_longer_hold_counts_until_the_decision_is_committed() -> None:
     world = World()
     name = world.orphan()
 
     def before_the_decision(action: KeeperAction) -> None:
         if isinstance(action, Put) and b"removed_ms" in action.value:
             world.instead = lambda _: None
-            extend(world)
+            world.set_keep(2 * KEEP_S)
 
     world.instead = before_the_decision
     assert seconds_until_gone(world, name) > 2 * KEEP_S

@@ -180,7 +180,7 @@ def test_backup_is_a_tar_with_a_manifest(node: Created, tmp_path: Path) -> None:
         assert content is not None
         manifest = json.loads(content.read())
     assert manifest == made.manifest.document()
-    assert (manifest["backup_format"], manifest["name"], manifest["other_members"]) == (1, "n1", 1)
+    assert (manifest["backup_format"], manifest["name"], manifest["other_members"]) == (2, "n1", 1)
     assert (manifest["cluster_id"], manifest["node_id"]) == (
         node.cluster_id.hex(),
         node.node_id.hex(),
@@ -486,12 +486,12 @@ def with_manifest(backup: Path, change: Callable[[dict[str, object]], object]) -
 
 def test_newer_format_is_refused_with_the_version_to_use(backup: Path, tmp_path: Path) -> None:
     newer = with_manifest(
-        backup, lambda manifest: manifest.update(backup_format=2, made_by="7.1.0")
+        backup, lambda manifest: manifest.update(backup_format=3, made_by="7.1.0")
     )
     caught = restore_error(newer, tmp_path)
     assert caught.type is StoreFormatError
     assert (
-        "format 2, made by kvp2p 7.1.0; this version reads format 1."
+        "format 3, made by kvp2p 7.1.0; this version reads format 2."
         " Restore it with kvp2p 7.1.0 or newer" in str(caught.value)
     )
 

@@ -9,7 +9,8 @@ from kvp2p.core.errors import StoreFormatError
 from kvp2p.server.supervisor.backup import MANIFEST_BYTES, Manifest, StoredFile, decode_manifest
 
 VALID = Manifest(
-    backup_format=1,
+    backup_format=2,
+    values_kept_until_ms=0,
     made_by="0.1.0",
     made_at="2026-01-31T23:59:59Z",
     cluster_id="0123456789abcdef" * 2,
@@ -42,13 +43,7 @@ def test_manifest_is_decoded_as_it_was_encoded() -> None:
     assert json.loads(raw) == VALID.document()
 
 
-def test_manifest_of_a_release_without_buckets_is_valid() -> None:
-    document = VALID.document()
-    del document["bucket_keep_s"]
-    assert decode_manifest(json.dumps(document).encode(), "FILE") == VALID
-
-
-@pytest.mark.parametrize("name", [name for name in FIELDS if name != "bucket_keep_s"])
+@pytest.mark.parametrize("name", FIELDS)
 def test_error_names_a_missing_field(name: str) -> None:
     document = VALID.document()
     del document[name]

@@ -26,6 +26,7 @@ REFUSALS = (
     ("POST .*/leader/", "not a member|rejoin itself|the epoch is"),
     ("POST /admin/v1/(adopt|rewind)-edges", "present epoch|was not restored"),
     ("PUT /admin/v1/archive", "bad_archive"),
+    ("PUT /admin/v1/(archive|bucket)", "shortens_time"),
     ("PUT /admin/v1/accounts/", "first account has no quota"),
     ("PUT /admin/v1/namespaces/", "bad_flag|cannot be in the bucket"),
     # Only the node can make a cursor or a position.

@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 import trio
@@ -21,11 +21,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import ArchiveStatus
+from kvp2p.client.status.wording import shown_duration
+from kvp2p.core.archive.objects import epoch_folder
 from kvp2p.core.archive.uploader import progress_of, waiting_since_ms
-from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow, archive_put
+from kvp2p.core.bucket.promised_times import change_archive, shortening
+from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
 from kvp2p.core.data.bucket_row import MARKER_PREFIX
-from kvp2p.core.data.entry import is_value, row_version
-from kvp2p.core.data.operations import Acknowledge, Delete, Operation, Put
+from kvp2p.core.data.operations import Acknowledge, Delete, Operation
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ArchiveError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, version_ms
@@ -46,6 +48,7 @@ from kvp2p.store.reads.replica import Replica
 
 _PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s
 _ATTEMPTS_MAX: Final = 4  # the uploader changes the row once a second
+_T = TypeVar("_T")
 _Retention = Annotated[
     int, Meta(ge=ARCHIVE_RETENTION_SECONDS_MIN, le=ARCHIVE_RETENTION_SECONDS_MAX)
 ]
@@ -58,6 +61,7 @@ class ArchiveRequest(Struct, forbid_unknown_fields=True):
     key: Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}\Z")]
     retention_s: _Retention | None = None
     key_place: Annotated[str, Meta(max_length=URL_CHARS_MAX)] = ""
+    may_shorten: bool = False
 
 
 class AdminArchive:
@@ -75,8 +79,8 @@ class AdminArchive:
             cluster, credentials = view.transaction.identity.cluster, view.transaction.credentials
         assert credentials is not None, "`kvp2p init` has created them"
 
-        def changed(txn: ReadTransaction) -> Put:
-            row, archive = txn.row(SYSTEM_NAMESPACE, ARCHIVE_KEY), archive_of(txn)
+        def changed(txn: ReadTransaction) -> list[Operation]:
+            archive = archive_of(txn)
             require_apart(url, bucket.url if (bucket := bucket_of(txn)) else None)
             if archive is None:
                 sealed = sealed_archive_key(credentials.cluster_key, key)
@@ -89,7 +93,7 @@ class AdminArchive:
                 )
             retention_s = asked.retention_s or archive.retention_s
             archive = structs.replace(archive, retention_s=retention_s, key_place=asked.key_place)
-            return archive_put(archive, row_version(row) if row and is_value(row) else None)
+            return change_archive(txn, archive, may_shorten=asked.may_shorten)
 
         try:
             asked = msgspec.convert(await read_object(request), ArchiveRequest)
@@ -97,9 +101,17 @@ class AdminArchive:
             guarded(request).subject = url
             with self._permissions.replica.view() as view:
                 changed(view.transaction)  # refuse before a request reaches the bucket
-                takes_default = asked.retention_s is None and not archive_of(view.transaction)
-            await run_probe(partial(_probe, url, key, cluster, must_be_new=takes_default))
-            await write_row(request, self._permissions.replica, self._node, changed)
+                is_new = archive_of(view.transaction) is None
+                folder = epoch_folder(cluster, view.transaction.epoch.id)
+            folders = await run_probe(partial(_probe, url, key, cluster))
+            if is_new and folder in folders and not asked.may_shorten:
+                retention_s = asked.retention_s or ARCHIVE_RETENTION_SECONDS_DEFAULT
+                raise shortening(
+                    f"{url} has an earlier archive of this cluster. Its states are removed for "
+                    "good when they are older than the new retention, "
+                    f"{shown_duration(1_000 * retention_s)}"
+                )
+            await write_rows(request, self._permissions.replica, self._node, changed)
         except msgspec.ValidationError as error:
             message = f"invalid settings of an archive: {error}; see docs/http-api.md"
             raise RequestError("bad_request", message) from error
@@ -109,28 +121,28 @@ class AdminArchive:
             return json_response({"archive": archive_status(view.transaction)})
 
     async def stop(self, request: Request) -> Response:
-        """Stop the archive. Its objects stay in the bucket."""
+        """Stop the archive. Its objects stay, and so does the time to keep values [B11]."""
         self._permissions.require(request, Permission.ADMIN)
-        await write_row(
+        await write_rows(
             request,
             self._permissions.replica,
             self._node,
-            lambda _: Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY),
+            lambda _: [Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY)],
         )
         return Response(status_code=204)
 
 
-async def write_row(
+async def write_rows(
     request: Request,
     replica: Replica,
     node: NodeClient,
-    make: Callable[[ReadTransaction], Operation],
+    make: Callable[[ReadTransaction], list[Operation]],
 ) -> None:
-    """Send the conditional write that `make` returns. Repeat it if the row has changed."""
+    """Send the conditional write that `make` returns. Repeat it if a row has changed."""
     for attempts_left in reversed(range(_ATTEMPTS_MAX)):
         with replica.view() as view:
-            operation = make(view.transaction)
-        outcome = await submit_write(request, node, [operation], acknowledge=Acknowledge.MAJORITY)
+            operations = make(view.transaction)
+        outcome = await submit_write(request, node, operations, acknowledge=Acknowledge.MAJORITY)
         if outcome.code != "precondition_failed" or not attempts_left:
             require_acked(outcome)
             return
@@ -146,15 +158,15 @@ def require_apart(url: str, other: str | None) -> None:
         )
 
 
-async def run_probe(probe: Callable[[], None]) -> None:
+async def run_probe(probe: Callable[[], _T]) -> _T:
     """Run the check of a bucket in a thread. Raises ArchiveError, also if it takes too long."""
     with trio.move_on_after(_PROBE_SECONDS_MAX):
         return await trio.to_thread.run_sync(probe, abandon_on_cancel=True)
     raise ArchiveError("the bucket answers too slowly. Check the object store, and try again")
 
 
-def _probe(url: str, key: bytes, cluster: ClusterId, *, must_be_new: bool) -> None:
-    """Raise ArchiveError unless this cluster can keep its archive in a bucket."""
+def _probe(url: str, key: bytes, cluster: ClusterId) -> list[str]:
+    """Return the folders of epochs in a bucket. Raises ArchiveError if it cannot be used."""
     from kvp2p.server.archiver.reader import ArchiveReader
     from kvp2p.server.bucket import object_store
 
@@ -164,19 +176,16 @@ def _probe(url: str, key: bytes, cluster: ClusterId, *, must_be_new: bool) -> No
     names = object_store.repeated(partial(bucket.list, "")).sizes
     if any(name.startswith(MARKER_PREFIX) for name in names):
         raise ArchiveError(f"{url} has the values of a cluster. Choose another prefix")
-    for folder, (owner, _) in reader.epochs().items():
+    epochs = reader.epochs()
+    for folder, (owner, _) in epochs.items():
         if owner != cluster.hex():
             raise ArchiveError(
                 f"{url} has the archive of another cluster, {owner}. Choose another prefix. To get "
                 "its data back, use `kvp2p restore`"
             )
         reader.check_key(folder)
-        if must_be_new:
-            raise ArchiveError(
-                f"{url} has an earlier archive of this cluster, and the default retention might "
-                "remove objects that you need. Say with --retention-days how long they are kept"
-            )
     bucket.probe()
+    return list(epochs)
 
 
 def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:

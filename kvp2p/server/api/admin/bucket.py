@@ -23,16 +23,15 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import BucketStatus, NamespaceStorage
 from kvp2p.core.archive.objects import SNAPSHOTS, epoch_folders
+from kvp2p.core.bucket.promised_times import change_bucket
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import (
-    BUCKET_KEY,
     MARKER_PREFIX,
     BucketRow,
-    bucket_put,
     epoch_folder,
 )
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
-from kvp2p.core.data.operations import Put
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
+from kvp2p.core.data.operations import Operation
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import ArchiveError, BucketError, RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
@@ -43,10 +42,10 @@ from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MAX,
     BUCKET_THRESHOLD_BYTES_MIN,
 )
-from kvp2p.core.transaction.backlog import archive_of, keep_seconds_of
+from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
-from kvp2p.server.api.admin.archive import require_apart, run_probe, write_row
+from kvp2p.server.api.admin.archive import require_apart, run_probe, write_rows
 from kvp2p.server.api.admin.cluster import parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded
@@ -66,6 +65,7 @@ class BucketRequest(Struct, forbid_unknown_fields=True):
 
     url: str
     keep_s: _Keep | None = None
+    may_shorten: bool = False
 
 
 class StorageRequest(Struct, forbid_unknown_fields=True):
@@ -102,13 +102,14 @@ class AdminBucket:
         with self._replica.view() as view:
             probed = bucket_of(view.transaction) or BucketRow("")
 
-        def changed(txn: ReadTransaction) -> Put:
+        def changed(txn: ReadTransaction) -> list[Operation]:
             bucket, archive = bucket_of(txn) or BucketRow(""), archive_of(txn)
             require_apart(url, archive.url if archive else None)
             if (bucket.marker, bucket.is_used) != (probed.marker, probed.is_used):
                 raise ArchiveError("another request has changed the bucket meanwhile; try again")
             keep_s = asked.keep_s or bucket.keep_s
-            return _put(txn, structs.replace(bucket, url=url, marker=marker, keep_s=keep_s))
+            bucket = structs.replace(bucket, url=url, marker=marker, keep_s=keep_s)
+            return change_bucket(txn, bucket, may_shorten=asked.may_shorten)
 
         try:
             url = guarded(request).subject = checked_url(asked.url)
@@ -116,7 +117,7 @@ class AdminBucket:
             with self._replica.view() as view:
                 changed(view.transaction)  # refuse before a request reaches the bucket
             await run_probe(partial(_probe, url, marker, probed))
-            await write_row(request, self._replica, self._node, changed)
+            await write_rows(request, self._replica, self._node, changed)
         except ArchiveError as error:
             raise RequestError("bad_bucket", str(error)) from error
         if isinstance(self._node, MemberClient):  # or its start would use up a write's deadline
@@ -132,23 +133,23 @@ class AdminBucket:
         asked = await _read(request, StorageRequest, "storage of a namespace")
         guarded(request).subject = asked.storage
 
-        def used(txn: ReadTransaction) -> Put:
+        def used(txn: ReadTransaction) -> list[Operation]:
             if (bucket := bucket_of(txn)) is None:
                 raise RequestError("bad_bucket", _NO_BUCKET)
-            return _put(txn, structs.replace(bucket, is_used=True))
+            return change_bucket(txn, structs.replace(bucket, is_used=True))
 
-        def changed(txn: ReadTransaction) -> Put:
+        def changed(txn: ReadTransaction) -> list[Operation]:
             found, version = _namespace(txn, namespace)
-            return system_rows.namespace_put(_with_storage(txn, found, asked), version)
+            return [system_rows.namespace_put(_with_storage(txn, found, asked), version)]
 
         await self._node.read_index()  # this node may lack the namespace, or the bucket
         with self._replica.view() as view:
             found, bucket = _namespace(view.transaction, namespace)[0], bucket_of(view.transaction)
             wanted = _with_storage(view.transaction, found, asked)
         if wanted.bucket_threshold and not (bucket and bucket.is_used):
-            await write_row(request, self._replica, self._node, used)
+            await write_rows(request, self._replica, self._node, used)
         if wanted != found:  # a write would start a running move again
-            await write_row(request, self._replica, self._node, changed)
+            await write_rows(request, self._replica, self._node, changed)
         return json_response(_storage(wanted))
 
 
@@ -158,11 +159,6 @@ async def _read(request: Request, kind: type[_T], what: str) -> _T:
     except msgspec.ValidationError as error:
         message = f"invalid {what}: {error}; see docs/http-api.md"
         raise RequestError("bad_request", message) from error
-
-
-def _put(txn: ReadTransaction, bucket: BucketRow) -> Put:
-    row = txn.row(SYSTEM_NAMESPACE, BUCKET_KEY)
-    return bucket_put(bucket, row_version(row) if row and is_value(row) else None)
 
 
 def _namespace(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredNamespace, Version]:
@@ -223,12 +219,11 @@ def bucket_status(replica: Replica) -> BucketStatus | None:
         if (bucket := bucket_of(txn)) is None:
             return None
         folder = epoch_folder(txn.identity.cluster, txn.epoch.id)
-        progress, keep_s = bucket_progress_of(txn, bucket), keep_seconds_of(txn, bucket)
+        progress = bucket_progress_of(txn, bucket)
     return BucketStatus(
         url=bucket.url,
         folder=folder,
         keep_s=bucket.keep_s,
-        effective_keep_s=keep_s,
         is_copying=bucket.is_used and not progress.is_copied,
         copied_objects=progress.copied_objects,
         moved_values=progress.moved_values,

@@ -42,7 +42,7 @@ from kvp2p.core.ids import (
     version_ms,
 )
 from kvp2p.core.transaction.store_port import NO_TOTALS, ReadTransaction, system_rows_under
-from kvp2p.server.api.admin.archive import write_row
+from kvp2p.server.api.admin.archive import write_rows
 from kvp2p.server.api.admin.cluster import parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.cloudflare.namespaces import title_of
@@ -117,7 +117,7 @@ class AdminNamespaces:
                 if why := why_not_a_flag(key, row[row_value_at(row) :] if is_value(row) else None):
                     raise RequestError("bad_flag", f"{why}. First correct or delete it")
                 await trio.lowlevel.checkpoint()
-        await write_row(request, replica, self._node, changed)
+        await write_rows(request, replica, self._node, lambda txn: [changed(txn)])
         return json_response(NamespaceFlags(has_flags=has_flags))
 
     def _require_admin(self, request: Request) -> None:

@@ -23,7 +23,7 @@ export function bucketSection(members) {
       "Last sweep": bucket.swept_ms ? dateTime(bucket.swept_ms) : "none yet",
       "It has found": objects(bucket.objects, bucket.stored_bytes),
       "Of these, unused": objects(bucket.unused_objects, bucket.unused_bytes),
-      "Unused objects stay": duration(bucket.effective_keep_s * 1000),
+      "Unused objects stay": duration(bucket.keep_s * 1000),
     }),
     heading(2, "Caches"),
     cacheTable(answered.map(({ name, status }) => ({ name, ...status.cache }))),

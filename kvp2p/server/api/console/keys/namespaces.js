@@ -87,7 +87,9 @@ export function namespacesPage(root, signal) {
 
   function remove(one) {
     const question = `Delete ${shown(one.title)} with all its keys?`;
-    const text = "By default, it can be undeleted for seven days.";
+    const text =
+      "By default, it can be undeleted for seven days. If deleted namespaces exceed the quota of " +
+      "their account, the oldest go forever.";
     return confirmDelete(one, question, text, "Delete", () => client.deleteNamespace(one.id));
   }
 
