@@ -6,10 +6,11 @@ from typing import Final
 
 from scripts.simulator.archive.feature import Archive
 from scripts.simulator.bucket.feature import Bucket
+from scripts.simulator.copies.backups import Backups
 from scripts.simulator.edges.feature import Edges
 from scripts.simulator.feature import Feature
 
 # The archive is last, because it ends with a wait until nothing is written any more.
 FEATURES: Final[dict[str, type[Feature]]] = {
-    feature.NAME: feature for feature in (Bucket, Edges, Archive)
+    feature.NAME: feature for feature in (Bucket, Backups, Edges, Archive)
 }

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.archive.uploader import UploaderSettings, progress_of, waiting_since_ms
-from kvp2p.core.data.archive_row import ArchiveRow, archive_put
+from kvp2p.core.bucket.promised_times import change_archive
 from kvp2p.core.ids import version_ms
 from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT
 from kvp2p.core.transaction.backlog import archive_of
@@ -23,6 +23,7 @@ from scripts.simulator.archive.hosts import ArchiverHost
 from scripts.simulator.archive.restores import RestoreChecker
 from scripts.simulator.archive.weather import BucketWeather, weather_kinds
 from scripts.simulator.commit_ledger import Problem
+from scripts.simulator.copies.time_commands import ARCHIVE_COMMANDS, TimeCommands
 from scripts.simulator.feature import Feature, Stage
 from scripts.simulator.host import Host
 from scripts.simulator.seeds import Seeds
@@ -64,7 +65,7 @@ class Archive(Feature):
 
     NAME = "archive"
     CHANCE = 0.25
-    KINDS = weather_kinds(NAME)
+    KINDS = (*weather_kinds(NAME), *ARCHIVE_COMMANDS)
     HOST_TYPES = (ArchiverHost,)
 
     def __init__(self, stage: Stage, seeds: Seeds) -> None:
@@ -76,6 +77,7 @@ class Archive(Feature):
         self.counts = self.checker.counts
         self.archivers: dict[Host, ArchiverHost] = {}
         self._random = seeds.random("restores")
+        self._operator = TimeCommands(self.cluster, seeds.random("operator"))
         self._has_faults = False
         self.cluster.for_each_host(self._add_archiver)
 
@@ -102,12 +104,16 @@ class Archive(Feature):
     def boot(self) -> None:
         """Start the archive, unless it runs. Wait until all running members know of it."""
         cluster = self.cluster
-        row = archive_put(ArchiveRow(self.bucket.url, "", self.archive_plan.retention_s), None)
+        row = self._operator.new_archive(self.archive_plan.retention_s)
 
         def is_started() -> bool:
             lacking = [host for host in cluster.alive() if not self._has_archive(host)]
+            if not self.is_idle():
+                return False
             for host in lacking[:1]:  # the write is conditional, so only one succeeds
-                self.archivers[host].write(row, lambda _: None)
+                with host.disk.store.read() as txn:
+                    operations = change_archive(txn, row)
+                self._operator.send(host, "archive_start", operations)
             return not lacking
 
         self.cluster.reach("the archive starts", 30.0, is_started)
@@ -122,6 +128,7 @@ class Archive(Feature):
         self.weather.start(
             [kind for kind in weather_kinds(self.NAME) if kind in self.kinds], self._uploaders
         )
+        self._operator.start([kind for kind in ARCHIVE_COMMANDS if kind in self.kinds])
         self._restore_now_and_then(_RESTORES_DURING_FAULTS_MAX)
 
     def _uploaders(self) -> list[Host]:
@@ -130,10 +137,14 @@ class Archive(Feature):
 
     def stop(self) -> None:
         self._has_faults = False
+        self._operator.is_stopped = True
         self.weather.stop()
 
+    def is_idle(self) -> bool:
+        return not self._operator.waiting
+
     def finish(self) -> None:
-        self.boot()  # a restored disk may have lost the archive's row
+        self.boot()  # it may be stopped, or a restored disk may have lost its row
         self.cluster.reach("the archive has all writes", CURRENT_S_MAX, self.is_current)
         self.restore(NEWEST_MS)
         for number in range(8):
@@ -158,7 +169,8 @@ class Archive(Feature):
         return self.bucket.requests["put"] == puts and self.is_current()
 
     def effects(self) -> dict[str, int]:
-        return {self.NAME: self.counts["restores"], **self.weather.fired}
+        commands = {name: self._operator.fired[name] for name in ARCHIVE_COMMANDS}
+        return {self.NAME: self.counts["restores"], **self.weather.fired, **commands}
 
     # --- restores
 

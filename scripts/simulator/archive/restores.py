@@ -5,8 +5,8 @@ Keeps true: it reports a violation unless all of this holds.
   the last position up to the time that was asked for.
 * A4: a restore succeeds for each time that the status of the archive has promised.
 * A6: the earliest time of the status moves only as far as the retention allows.
-In and out: the batches that disks have stored in; violations and counts out. The expected state is
-computed here, from the entries that leaders have written.
+* B11: the retention falls only with the consent of the operator.
+In and out: the batches that disks have stored in; violations and counts out.
 """
 
 from __future__ import annotations
@@ -14,46 +14,31 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import nullcontext
-from typing import NamedTuple
 
 from kvp2p.core.archive.objects import StoreOrigin, epoch_folder
 from kvp2p.core.archive.replay import NEWEST_MS
-from kvp2p.core.data.archive_row import ArchiveProgress
+from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow
 from kvp2p.core.data.entry import (
-    chunk_id,
-    is_tombstone,
-    row_chunks,
-    row_expires_at,
     row_version,
 )
-from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.ids import (
-    SYSTEM_NAMESPACE,
     ClusterId,
     EpochId,
     NodeId,
     Version,
     version_ms,
-    with_stamp,
 )
 from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch
+from kvp2p.core.transaction.batches import Batch
 from kvp2p.core.transaction.store_port import Identity, ReadTransaction
 from kvp2p.server.archiver.reader import ArchiveReader
 from kvp2p.store.checks.consistency import StoreCheck
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.hosts import KEY
 from scripts.simulator.commit_ledger import CommitLedger, Problem
+from scripts.simulator.copies.committed_rows import CommittedRows
 from scripts.simulator.memory_store import MemoryStore
-
-
-class _Beginning(NamedTuple):
-    """The first store that had an epoch: its position then, and its rows."""
-
-    position: Version
-    rows: list[KeyedRow]
 
 
 def restore(bucket: MemoryBucket, folder: str, at_ms: int) -> MemoryStore:
@@ -80,19 +65,14 @@ class RestoreChecker:
         self.promises: dict[EpochId, tuple[Version, ArchiveProgress]] = {}
         self._cluster = cluster
         self._ledger = ledger
-        self._written: dict[Version, KeyedRow] = {}
-        self._beginnings: dict[EpochId, _Beginning] = {}
+        self._rows = CommittedRows(ledger)
+        self._archives: dict[EpochId, ArchiveRow] = {}  # the rows that `promises` come from
         self._lasts: dict[EpochId, Version] = {}
 
     def on_applied(self, txn: ReadTransaction, batch: Batch | None) -> Iterator[Problem]:
         """Look at a store that has applied a batch. Yield the violations."""
-        for entry in batch.entries if isinstance(batch, AppendBatch | ApplyBatch) else ():
-            for stamp, index in entry.positions:  # the first disk has it from the leader
-                self._written.setdefault(with_stamp(entry.position, stamp), entry.rows[index])
+        self._rows.on_applied(txn, batch)
         epoch, archive = txn.epoch.id, archive_of(txn)
-        if epoch not in self._beginnings:
-            rows = [one for one in txn.all_rows() if txn.totals(one[0]) is not None]
-            self._beginnings[epoch] = _Beginning(txn.position, rows)
         self._lasts[epoch] = max(self._lasts.get(epoch, txn.position), txn.position)
         if archive is None or archive.progress.epoch != epoch.hex():
             return
@@ -101,6 +81,13 @@ class RestoreChecker:
         if version <= seen:
             return
         self.promises[epoch] = version, progress
+        earlier, self._archives[epoch] = self._archives.get(epoch, archive), archive
+        if earlier.sealed_key != archive.sealed_key:
+            return  # after a stop and a start, the status shows only the new times
+        is_shortened = archive.retention_s < earlier.retention_s
+        has_consent = archive.key_place != earlier.key_place
+        if is_shortened and not has_consent and not self._ledger.may_branch(epoch):
+            yield Problem("B11", "has shortened the retention without a question")
         self.counts["gaps"] += bool(progress.gap_since_ms and not before.gap_since_ms)
         if "older copy" in progress.problem and not self._ledger.may_branch(epoch):
             yield Problem("A4", "reports another log in the bucket, although no disk was put back")
@@ -139,37 +126,10 @@ class RestoreChecker:
                 may_end = position >= progress.uploaded or is_damaged or bool(progress.gap_since_ms)
             if is_early and not may_end:
                 yield Problem("A7", f"restored {position.hex()} for {at_ms}, without later writes")
-            yield from self._compare(txn, epoch, log[log.index(position) :])
+            if wrong := self._rows.wrong_key(txn, is_swept=True):
+                yield Problem("A7", f"restored {wrong[1][:24]!r} wrongly at {position.hex()}")
             for damage in StoreCheck().go_on(txn).damage[:1]:
                 yield Problem("A7", f"restored a damaged store: {damage}")
-
-    def _compare(
-        self, txn: ReadTransaction, epoch: EpochId, log: list[Version]
-    ) -> Iterator[Problem]:
-        """Compare a store with a log, which has the newest position first."""
-        beginning = self._beginnings[epoch]
-        written = [self._written.get(at) for at in reversed(log) if at > beginning.position]
-        rows: dict[RowKey, bytes] = {one[:2]: one[2] for one in (*beginning.rows, *written) if one}
-        found = {one[:2]: one[2] for one in txn.all_rows()}
-        now_s = version_ms(txn.position) // 1_000
-
-        def is_garbage(row_key: RowKey) -> bool:
-            """Return whether a Purge may have removed a row."""
-            row = rows.get(row_key)
-            return row is None or is_tombstone(row) or 0 < row_expires_at(row) <= now_s
-
-        for row_key in sorted((rows.keys() | found.keys()) - {ARCHIVE_ROW}):
-            expected, row = rows.get(row_key), found.get(row_key)
-            if row_key[0] != SYSTEM_NAMESPACE:
-                own = (SYSTEM_NAMESPACE, namespace_key(row_key[0]))
-                if own not in found or is_tombstone(found[own]):  # compared as a row itself
-                    expected = None
-            is_whole = all(
-                chunk_id(txn.chunk(one) or b"") == one for one in row_chunks(row or b"\0")
-            )
-            if not is_whole or (row != expected and not (row is None and is_garbage(row_key))):
-                yield Problem("A7", f"restored {row_key[1][:24]!r} wrongly at {txn.position.hex()}")
-                return
 
 
 def _is_promised(progress: ArchiveProgress, at_ms: int) -> bool:

@@ -12,11 +12,7 @@ from itertools import count
 from random import Random
 from typing import Final
 
-from msgspec import structs
-
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow, archive_put
-from kvp2p.core.data.bucket_row import BUCKET_KEY, bucket_put
 from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.operations import (
     Delete,
@@ -40,7 +36,6 @@ from scripts.simulator.virtual_time import SECOND
 
 LOCAL: Final = NamespaceId(b"is always local.")
 MOVED: Final = (NamespaceId(b"is moved often.."), NamespaceId(b"is deleted often"))
-KEEP_S: Final = (1, 3)
 _THRESHOLDS: Final = (0, 0, 50, 50, 150)
 _SIZES: Final = (20, 100, 200)
 _KEYS: Final = 10
@@ -59,7 +54,6 @@ class BucketClients:
     def __init__(self, stage: Stage, keepers: list[KeeperHost], random: Random) -> None:
         self.is_stopped = False
         self._keepers, self._random = keepers, random
-        self._has_archiver = "archive" in stage.drawn
         # No fault of the bucket may fail a local write.
         self._expects_acks = len(keepers) == 1 and stage.drawn.isdisjoint(FAULTS)
         self._cluster, self._promises = keepers[0].cluster, keepers[0].promises
@@ -81,22 +75,15 @@ class BucketClients:
             if own and random.random() < 0.5:
                 namespaces = own
             namespace, key = random.choice(namespaces), b"%d" % random.randrange(_KEYS)
-            operation = self._command(txn, namespace) if random.random() < 0.12 else None
+            is_command = namespace.namespace != LOCAL and random.random() < 0.12
+            operation = self._command(txn, namespace) if is_command else None
         if operation is not None or random.random() < 0.15:
             self._write(keeper, operation or Delete(namespace.namespace, key))
         else:
             self._put(keeper, namespace, key)
 
     def _command(self, txn: ReadTransaction, namespace: StoredNamespace) -> Operation:
-        random, bucket = self._random, bucket_of(txn)
-        assert bucket is not None
-        if namespace.namespace == LOCAL:
-            version = row_version(txn.row(SYSTEM_NAMESPACE, BUCKET_KEY) or b"")
-            keep = bucket_put(structs.replace(bucket, keep_s=random.choice(KEEP_S)), version)
-            if self._has_archiver:
-                return keep
-            archive = archive_put(ArchiveRow("memory://archive", "", 2 * KEEP_S[-1]), None)
-            return random.choice((keep, archive, Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY)))
+        random = self._random
         row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace.namespace))
         if system_rows.hides_namespace(row):
             undelete = UndeleteNamespace(namespace.namespace, namespace.title)

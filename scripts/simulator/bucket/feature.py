@@ -30,14 +30,14 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.errors import ObjectDamaged
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.transaction.backlog import keep_seconds_of
 from kvp2p.core.transaction.batches import Batch
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
 from scripts.simulator.archive.weather import BucketWeather, weather_kinds
-from scripts.simulator.bucket.clients import KEEP_S, LOCAL, MOVED, BucketClients, storage_put
+from scripts.simulator.bucket.clients import LOCAL, MOVED, BucketClients, storage_put
 from scripts.simulator.bucket.hosts import KeeperHost, first_of
 from scripts.simulator.bucket.promises import BucketPromises
+from scripts.simulator.copies.time_commands import ARCHIVE_COMMANDS, KEEP_S, TimeCommands
 from scripts.simulator.feature import Feature, Stage
 from scripts.simulator.host import Host
 from scripts.simulator.seeds import Seeds
@@ -76,6 +76,7 @@ class Bucket(Feature):
         self.keepers: list[KeeperHost] = []
         self.cluster.for_each_host(self._add_keeper)
         self.clients = BucketClients(stage, self.keepers, seeds.random("clients"))
+        self._operator = stage.class_of(TimeCommands)(self.cluster, seeds.random("operator"))
 
     def _add_keeper(self, host: Host) -> None:
         def look(_batch: Batch) -> None:
@@ -97,21 +98,26 @@ class Bucket(Feature):
         cluster = self.cluster
         for namespace in (LOCAL, *MOVED):
             cluster.commit(CreateNamespace(namespace, cluster.account, namespace.decode()))
-        cluster.commit(bucket_put(BucketRow(self.promises.bucket.url, KEEP_S[0]), None))
+        cluster.commit(
+            bucket_put(BucketRow(self.promises.bucket.url, KEEP_S[0], is_used=True), None)
+        )
 
     def start(self) -> None:
         self.clients.act()
+        # Without archivers, the row of an archive alone makes its promises for the bucket.
+        of_archive = () if "archive" in self.stage.drawn else ARCHIVE_COMMANDS
+        self._operator.start(["bucket_keep", *of_archive])
         self.weather.start(
             [kind for kind in weather_kinds(self.NAME) if kind in self.kinds],
             lambda: [host for host in self.cluster.hosts if host.serves],
         )
 
     def stop(self) -> None:
-        self.clients.is_stopped = True
+        self.clients.is_stopped = self._operator.is_stopped = True
         self.weather.stop()
 
     def is_idle(self) -> bool:
-        return not any(keeper.waiting for keeper in self.keepers)
+        return not self._operator.waiting and not any(keeper.waiting for keeper in self.keepers)
 
     def recover(self) -> None:
         cluster, host = self.cluster, self.cluster.hosts[0]
@@ -173,7 +179,7 @@ class Bucket(Feature):
         bucket_row = bucket_of(txn) or BucketRow("")
         progress = bucket_progress_of(txn, bucket_row)
         is_done = named <= ids and progress.is_copied and not (progress.problem or is_moving)
-        if keep_seconds_of(txn, bucket_row) < TIDY_S_MAX:  # an archive may keep objects for a day
+        if bucket_row.keep_s < TIDY_S_MAX:  # an archive may keep objects for a day
             is_done &= all(object_uploaded_ms(unused) > clock_ms for unused in ids - named)
             is_done &= progress.objects == len(ids)
         return commands if commands or is_done else None

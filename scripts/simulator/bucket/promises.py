@@ -6,6 +6,8 @@ Keeps true: it reports a violation unless all of this holds.
 * B4: an epoch changes only its own folder. Once it shows `is_copied`, that has all its objects.
 * B10: a move keeps the value, the metadata and the expiry that its key has at that moment. A local
   namespace that is not moving has no objects.
+* B11: an object stays for the time that a backup or an archive with its row has stated. Only a
+  later consent of the operator shortens this time.
 In and out: the states of the stores and the requests at the bucket in; alarms and counts out.
 """
 
@@ -13,11 +15,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvp2p.core.archive.uploader import DeleteObjects
 from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, PutList
+from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.data.bucket_row import epoch_folder, object_name
 from kvp2p.core.data.entry import (
     Kind,
@@ -32,7 +36,7 @@ from kvp2p.core.data.entry import (
 )
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Put
-from kvp2p.core.ids import VERSION_ZERO, Version
+from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
@@ -49,6 +53,15 @@ class _Content(NamedTuple):
     expires_at: int
 
 
+class _CopyPromise(NamedTuple):
+    """A copy of the state at `position` can be restored for `keep_ns`."""
+
+    copy: str
+    position: Version
+    made_ns: int
+    keep_ns: int
+
+
 @dataclass(slots=True)
 class _EpochState:
     """The newest state that any store of an epoch has shown, and a little of its past."""
@@ -59,6 +72,13 @@ class _EpochState:
     named_until_ns: dict[bytes, int] = field(default_factory=dict)
     hold_ns: int = 0
     held_until_ns: dict[int, int] = field(default_factory=dict)  # each earlier hold, and its end
+    promised: dict[bytes, list[_CopyPromise]] = field(default_factory=dict)  # by object
+    retention_ns: int = 0
+    consents: dict[str, tuple[Version, int]] = field(default_factory=dict)  # to a time, by marker
+
+    def promise(self, ids: Iterable[bytes], promise: _CopyPromise) -> None:
+        for object_id in ids:
+            self.promised.setdefault(object_id, []).append(promise)
 
 
 class BucketPromises:
@@ -81,6 +101,14 @@ class BucketPromises:
         self._uploaded_ns[object_id] = self._cluster.schedule.now_ns
         self._chunks.update({chunk_id(chunk): chunk for chunk in chunks})
 
+    def on_backup(self, txn: ReadTransaction) -> None:
+        """Note the time that a backup states. It counts in true time, whatever the clocks show."""
+        if epoch := self._epochs.get(epoch_folder(txn.identity.cluster, txn.epoch.id)):
+            rows = (row for stored in namespaces_in(txn) for _, row in txn.rows(stored.namespace))
+            now_ns, keep_ns = self._cluster.schedule.now_ns, values_kept_until_ms(txn, 0) * MS
+            promise = _CopyPromise("a backup", txn.position, now_ns, keep_ns)
+            epoch.promise(map(row_object_id, filter(is_object, rows)), promise)
+
     def on_request(self, host: Host, folder: str, action: KeeperAction) -> None:
         """Look at a request that arrives at the bucket. `folder` is that of the sender's epoch."""
         names = action.names if isinstance(action, DeleteObjects) else []
@@ -102,6 +130,17 @@ class BucketPromises:
         if unused_ns < 0 or not (unused_ns >= epoch.hold_ns or any(earlier)):
             times = f"unused for {unused_ns / SECOND} s of {epoch.hold_ns / SECOND} s"
             self._alarm(host, "B3", f"deletes {object_id.hex()}, which was {times}")
+        if self._cluster.recorder.ledger.may_branch(version_epoch(epoch.position)):
+            return  # a disk that was put back by hand has forgotten its promises
+        for promise in epoch.promised.get(object_id, ()):
+            allowed = [
+                ns for position, ns in epoch.consents.values() if position > promise.position
+            ]
+            # The backup of a stale store counts from when that store was current.
+            early_ns = min(promise.made_ns, since_ns) + min([promise.keep_ns, *allowed]) - now_ns
+            if early_ns > 0:
+                text = f"deletes {object_id.hex()} {early_ns / SECOND} s early for {promise.copy}"
+                self._alarm(host, "B11", text)
 
     def on_applied(self, host: Host, txn: ReadTransaction) -> None:
         """Look at a store that has applied a batch."""
@@ -115,6 +154,9 @@ class BucketPromises:
         archive, namespaces = archive_of(txn), namespaces_in(txn)
         keep_s = max(bucket.keep_s, archive.retention_s if archive else 0)
         has_past = epoch.position != VERSION_ZERO
+        archived = _CopyPromise("the archive", epoch.position, now_ns, epoch.retention_ns)
+        epoch.retention_ns = archive.retention_s * SECOND if archive else 0
+        epoch.consents.setdefault(bucket.marker, (txn.position, keep_s * SECOND))
         if has_past:
             epoch.held_until_ns[epoch.hold_ns] = now_ns
         epoch.position, epoch.hold_ns = txn.position, keep_s * SECOND + self._history_ms * MS
@@ -141,6 +183,8 @@ class BucketPromises:
                 self._alarm(host, "B10", f"has ended a move that has left {row_key[1]!r} behind")
         named = {row_object_id(row) for row in rows.values() if is_object(row)}
         epoch.named_until_ns.update(dict.fromkeys(epoch.named - named, now_ns))
+        is_changed = archived.keep_ns != epoch.retention_ns
+        epoch.promise(epoch.named if is_changed else epoch.named - named, archived)
         epoch.rows, epoch.named = rows, named
 
     def _check_new_row(self, host: Host, epoch: _EpochState, row_key: RowKey, row: bytes) -> None:

@@ -14,6 +14,7 @@ from scripts.simulator.archive.hosts import ArchiverHost
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import (
     archive_bugs,
+    backup_bugs,
     bucket_bugs,
     chunk_bugs,
     commit_bugs,
@@ -128,6 +129,7 @@ PLANTED_BUCKET_BUGS: dict[str, type] = {
     "leader ignores the cutoff": bucket_bugs.CutoffIgnored,
     "hold without the history": bucket_bugs.HistoryForgotten,
     "hold without the archive": bucket_bugs.RetentionIgnored,
+    "archive stop shortens the hold": bucket_bugs.StopShortensHold,
     "hold by the wall clock": bucket_bugs.HoldByWallClock,
     "sweep skips hidden namespaces": bucket_bugs.HiddenNamespacesSkipped,
     "sweep from a stale store": bucket_bugs.StaleStoreScanned,
@@ -137,11 +139,18 @@ PLANTED_BUCKET_BUGS: dict[str, type] = {
     "failed move counts as done": bucket_bugs.FailedMoveIgnored,
 }
 
+# With one of these, every seed has backups.
+PLANTED_BACKUP_BUGS: dict[str, type] = {
+    "backup while catching up": backup_bugs.CatchingUpIgnored,
+    "backup without all chunks": backup_bugs.MissingChunksIgnored,
+}
+
 ALL_PLANTED_BUGS: dict[str, type] = {
     **PLANTED_BUGS,
     **PLANTED_EDGE_BUGS,
     **PLANTED_ARCHIVE_BUGS,
     **PLANTED_BUCKET_BUGS,
+    **PLANTED_BACKUP_BUGS,
 }
 
 
@@ -151,5 +160,6 @@ def needs_of(name: str) -> list[str]:
         "edges": PLANTED_EDGE_BUGS,
         "archive": PLANTED_ARCHIVE_BUGS,
         "bucket": PLANTED_BUCKET_BUGS,
+        "backups": PLANTED_BACKUP_BUGS,
     }
     return [feature for feature, names in bugs.items() if name in names]

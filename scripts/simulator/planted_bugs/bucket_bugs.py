@@ -1,4 +1,4 @@
-"""Planted bugs of the bucket. Each changes what a keeper or a leader sees, or what it sends."""
+"""Planted bugs of the bucket. Each changes what a keeper, a leader or a command sees or sends."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ from kvp2p.core.archive.uploader import DeleteObjects
 from kvp2p.core.bucket.keeper import BucketKeeper
 from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, MoveValue
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.archive_row import ARCHIVE_KEY
-from kvp2p.core.data.bucket_row import BUCKET_KEY, decode_bucket_row
+from kvp2p.core.data.bucket_row import BUCKET_KEY, bucket_put, decode_bucket_row
 from kvp2p.core.data.entry import encode_plain_row, row_version
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.data.operations import Condition, Ending, Outcome
+from kvp2p.core.data.operations import Condition, Ending, Operation, Outcome
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Now
+from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.core.transaction.judge import Judgement, WriteGroup
 from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.transaction.system_state import bucket_of
 from scripts.simulator.bucket.hosts import Answer, KeeperHost
+from scripts.simulator.copies.time_commands import KEEP_S, TimeCommands
 from scripts.simulator.host import Host
 from scripts.simulator.virtual_time import MS
 
@@ -62,11 +64,22 @@ class HistoryForgotten(KeeperHost):
         return BucketKeeper(replace(self.settings, history_ms=0), self.random)
 
 
-class RetentionIgnored(KeeperHost):
+class RetentionIgnored(TimeCommands):
     """The hold ignores the retention of the archive [B3]."""
 
-    def view(self, txn: ReadTransaction) -> ReadTransaction:
-        return _changed(txn, row=lambda *at: None if at[1] == ARCHIVE_KEY else txn.row(*at))
+    def archive_retention(self, txn: ReadTransaction) -> list[Operation]:
+        return super().archive_retention(txn)[1:]
+
+
+class StopShortensHold(TimeCommands):
+    """The hold falls back when the archive stops [B11]."""
+
+    def archive_stop(self, txn: ReadTransaction) -> list[Operation]:
+        operations, bucket = super().archive_stop(txn), bucket_of(txn)
+        if bucket and archive_of(txn):
+            version = row_version(txn.row(SYSTEM_NAMESPACE, BUCKET_KEY) or b"")
+            operations.append(bucket_put(structs.replace(bucket, keep_s=KEEP_S[0]), version))
+        return operations
 
 
 class HoldByWallClock(KeeperHost):

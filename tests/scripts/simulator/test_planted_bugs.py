@@ -17,6 +17,7 @@ from scripts.simulator.faults.nemesis import FaultPlan
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import (
     PLANTED_ARCHIVE_BUGS,
+    PLANTED_BACKUP_BUGS,
     PLANTED_BUCKET_BUGS,
     PLANTED_BUGS,
     PLANTED_EDGE_BUGS,
@@ -240,6 +241,6 @@ def test_every_planted_bug_is_documented() -> None:
         summary = (bug.__doc__ or "").splitlines()[0]
         assert summary.endswith(f"[{BUG_RUNS[name][1]}].")
         rows.append(f"| {name} | {summary} | scenario | no alarm | no |")
-    for name, host in (PLANTED_ARCHIVE_BUGS | PLANTED_BUCKET_BUGS).items():
+    for name, host in (PLANTED_ARCHIVE_BUGS | PLANTED_BUCKET_BUGS | PLANTED_BACKUP_BUGS).items():
         rows.append(f"| {name} | {host.__doc__} | scenario | no alarm | no |")
     assert [line for line in DESIGN.read_text().splitlines() if line.startswith("|")][2:] == rows
