@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final, NoReturn
 
 NOT_FOUND: Final = 1
-DAMAGED: Final = 1  # only for `scrub`, `encrypt` and `archive verify`
+DAMAGED: Final = 1  # only for `scrub` and `archive verify`
 NOT_WELL: Final = 1  # for the commands that show or await a state: there is a problem
 USAGE: Final = 2
 REFUSED: Final = 3

@@ -13,7 +13,9 @@
     │   ├── StoreLocked          another node uses the data directory
     │   ├── StoreAccessError     the mounts, permissions or limits of this process do not fit
     │   ├── StoreFormatError     the store has another format, or is not a store of kvp2p
-    │   ├── StoreCorrupt         a row or chunk does not match its hash, or cannot be decrypted
+    │   ├── StoreCorrupt         a record does not match its checksum, or cannot be decrypted
+    │   │   ├── RowsLost         the store has lost these rows to damage, and waits for its repair
+    │   │   └── StoreBeyondRepair  something is damaged that no peer has, such as the vote
     │   ├── MasterKeyError       the master key of an encrypted store is wrong or not configured
     │   │   └── MasterKeyUnavailable  the master key cannot be read at this moment
     │   └── StoreFull            the disk is full; nothing was applied
@@ -164,7 +166,23 @@ class StoreFormatError(StoreError):
 
 
 class StoreCorrupt(StoreError):
-    """A stored row or chunk does not match its hash, or cannot be decrypted."""
+    """A stored record does not match its checksum, or cannot be decrypted."""
+
+
+class RowsLost(StoreCorrupt):
+    """The store has lost these rows to damage, and waits for its repair."""
+
+    retryable = True
+
+
+class StoreBeyondRepair(StoreCorrupt):
+    """Something is damaged that no peer has. The node must not go on."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(
+            f"the store has damage that cannot be repaired: {what}. Check the disk. Then replace "
+            "this node by a new one or, if it is the only member, restore a backup"
+        )
 
 
 class MasterKeyError(StoreError):

@@ -362,6 +362,8 @@ REPAIR_POSITIONS_MAX: Final = 16_384
 # meanwhile. Guess.
 RECOUNT_ROWS_MAX: Final = 2_048
 RECOUNT_BYTES_MAX: Final = 2 * 1024 * 1024
+# Each read checks all lost ranges. A disk with more of them must be replaced. Guess.
+LOST_RANGES_MAX: Final = 1_024
 DAMAGED_CHUNKS_MAX: Final = 1_024  # that one recount lists; guess
 
 # --- Epochs

@@ -19,6 +19,7 @@ import lmdb
 from kvp2p.core.errors import StoreAccessError
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.tables.layout import TABLE_NAMES
 
 _CHUNK_BYTES = 1 << 20
 
@@ -37,6 +38,12 @@ class FileCopy:
     def bytes_in_use(self) -> int:
         """The approximate size of the copy."""
         return self._store.environment.bytes_in_use(self._transaction)
+
+    def check_records(self) -> None:
+        """Read each record of this state. Raises StoreCorrupt, because LMDB would copy damage."""
+        for table in TABLE_NAMES:
+            for _ in self.reader.tables.scan(table):
+                pass
 
     def chunks(self) -> Iterator[bytes]:
         """Iterate over the bytes of the copy. Raises StoreError when the file cannot be read.

@@ -1,4 +1,4 @@
-"""Opening LMDB files, and their tables in one transaction.
+"""Opening LMDB files.
 
 Decides: the options of each LMDB environment, and which kvp2p error each LMDB error becomes.
 Keeps true
@@ -23,7 +23,7 @@ import os
 import resource
 import threading
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -47,7 +47,7 @@ from kvp2p.store.tables.meta import FORMAT_KEY, check_format
 COMPACTED_FILE: Final = "compacted.mdb"  # the new data file, until `kvp2p compact` renames it
 MAP_BYTES_DEFAULT: Final = 1 << 40
 _HALVED_MAP_BYTES_MIN: Final = 1 << 28  # if even this does not fit, memory is lacking; guess
-TABLES_MAX: Final = 16  # as many as a store has
+TABLES_MAX: Final = len(TABLE_NAMES)
 LIB_VERSION: Final = 0  # the number for LMDB 0.9
 # With less free space than this, an I/O error means that the disk is full; guess.
 DISK_FULL_BYTES: Final = 16 * 1024 * 1024
@@ -412,65 +412,11 @@ def _open_tables(environment: Environment) -> None:
                 f"{where} has an LMDB file that is not a store of kvp2p"
             ) from error
         with handle.begin(db=table) as transaction:
-            check_format(transaction.get(FORMAT_KEY), where)
+            # A search could be misled by another damaged key, which a salvage can remove.
+            records = transaction.cursor()
+            check_format(next((raw for key, raw in records if key == FORMAT_KEY), None), where)
         environment.tables = {
             name: handle.open_db(name.encode(), create=False) for name in TABLE_NAMES
         }
     except lmdb.Error as error:
         raise translate(error, environment.directory) from error
-
-
-class LmdbTables:
-    """The tables in one LMDB transaction. The owner of the transaction translates LMDB's errors."""
-
-    __slots__ = ("_handles", "_transaction")
-
-    def __init__(self, transaction: lmdb.Transaction[bytes], handles: dict[str, Any]) -> None:
-        self._transaction = transaction
-        self._handles = handles
-
-    def get(self, table: str, key: bytes) -> bytes | None:
-        return self._transaction.get(key, None, self._handles[table])
-
-    def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
-        return dict(self._transaction.cursor(self._handles[table]).getmulti(keys))
-
-    def scan(
-        self, table: str, start: bytes = b"", *, after: bool = False
-    ) -> Iterator[tuple[bytes, bytes]]:
-        cursor = self._transaction.cursor(self._handles[table])
-        if not cursor.set_range(start):
-            return iter(())
-        if after and cursor.key() == start and not cursor.next():
-            return iter(())
-        return cursor.iternext()
-
-    def last_before(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
-        cursor = self._transaction.cursor(self._handles[table])
-        is_found = cursor.prev() if cursor.set_range(key) else cursor.last()
-        return (bytes(cursor.key()), bytes(cursor.value())) if is_found else None
-
-    def count(self, table: str) -> int:
-        return self._transaction.stat(self._handles[table])["entries"]
-
-    def put(self, table: str, key: bytes, value: bytes) -> None:
-        # The arguments are dupdata, overwrite, append and db. They are passed by position: if `db`
-        # were passed by name, this alone would take a third of the time of the call.
-        self._transaction.put(key, value, True, True, False, self._handles[table])
-
-    def put_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
-        self._transaction.cursor(self._handles[table]).putmulti(items)
-
-    def append_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
-        # With `append`, LMDB needs no search and fills each page. It skips keys that are too small.
-        cursor = self._transaction.cursor(self._handles[table])
-        if cursor.putmulti(items, append=True)[1] < len(items):
-            cursor.putmulti(items)
-
-    def delete(self, table: str, key: bytes) -> None:
-        self._transaction.delete(key, b"", self._handles[table])
-
-    def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
-        delete, handle = self._transaction.delete, self._handles[table]
-        for key in keys:
-            delete(key, b"", handle)

@@ -16,14 +16,14 @@ killed during a transaction, LMDB cannot reuse the pages that the transaction co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self, cast
 
 import lmdb
 
-from kvp2p.core.errors import StoreError, StoreFull
+from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreError, StoreFull
 from kvp2p.core.limits import (
     BACKLOG_BYTES_DEFAULT,
     BACKLOG_BYTES_MIN,
@@ -38,7 +38,6 @@ from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_environment import (
     MAP_BYTES_DEFAULT,
     Environment,
-    LmdbTables,
     file_key,
     free_bytes,
     full_disk_advice,
@@ -47,9 +46,11 @@ from kvp2p.store.lmdb_environment import (
     open_environment,
     translate,
 )
+from kvp2p.store.lmdb_tables import DamagedRecord, LmdbTables
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import META, TABLE_NAMES
 from kvp2p.store.tables.meta import Decoded
+from kvp2p.store.tables.records import intact_value, is_key_intact
 from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, initialize_store
 
 
@@ -62,14 +63,9 @@ class LmdbStore:
     history_bytes_max = HISTORY_BYTES_DEFAULT
     backlog_bytes_max = BACKLOG_BYTES_DEFAULT
 
-    def __init__(
-        self, environment: Environment, free: Callable[[], int], *, replaces_damage: bool
-    ) -> None:
+    def __init__(self, environment: Environment, free: Callable[[], int]) -> None:
         """Use `create` or `open` instead. `free` returns by how many bytes the store can grow;
         tests replace it.
-
-        An encrypted value that is damaged raises StoreCorrupt, or with `replaces_damage` becomes
-        another value that is recognised as damaged (`encryption/encrypted_tables.py`).
         """
         self.environment = environment  # `Replica` uses it directly, which is faster than `read`
         self.directory = environment.directory
@@ -80,7 +76,6 @@ class LmdbStore:
         self._cache: tuple[int, WriteCache] | None = None
         self._is_closed = False
         self._last_page = self._grown_in = 0  # the end of the file, and the commit that reached it
-        self.replaces_damage = replaces_damage
         self._keys = DataKeys(environment.directory.parent)
 
     @classmethod
@@ -103,11 +98,11 @@ class LmdbStore:
             handle = environment.handle
             # Write everything in one transaction, so that no reader finds an incomplete store.
             with handle.begin(write=True) as transaction:
-                handles = {
+                environment.tables = {
                     name: handle.open_db(name.encode(), txn=transaction) for name in TABLE_NAMES
                 }
                 initialize_store(
-                    LmdbTables(transaction, handles), identity, bootstrapped=bootstrapped
+                    LmdbTables(transaction, environment), identity, bootstrapped=bootstrapped
                 )
             # LMDB has synced the file, but not the directories that lead to it. If these are not
             # synced, a crash can lose the file.
@@ -134,14 +129,11 @@ class LmdbStore:
 
         `open_environment` describes `map_bytes` and the errors. Raises MasterKeyError if the
         store is encrypted and its master key cannot be read.
-
-        With `readonly`, reading a damaged encrypted value raises StoreCorrupt. Otherwise the caller
-        gets another value in its place, because a node must be able to replace it.
         """
         directory = Path(path).absolute()
         environment = open_environment(directory, map_bytes, readonly=readonly)
         free = free or (lambda: free_bytes(directory))
-        store = cls(environment, free, replaces_damage=not readonly)
+        store = cls(environment, free)
         try:
             with store.read():  # needs the master key
                 return store
@@ -155,24 +147,45 @@ class LmdbStore:
 
     def tables(self, transaction: lmdb.Transaction[Any]) -> LmdbTables:
         """Return the tables in a transaction, with decrypted values. Raises MasterKeyError."""
-        handles = self.environment.tables
-        ring = transaction.get(RING_NAME, None, handles[META])
+        ring = self._ring(transaction)
         if ring is None:
-            return LmdbTables(transaction, handles)
-        return EncryptedTables(
-            transaction,
-            handles,
-            self._keys,
-            self._keys.load(bytes(ring)),
-            replaces_damage=self.replaces_damage,
-        )
+            return LmdbTables(transaction, self.environment)
+        return EncryptedTables(transaction, self.environment, self._keys, self._keys.load(ring))
+
+    def _ring(self, transaction: lmdb.Transaction[Any]) -> bytes | None:
+        """Return the key ring, or None for a plain store. Raises StoreBeyondRepair."""
+        try:
+            ring = LmdbTables(transaction, self.environment).get(META, RING_NAME)
+            return ring and bytes(ring)
+        except StoreCorrupt as error:
+            # Another key may be the damaged one, and a salvage needs the ring to remove it.
+            for key, stored in transaction.cursor(self.environment.tables[META]):
+                if key == RING_NAME or is_key_intact(META, RING_NAME, stored):
+                    if (ring := intact_value(META, key, stored)) is None:
+                        raise StoreBeyondRepair("its key ring") from error
+                    return bytes(ring)
+            return None
+
+    def damaged_records(self, names: Iterable[str] = TABLE_NAMES) -> Iterator[DamagedRecord]:
+        """Iterate over the damaged records of some tables, in one read transaction."""
+        with self.read() as reader:
+            assert isinstance(reader.tables, LmdbTables), "this is a store on disk"
+            for name in names:
+                yield from reader.tables.damaged_records(name)
+
+    @property
+    def last_commit(self) -> int:
+        """The number of the last write transaction."""
+        return self.environment.handle.info()["last_txnid"]
 
     def plain_rows_end(self, transaction: lmdb.Transaction[bytes]) -> bytes:
         """Return the bound below which a stored row is a plain one, and needs no `decrypt_row`.
 
         It is b"" when all rows are encrypted, so that no row is below it.
         """
-        ring = transaction.get(RING_NAME, None, self.environment.tables[META])
+        if transaction.get(RING_NAME, None, self.environment.tables[META]) is None:
+            return ENCRYPTED_START  # if damage hides the ring, `decrypt_row` notices that
+        ring = self._ring(transaction)
         return ENCRYPTED_START if ring is None or decode_ring(ring).has_plain else b""
 
     def decrypt_row(
@@ -207,13 +220,15 @@ class LmdbStore:
             raise self.translated(error) from error
 
     @contextmanager
-    def write(self, *, may_use_reserve: bool = False) -> Iterator[StoreWriteTransaction]:
+    def write(
+        self, *, may_use_reserve: bool = False, prepare: Callable[[LmdbTables], None] | None = None
+    ) -> Iterator[StoreWriteTransaction]:
         """Open the write transaction. It is durable when the `with` block has ended. If the block
         raises an exception, the transaction is undone.
 
         The last free space of the disk is a reserve for deletes and the like. Only transactions
         with `may_use_reserve` can use it. All others get StoreFull before the block when only the
-        reserve is left.
+        reserve is left. `prepare` may change the tables before anything is read from them.
 
         Raises StoreFull when the disk is full, and StoreError when it fails. The failed transaction
         has changed nothing.
@@ -238,6 +253,9 @@ class LmdbStore:
                 tables = self.tables(transaction)
                 if isinstance(tables, EncryptedTables):
                     tables.begin_writing()
+                if prepare is not None:
+                    prepare(tables)
+                    cache = None
                 writer = StoreWriteTransaction(
                     tables, cache or WriteCache(), self.history_bytes_max, self._backlog_limit
                 )

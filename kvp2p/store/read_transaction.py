@@ -6,6 +6,7 @@ Decides: from which tables each method reads. `tables/layout.py` describes the t
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import takewhile
 from typing import TypeVar
 
 from kvp2p.core.data.admission import Credentials
@@ -17,6 +18,7 @@ from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.ids import (
     ID_BYTES,
+    SYSTEM_NAMESPACE,
     VERSION_BYTES,
     VERSION_ZERO,
     AccountId,
@@ -27,6 +29,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
+    LostRange,
     NamespaceTotals,
     PendingRow,
     Purged,
@@ -47,11 +50,14 @@ class StoreReadTransaction:
     `decoded` caches the decoded values of the table `meta`. All readers of the store share it.
     """
 
-    __slots__ = ("_decoded", "tables")
+    __slots__ = ("_decoded", "_unreadable", "tables")
 
-    def __init__(self, tables: ReadableTables, decoded: Decoded) -> None:
+    def __init__(
+        self, tables: ReadableTables, decoded: Decoded, *, ignores_losses: bool = False
+    ) -> None:
         self.tables = tables  # public for code that works on the layout of the store
         self._decoded = decoded
+        self._unreadable: tuple[LostRange, ...] | None = () if ignores_losses else None
 
     def _fact(self, field: Field[T]) -> T:
         return cached_field(field, self.tables.get(META, field.name), self._decoded)
@@ -142,7 +148,25 @@ class StoreReadTransaction:
     def edge_progress(self) -> EdgeProgress:
         return self._fact(meta.EDGE_PROGRESS)
 
+    @property
+    def lost_ranges(self) -> tuple[LostRange, ...]:
+        return self._fact(meta.LOST_RANGES)
+
+    def ignoring_losses(self) -> StoreReadTransaction:
+        if self._unreadable == ():
+            return self
+        return StoreReadTransaction(self.tables, self._decoded, ignores_losses=True)
+
+    def _unreadable_ranges(self) -> tuple[LostRange, ...]:
+        if self._unreadable is None:
+            self._unreadable = self.lost_ranges
+        return self._unreadable
+
     def row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
+        if namespace != SYSTEM_NAMESPACE:
+            for lost in self._unreadable_ranges():
+                if lost.has(namespace, key):
+                    raise lost.error()
         return self._row_at(namespace + key)
 
     def _row_at(self, full_key: bytes) -> bytes | None:
@@ -154,15 +178,25 @@ class StoreReadTransaction:
         self, namespace: NamespaceId, start: bytes = b"", after: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         first = namespace + (start if after is None else after)
-        for full_key, row in scan_rows(self.tables, first, after=after is not None):
+        for full_key, row in self._scan(namespace, first, after=after is not None):
             if full_key[:ID_BYTES] != namespace:
                 return
             yield full_key[ID_BYTES:], row
 
     def all_rows(self, after: RowKey | None = None) -> Iterator[KeyedRow]:
         first = b"" if after is None else after[0] + after[1]
-        for full_key, row in scan_rows(self.tables, first, after=after is not None):
+        for full_key, row in self._scan(b"", first, after=after is not None):
             yield NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:], row
+
+    def _scan(
+        self, namespace: bytes, first: bytes, *, after: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Scan the rows up to the next lost range of a namespace. b"" stands for all namespaces."""
+        rows, least = scan_rows(self.tables, first, after=after), first + b"\0" * after
+        for lost in self._unreadable_ranges():
+            if lost.namespace.startswith(namespace) and lost.namespace + lost.end > least:
+                return _rows_before(lost, rows)
+        return rows
 
     @property
     def history_bytes(self) -> int:
@@ -170,7 +204,7 @@ class StoreReadTransaction:
 
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
         full_key = row_key[0] + row_key[1]
-        return history.replaced_rows(self.tables, full_key, self._row_at(full_key), newest)
+        return history.replaced_rows(self.tables, full_key, self.row(*row_key), newest)
 
     def positions(self, after: Version) -> Iterator[tuple[Version, RowKey]]:
         for position, full_key in self.tables.scan(layout.LOG, after, after=True):
@@ -180,8 +214,7 @@ class StoreReadTransaction:
         for _, raw in self.tables.scan(
             layout.JOURNAL, after + b"\xff" * layout.HASH_BYTES, after=True
         ):
-            if raw:  # an encrypted row that is damaged reads as empty
-                yield layout.decode_keyed_row(raw)
+            yield layout.decode_keyed_row(raw)
 
     @property
     def journal_size(self) -> int:
@@ -252,3 +285,11 @@ class StoreReadTransaction:
     @property
     def state_hash(self) -> int:
         return layout.sum_hashes(totals for _, totals in self.all_totals())
+
+
+def _rows_before(
+    lost: LostRange, rows: Iterator[tuple[bytes, bytes]]
+) -> Iterator[tuple[bytes, bytes]]:
+    start = lost.namespace + lost.start
+    yield from takewhile(lambda keyed: keyed[0] < start, rows)
+    raise lost.error()

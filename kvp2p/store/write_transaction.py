@@ -3,7 +3,7 @@
 Keeps true
 * I4: rows, indexes, position and totals change in one transaction.
 * The expiry index has one entry for each row that expires, and the table of tombstones one for each
-  tombstone.
+  tombstone. Each system row has a second copy.
 In and out: rows and indexes are written at once. The tail, changed values of the table `meta`
 and changed totals of namespaces stay in memory until `flush` writes them.
 """
@@ -21,12 +21,22 @@ from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone, row_ve
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
-from kvp2p.core.ids import ID_BYTES, AccountId, DiskId, NamespaceId, Stamp, Version, version_stamp
+from kvp2p.core.ids import (
+    ID_BYTES,
+    SYSTEM_NAMESPACE,
+    AccountId,
+    DiskId,
+    NamespaceId,
+    Stamp,
+    Version,
+    version_stamp,
+)
 from kvp2p.core.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
 from kvp2p.core.transaction.chunk_rows import ChunkRows
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
+    LostRange,
     NamespaceTotals,
     PendingRow,
     Purged,
@@ -94,7 +104,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         history_bytes_max: int,
         backlog_limit: Callable[[int], int],
     ) -> None:
-        super().__init__(tables, {})
+        super().__init__(tables, {}, ignores_losses=True)
         self.tables: WritableTables
         self._cache = cache
         self._backlog_limit = backlog_limit
@@ -151,6 +161,9 @@ class StoreWriteTransaction(StoreReadTransaction):
                 self.tables.put(ROWS, full_key[:MARKER_BYTES], b"")
             self.tables.put(layout.LONG_KEYS, layout.long_key(full_key), row)
         rows[full_key] = row
+        if namespace == SYSTEM_NAMESPACE:
+            copy = layout.encode_keyed_row(namespace, key, row)
+            self.tables.put(layout.SYSTEM_COPIES, short_hash(full_key), copy)
         # Most rows have the same expiry as before, and are no tombstones.
         if (
             is_tombstone(row)
@@ -178,12 +191,18 @@ class StoreWriteTransaction(StoreReadTransaction):
         before = self._row_at(full_key)
         if before is None:
             return
+        self.drop_record_of_row(full_key)
+        if namespace == SYSTEM_NAMESPACE:
+            self.tables.delete(layout.SYSTEM_COPIES, short_hash(full_key))
+        self._index(full_key, before, None)
+
+    def drop_record_of_row(self, full_key: bytes) -> None:
+        """Remove a row without reading it. Its copy and its entries in the indexes stay."""
         if len(full_key) < MARKER_BYTES:
             self.tables.delete(ROWS, full_key)
         else:
             self._delete_long_key(full_key)
         self._rows[full_key] = None
-        self._index(full_key, before, None)
 
     def _delete_long_key(self, full_key: bytes) -> None:
         key = layout.long_key(full_key)
@@ -200,7 +219,7 @@ class StoreWriteTransaction(StoreReadTransaction):
             )
         if row is not None and is_tombstone(row):
             version = row[12:32]  # all tombstones of an atomic write have the same one
-            is_taken = self.tables.get(layout.TOMBSTONES, version) is not None
+            is_taken = self.tables.get(layout.TOMBSTONES, version) not in (None, full_key)
             place = version + short_hash(full_key) if is_taken else version
             self.tables.put(layout.TOMBSTONES, place, full_key)
         old = NEVER if before is None else before[4:12]
@@ -305,7 +324,7 @@ class StoreWriteTransaction(StoreReadTransaction):
             self._drop_history(bytes_max - spare, Stamp(0), rows_max=kept)
 
     def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None:
-        self.tables.append_many(LOG, [(at, namespace + key) for at, (namespace, key) in positions])
+        self.tables.put_many(LOG, [(at, namespace + key) for at, (namespace, key) in positions])
 
     def remove_positions(self, positions: Iterable[Version]) -> None:
         self.tables.delete_many(LOG, positions)
@@ -411,6 +430,15 @@ class StoreWriteTransaction(StoreReadTransaction):
         if recount != self.recount:
             self._set_fact(meta.RECOUNT, recount)
 
+    def set_lost_ranges(self, ranges: tuple[LostRange, ...]) -> None:
+        self._set_fact(meta.LOST_RANGES, ranges)
+
+    def set_sizes(self, history_bytes: int, backlog_bytes: int) -> None:
+        """Store the sizes that a salvage has counted."""
+        newest = max(self.history_totals.unordered_upto, self.position, self.uncovered)
+        self._set_history(self.history_totals._replace(kept=history_bytes, unordered_upto=newest))
+        self._set_fact(meta.BACKLOG_BYTES, backlog_bytes)
+
     def set_bootstrapped(self, bootstrapped: bool) -> None:
         self._set_fact(meta.BOOTSTRAPPED, bootstrapped)
 
@@ -498,4 +526,5 @@ def initialize_store(tables: WritableTables, identity: Identity, *, bootstrapped
     )
     writer.set_identity(identity)
     writer.set_bootstrapped(bootstrapped)
+    writer.set_lost_ranges(())  # reads look for them, and a missing key would take longer
     writer.flush()

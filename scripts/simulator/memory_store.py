@@ -147,8 +147,6 @@ class _Changes(_Tables):
         for key, value in items:
             self.put(table, key, value)
 
-    append_many = put_many
-
     def delete(self, table: str, key: bytes) -> None:
         self.changes[table][key] = None
 

@@ -41,7 +41,6 @@ def test_encrypt_stores_the_absolute_path_of_the_key(kvp2p: Run, directory: Path
     assert again.document == {
         "directory": str(directory),
         "was_encrypted": True,
-        "damaged": 0,
         "has_remains": False,
     }
 
@@ -80,7 +79,7 @@ def test_interrupted_encrypt_says_how_to_continue(
     assert kvp2p(*arguments).status == 0
 
 
-def test_encrypt_exits_with_1_when_values_are_damaged(kvp2p: Run, directory: Path) -> None:
+def test_encrypt_stops_at_a_damaged_value(kvp2p: Run, directory: Path) -> None:
     kvp2p("encrypt", "--dir", "n1", "--master-key", "file:master.key")
     with LmdbStore.open(directory / "store") as store:
         table = store.environment.tables[ROWS]
@@ -89,9 +88,8 @@ def test_encrypt_exits_with_1_when_values_are_damaged(kvp2p: Run, directory: Pat
             assert row is not None
             transaction.put(SYSTEM_NAMESPACE + b"voters", row[:-1] + bytes([row[-1] ^ 1]))
     done = kvp2p("encrypt", "--dir", "n1")
-    assert done.status == 1
-    assert "1 damaged value could not be encrypted again" in done.err
-    assert "`kvp2p scrub` lists them" in done.err
+    assert done.status == 3
+    assert "`kvp2p scrub` shows the result" in done.err
 
 
 def test_new_and_restored_nodes_take_the_place_of_the_key(kvp2p: Run, directory: Path) -> None:

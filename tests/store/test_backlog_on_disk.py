@@ -7,11 +7,13 @@ from pathlib import Path
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import encode_value
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
+from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, VERSION_ZERO
 from kvp2p.core.limits import BACKLOG_BYTES_MIN, STORE_RESERVE_BYTES
 from kvp2p.store.checks.consistency import StoreCheck
+from kvp2p.store.checks.salvage import salvage
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import BACKLOG
+from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from tests.store.batches import IDENTITY, write
 
 ARCHIVE = Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(ArchiveRow("file:///a", "", 60)))
@@ -33,13 +35,14 @@ def test_backlog_stops_growing_before_the_disk_is_full(tmp_path: Path) -> None:
             assert BACKLOG_BYTES_MIN < txn.backlog_bytes < 2 * BACKLOG_BYTES_MIN
 
 
-def test_damaged_entry_is_reported_and_left_out(tmp_path: Path) -> None:
+def test_damaged_entry_leaves_a_hole(tmp_path: Path) -> None:
     with LmdbStore.create(tmp_path, IDENTITY, bootstrapped=True) as store:
         write(store, ARCHIVE)
         rewrite_one_key(store, 2)
-        with store.write() as writer:
-            position, raw = next(writer.tables.scan(BACKLOG))
-            writer.tables.put(BACKLOG, position, raw[:-1] + bytes([raw[-1] ^ 1]))
+        with store.read() as txn:
+            position, _ = next(txn.tables.scan(BACKLOG))
+        flip_bit(tmp_path, Flip(BACKLOG, position, 200))
+        salvage(store, FIRST_DISK)
         with store.read() as txn:
             assert [entry.after for entry in txn.backlog(VERSION_ZERO)] == [position]
-            assert [one.what for one in StoreCheck().go_on(txn).damage] == ["backlog"]
+            assert StoreCheck().go_on(txn).damage == []

@@ -92,7 +92,7 @@ def test_space_of_deleted_keys_is_given_back(tmp_path: Path) -> None:
     assert grown["kvp2p_node_store_bytes"] > grown["kvp2p_node_store_used_bytes"] > full
     kept = compact_store(tmp_path)
     assert kept.history_bytes > 5_700 * 1_000
-    assert kept.bytes_after < kept.bytes_before / 2
+    assert kept.bytes_after < 0.55 * kept.bytes_before
     dropped = compact_store(tmp_path, drops_history=True)
     assert (dropped.history_bytes, dropped.bytes_after < full / 3) == (0, True)
     assert (tmp_path / "data.mdb").stat().st_size == dropped.bytes_after

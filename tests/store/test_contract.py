@@ -430,10 +430,10 @@ def test_memory_store_rejects_a_second_write_transaction(identity: Identity) -> 
 def test_tables_append_keys_in_any_order_and_find_the_entry_before_a_key(store: Store) -> None:
     with store.write() as writer:
         assert writer.tables.last_before(HISTORY_INDEX, b"z") is None
-        writer.tables.append_many(HISTORY_INDEX, [(b"b", b"1"), (b"f", b"2")])
+        writer.tables.put_many(HISTORY_INDEX, [(b"b", b"1"), (b"f", b"2")])
     with store.write() as writer:
         tables = writer.tables
-        tables.append_many(HISTORY_INDEX, [(b"h", b"3"), (b"d", b"4"), (b"h", b"5")])
+        tables.put_many(HISTORY_INDEX, [(b"h", b"3"), (b"d", b"4"), (b"h", b"5")])
         tables.delete_many(HISTORY_INDEX, [b"f", b"missing"])
         found = [tables.last_before(HISTORY_INDEX, key) for key in (b"b", b"d", b"g", b"z")]
         assert found == [None, (b"b", b"1"), (b"d", b"4"), (b"h", b"5")]

@@ -22,6 +22,7 @@ from kvp2p.store.lmdb_environment import DISK_FULL_BYTES, translate
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.meta import FIELDS, FORMAT_KEY, FORMAT_VERSION
+from kvp2p.store.tables.records import with_checksums
 from tests.store.batches import at
 
 MakeRow = Callable[..., bytes]
@@ -175,8 +176,8 @@ def test_files_of_other_programs_are_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["position", "disk", "term_vote", "epoch"])
-def test_damaged_fact_raises_when_it_is_read(directory: Path, name: str) -> None:
-    write_meta(directory, FIELDS[name].name, b"short")
+def test_invalid_fact_raises_when_it_is_read(directory: Path, name: str) -> None:
+    write_meta(directory, FIELDS[name].name, with_checksums("meta", FIELDS[name].name, b"short"))
     with LmdbStore.open(directory) as store:
         for opened in (store.read, store.write):
             with pytest.raises(StoreFormatError, match=f"{name} cannot be read"), opened() as txn:

@@ -7,17 +7,18 @@ import pytest
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import CreateNamespace, Put
-from kvp2p.core.ids import FIRST_DISK, EpochId
+from kvp2p.core.ids import FIRST_DISK, DiskId, EpochId
 from kvp2p.core.transaction.apply import summarize
 from kvp2p.core.transaction.batches import EpochBatch, NodeStateBatch
 from kvp2p.core.transaction.store_port import TermVote
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.encrypt_node import encrypt_node
-from kvp2p.store.checks.damaged_tail import drop_damaged_tail
+from kvp2p.store.checks.salvage import needs_salvage, salvage
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import TAIL
+from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from tests.store.batches import IDENTITY, NAMESPACES, append, apply, at, write
-from tests.store.encryption.test_encryption import change_file, encrypt_all, make_master, stored
+from tests.store.encryption.test_encryption import encrypt_all, make_master
 from tests.store.whole_check import check_store
 
 SPACE = NAMESPACES[0]
@@ -38,22 +39,24 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LmdbStore]
 
 
 def test_intact_tail_stays(store: LmdbStore) -> None:
-    assert drop_damaged_tail(store) == ""
+    assert not needs_salvage(store)
+    salvage(store, DiskId(b"new disk"))
     with store.read() as reader:
         assert (reader.tail.last, reader.disk) == (at(4), FIRST_DISK)
 
 
-@pytest.mark.parametrize("damage", ["changed", "moved", "missing"])
+@pytest.mark.parametrize("damage", ["value", "key", "missing"])
 def test_node_drops_a_damaged_tail_together_with_its_disk_id(store: LmdbStore, damage: str) -> None:
-    entries = stored(store, TAIL)
     if damage == "missing":
         with store.write() as writer:
             writer.tables.delete(TAIL, at(3))
     else:
-        flipped = entries[at(3)][:-1] + bytes([entries[at(3)][-1] ^ 1])
-        change_file(store, TAIL, at(3), flipped if damage == "changed" else entries[at(4)])
-    assert [one.what for one in check_store(store.directory)] == ["tail"]
-    assert "of the tail does not" in drop_damaged_tail(store)
+        flip_bit(store.directory, Flip(TAIL, at(3), 0 if damage == "key" else 200))
+    assert [one.what for one in check_store(store.directory)] == [
+        "tail" if damage == "missing" else "record"
+    ]
+    assert needs_salvage(store)
+    salvage(store, DiskId(b"new disk"))
     for opened in (store.read, store.write):
         with opened() as txn:
             summary = summarize(txn)

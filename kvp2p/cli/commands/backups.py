@@ -49,11 +49,12 @@ _LOST_DAMAGE: Final = "damage was found, but could not be printed"
 _DAMAGE_SIGNALS: Final = {signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV}
 # With such damage, a repair could end the node's process.
 _UNREADABLE: Final = ("file", "fact")
-_CONNECT_SECONDS: Final = 2.0  # guess
+_CONNECT_SECONDS: Final = 10.0  # the node process may be starting; guess
 _POLL_SECONDS: Final = 0.1
 _REPLACE: Final = (
     "Restore a backup or, if other nodes have the data, replace this node by a new one"
 )
+_ALONE: Final = "Write or delete each key whose row or value is lost, or restore a backup"
 _NOT_RUNNING: Final = (
     "the node does not run, or this user cannot reach it. If other nodes have the data, start the "
     "node and run this command again as its user. Restore a backup otherwise"
@@ -396,16 +397,24 @@ def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) 
     import trio
 
     from kvp2p.server import log_output
+    from kvp2p.server.config import LOCK_FILE, STORE_DIRECTORY
+    from kvp2p.server.supervisor.startup_checks import running_supervisor
+    from kvp2p.store.checks.damage_flag import damaged_transaction
 
     log_output.configure("error", "console", "scrub")
     if any(one["what"] in _UNREADABLE for one in found):
         rows, problem = 0, f"the file cannot be read. {_REPLACE}"
     else:
+        store, lock = directory / STORE_DIRECTORY, directory / LOCK_FILE
+        while (is_running := running_supervisor(lock) is not None) and damaged_transaction(store):
+            time.sleep(_POLL_SECONDS)  # the node process restarts, and salvages the store
         # The path of a socket may have 107 bytes. So use its name, which is relative.
         with contextlib.chdir(directory):
-            rows, problem = trio.run(_wait_for_repair)
-    if not problem and (left := _check(arguments, prints=False)[1]["damaged"]):
-        problem = f"damage is left in {counted(left, 'place')}. {_REPLACE}"
+            rows, problem = trio.run(_wait_for_repair) if is_running else (0, _NOT_RUNNING)
+        if not (left := _check(arguments, prints=False)[1]["damaged"]):
+            problem = "" if _ALONE in problem else problem  # a salvage needs no other member
+        elif not problem:
+            problem = f"damage is left in {counted(left, 'place')}. {_REPLACE}"
     message = (
         f"Not repaired: {problem}."
         if problem
@@ -430,7 +439,7 @@ async def _wait_for_repair() -> tuple[int, str]:
         before = json.loads(await node.query("status"))
         outcome = await node.admin_command(LocalRepair, WRITE_DEADLINE_MS)
         if outcome.ending is not Ending.ACKED:
-            return 0, f"{outcome.message}. {_REPLACE}"
+            return 0, f"{outcome.message}. {_ALONE}"
         status: dict[str, Any] = {"repair": "running"}
         while status["repair"] == "running":
             await trio.sleep(_POLL_SECONDS)
@@ -440,8 +449,6 @@ async def _wait_for_repair() -> tuple[int, str]:
         return rows, waiting if status["repair"] == "waiting" else ""
 
     result = 0, _NOT_RUNNING
-    if not await trio.Path(SOCKET_FILE).exists():
-        return result
     async with trio.open_nursery() as nursery:
         node = NodeClient(SOCKET_FILE, "scrub")
         await nursery.start(node.run)

@@ -320,9 +320,7 @@ def _copy_replica(
     # On the same terminal, the bar would overwrite the entries.
     with count_progress("exporting", total, is_shown=not bulk.stream.isatty()) as advance:
         for key in _keys(replica, chosen, prefix):
-            found = _download(replica, objects, chosen, key) or replica.find(
-                chosen, key, verify=True
-            )
+            found = _download(replica, objects, chosen, key) or replica.find(chosen, key)
             assert found is not None, "neither the store nor its clock changes"
             metadata = None if found.metadata is None else json.loads(found.metadata)
             bulk.add(key, found.value, metadata, found.expires_at or None, found.headers)

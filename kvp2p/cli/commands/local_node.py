@@ -17,11 +17,11 @@ from typing import Annotated, Any
 import typer
 
 from kvp2p.cli.deploy import FILES, path_of
-from kvp2p.cli.failures import DAMAGED, INTERRUPTED, REFUSED, Failure, usage
+from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import byte_progress, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.session import Json, print_json
-from kvp2p.client.status.wording import counted, shown_size
+from kvp2p.client.status.wording import shown_size
 
 Directory = Annotated[
     Path, typer.Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
@@ -287,7 +287,6 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
             {
                 "directory": str(directory.absolute()),
                 "was_encrypted": done.was_encrypted,
-                "damaged": done.damaged,
                 "has_remains": done.has_remains,
             }
         )
@@ -298,9 +297,6 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
                 "The disk has too little free space to overwrite the old values in unused parts of "
                 "the file. Free some space, and run the command again."
             )
-    if done.damaged:
-        message = f"{counted(done.damaged, 'damaged value')} could not be encrypted again"
-        raise Failure(DAMAGED, "damaged", message, "`kvp2p scrub` lists them.")
 
 
 def compact(

@@ -38,7 +38,7 @@ EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
 COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
 EDGE_COLUMNS: Final = ("NODE", "ROLE", "SITE", "READY", "UPSTREAM", "LAG", "KEYS", "POSITION")
 _REMOVAL: Final = " To remove a node that is lost for good, run `kvp2p member remove NODE`."
-_DAMAGE: Final = frozenset(("value_damaged", "tail_damaged", "store_failed", "store_unreadable"))
+_DAMAGE: Final = frozenset(("value_damaged", "store_salvaged", "store_failed", "store_unreadable"))
 
 
 class State(StrEnum):
@@ -251,7 +251,7 @@ def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
         yield (
             f"{name} cannot repair its store, because no majority of the members has equal and "
             "intact data. Start the missing members. If none is missing, run `kvp2p scrub` on all, "
-            "and replace the damaged node."
+            "and write the lost keys again, or replace the damaged node."
         )
     if node_status.repaired_rows and "repaired" in node_status.logged_problems:
         rows = counted(node_status.repaired_rows, "damaged row")

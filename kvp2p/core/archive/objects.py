@@ -31,7 +31,6 @@ from kvp2p.core.data.entry import (
     chunk_id,
     counted_bytes,
     is_chunked,
-    row_checksum_holds,
     row_chunks,
     row_state_hash,
 )
@@ -184,7 +183,7 @@ def read_segment(txn: ReadTransaction, after: Version, bytes_max: int) -> tuple[
         segment.chunks += chunks
         size += entry.size() + sum(len(content) for _, content in chunks)
         after = entry.position
-    if after == txn.position and txn.uncovered == VERSION_ZERO:
+    if after == txn.position and txn.uncovered == VERSION_ZERO and not txn.lost_ranges:
         segment.data_hash = data_hash(txn)
     return segment, size
 
@@ -218,7 +217,7 @@ def read_part(txn: ReadTransaction, after: RowKey | None, bytes_max: int) -> tup
         if row_key[1] != key:
             continue  # a namespace was deleted during the snapshot, and the log has that delete
         chunks = _chunks_of(txn, [keyed_row]) if is_chunked(row) else ()
-        if chunks is None or size >= bytes_max or not row_checksum_holds(row):
+        if chunks is None or size >= bytes_max:
             if not part.rows:
                 is_pending = txn.pending(Version(row[12:32])) is not None
                 raise StoreCorrupt("a large value has not arrived yet" if is_pending else _DAMAGED)

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketProgress, BucketRow, bucket_put
-from kvp2p.core.data.entry import row_checksum_holds, row_version
+from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.errors import BucketError
@@ -189,7 +189,7 @@ class KeeperState:
                 if is_full or namespace not in (None, keyed_row[0]):
                     break
                 rows.append(keyed_row)
-                size += len(checked(keyed_row[2]))
+                size += len(keyed_row[2])
             if not rows:
                 return
             after = rows[-1][:2]
@@ -233,10 +233,3 @@ class KeeperState:
         until_ms = self.mono_ms + duration_ms
         while self.mono_ms < until_ms and is_needed():
             yield None
-
-
-def checked(row: bytes) -> bytes:
-    """Return a row. Raises WorkStopped if it is damaged, because it may hide its object."""
-    if not row_checksum_holds(row):
-        raise WorkStopped("the store of the leader has a damaged row; run `kvp2p scrub`")
-    return row

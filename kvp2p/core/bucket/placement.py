@@ -25,7 +25,6 @@ from kvp2p.core.bucket.keeper_state import (
     KeeperTask,
     MoveValue,
     WorkStopped,
-    checked,
 )
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import object_names
@@ -121,7 +120,7 @@ class _RowWork(ABC):
         for _ in range(min(len(waiting), settings.batch_values_max)):
             row_key = waiting.popleft()
             row = state.txn.row(*row_key)
-            if row is None or not self._needs_work(row_key[0], checked(row)):
+            if row is None or not self._needs_work(row_key[0], row):
                 continue
             batch.append((row_key, row, self._action(row_key, row)))
             if (size := size + row_value_bytes(row)) >= settings.batch_bytes:

@@ -16,7 +16,7 @@ from itertools import islice
 from msgspec import structs
 
 from kvp2p.core.data.edges import Caching, matches
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, ChunkId, row_checksum_holds, row_chunks
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, ChunkId, row_chunks
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
 from kvp2p.core.limits import CHUNKS_SWEPT_MAX
@@ -32,7 +32,6 @@ def follow_patterns(txn: WriteTransaction, patterns: tuple[str, ...]) -> None:
     named = [
         decode_namespace(key, row[ROW_HEAD_BYTES:])
         for key, row in system_rows_under(txn, NAMESPACE_PREFIX)
-        if row_checksum_holds(row)
     ]
     cached = {one.namespace for one in named if matches(patterns, one, txn.identity.account)}
     # The rows of a namespace that the edge has lost will be removed. No source has their chunks.
@@ -61,9 +60,9 @@ def convert_rows(txn: WriteTransaction, chunks: ChunkRows) -> None:
         if namespace not in caching.namespaces:
             if any(_missing_chunks(txn, row)):
                 break
-        elif row_checksum_holds(row):
+        else:
             chunks.drop_contents(row)
-        upto, work = key, work + 1 + len(row_chunks(row or b"\0"))
+        upto, work = key, work + 1 + len(row_chunks(row))
     _store(txn, structs.replace(caching, converted_upto=upto))
 
 
@@ -77,7 +76,7 @@ def chunks_to_pull(txn: ReadTransaction) -> list[tuple[RowKey, ChunkId]]:
 
 
 def _missing_chunks(txn: ReadTransaction, row: bytes) -> Iterator[ChunkId]:
-    for chunk in row_chunks(row) if row_checksum_holds(row) else ():
+    for chunk in row_chunks(row):
         if (state := txn.chunk_state(chunk)) is not None and not state.is_stored:
             yield chunk
 

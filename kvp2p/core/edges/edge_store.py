@@ -23,7 +23,6 @@ from kvp2p.core.data.edges import REVOKED_PREFIX, EdgeProgress, Enrolment
 from kvp2p.core.data.entry import (
     ChunkId,
     is_tombstone,
-    row_checksum_holds,
     row_chunks,
     row_version,
 )
@@ -51,11 +50,11 @@ from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import ChunkBatch, HashBatch, LogTrim, RecountBatch
 from kvp2p.core.transaction.chunk_rows import PendingSummary, pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
+from kvp2p.core.transaction.lost_ranges import mark_refilled
 from kvp2p.core.transaction.repair_rows import recount
 from kvp2p.core.transaction.row_join import RowJoiner
 from kvp2p.core.transaction.row_runs import hash_runs
 from kvp2p.core.transaction.store_port import (
-    RECOUNT_DUE,
     Identity,
     Purged,
     ReadTransaction,
@@ -169,6 +168,7 @@ class EdgeStoreState(NamedTuple):
     wanted: tuple[tuple[RowKey, ChunkId], ...]
     digest: int
     awaits_chunks: bool
+    has_lost_rows: bool
 
 
 class EdgeResult(NamedTuple):
@@ -200,7 +200,7 @@ def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
     """Return what a starting machine needs."""
     assert txn.enrolment is not None, "this is the store of an edge"
     revoked = [(SYSTEM_NAMESPACE, *one) for one in system_rows_under(txn, REVOKED_PREFIX)]
-    facts = (txn.identity, txn.enrolment, _state(txn), txn.clock_offset_ms)
+    facts = (txn.identity, txn.enrolment, _state(txn.ignoring_losses()), txn.clock_offset_ms)
     return EdgeSummary(*facts, (*revoked,), txn.recount is not None)
 
 
@@ -263,7 +263,7 @@ def _rows_listing(
     listing = {
         chunk: (batch.namespace, key)
         for key, row in counted
-        for chunk in (row_chunks(row) if row_checksum_holds(row) else ())
+        for chunk in row_chunks(row)
         if chunk in chunks
     }
     return tuple((row_key, chunk) for chunk, row_key in listing.items())
@@ -284,7 +284,14 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
     facts = (txn.epoch, txn.position, _head(txn), txn.edge_progress, txn.bootstrapped)
     held = [one for one, _ in txn.all_totals() if one != SYSTEM_NAMESPACE]
     to_pull, digest = chunks_to_pull(txn), state_digest(txn, held)
-    return EdgeStoreState(*facts, pending, (*wanted, *to_pull), digest, bool(to_pull))
+    return EdgeStoreState(
+        *facts,
+        pending,
+        (*wanted, *to_pull),
+        digest,
+        awaits_chunks=bool(to_pull),
+        has_lost_rows=bool(txn.lost_ranges),
+    )
 
 
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
@@ -356,13 +363,8 @@ def _apply_part(
     for namespace, key, row in stored:
         new = sent.get((namespace, key))
         is_equal = new == row if new else bisect_left(ends, (namespace, key)) in equal
-        is_intact = row_checksum_holds(row)
-        is_from_later_delta = is_intact and part.position < row_version(row) <= head
-        if not is_intact:
-            rows.replace_damaged(namespace, key, row, new)
-            txn.set_recount(RECOUNT_DUE)
-            changed += new is None
-        elif is_namespace_deleted(txn, namespace) or not (is_equal or is_from_later_delta or new):
+        is_from_later_delta = part.position < row_version(row) <= head
+        if is_namespace_deleted(txn, namespace) or not (is_equal or is_from_later_delta or new):
             rows.remove(namespace, key, row)
             changed += 1
         elif new and not (is_equal or is_from_later_delta):
@@ -385,6 +387,7 @@ def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, end: SnapshotEnd) -> N
     txn.set_log_start(head)  # a snapshot brings rows, but not their positions
     txn.set_tail(Tail(head))
     txn.set_uncovered(VERSION_ZERO)
+    mark_refilled(txn)
     txn.set_bootstrapped(True)
     txn.set_edge_progress(structs.replace(progress, is_complete=True, purge=None))
     is_reached = head >= end.head  # the disk may have been too full for a delta [E5]

@@ -58,7 +58,7 @@ from kvp2p.core.edges.streams import (
     state_digest,
     system_rows_of,
 )
-from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.errors import RemoteProtocolError, RowsLost
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
@@ -275,7 +275,7 @@ class PublisherMachine:
 
     def _due_digest(self, stream: _Stream) -> int | None:
         is_at_end = self._is_covered and stream.scanned == self._txn.position
-        if not is_at_end or self._now_ns < stream.digest_at_ns:
+        if not is_at_end or self._now_ns < stream.digest_at_ns or self._txn.lost_ranges:
             return None
         stream.digest_at_ns = self._now_ns + _DIGEST_NS
         return state_digest(self._txn, stream.holding.namespaces)
@@ -553,10 +553,10 @@ class PublisherMachine:
         if self._is_covered and position >= request.least:
             if stream.system_rows is None:
                 stream.system_rows = system_rows_of(txn, stream.holding)
-            rows = stream.system_rows
-            found = None if rows is None else read_range(txn, stream.holding, rows, request)
-            if found is None:
-                reason = "a damaged row cannot be sent to edges; run `kvp2p scrub` to repair it"
+            try:
+                found = read_range(txn, stream.holding, stream.system_rows, request)
+            except RowsLost:
+                reason = "a damaged row cannot be sent to edges until it is repaired"
                 self._emit(Notice("row_damaged", "error", {"reason": reason}))
             else:
                 current_ms = max(0, self._clock_ms() - self._lag_ms())

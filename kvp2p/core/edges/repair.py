@@ -1,11 +1,11 @@
-"""The repair of an edge's store, after a scrub has found damage, or when its state hash differs.
+"""The repair of an edge's store, after a salvage or a scrub, or when its state hash differs.
 
 Decides: when a different state hash starts a repair, and its steps. They are those of a member
 (`machine/replication/repair.py`), but signed parts need no majority.
 
 1. *Count* the rows again, so that the totals name all namespaces that have rows.
 2. *Copy* the rows that differ, with a snapshot.
-3. *Recount*, because the totals have lost damaged rows instead of those that they had counted.
+3. *Recount*, to check the chunks of the rows that have come back.
 4. *Fetch* the chunks that the recount has found damaged.
 
 Keeps true: a repair goes on after a restart, or when a full disk has room again.
@@ -95,7 +95,11 @@ class EdgeRepair:
         if step is _RepairStep.DUE and state.is_due(state.paused_until_ns):
             self._step = _RepairStep.STORING
             state.persist(RecountBatch(), self._copy)
-        elif step is _RepairStep.COPYING and state.counters.snapshots > self._snapshots:
+        elif (
+            step is _RepairStep.COPYING
+            and state.counters.snapshots > self._snapshots
+            and not state.store.has_lost_rows
+        ):
             self._step = _RepairStep.STORING
             self.rows += state.counters.part_rows - self._part_rows
             state.persist(RecountBatch(), self._fetch)

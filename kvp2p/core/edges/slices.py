@@ -13,7 +13,6 @@ from kvp2p.core.data.entry import (
     is_chunked,
     is_object,
     listed_chunks,
-    row_checksum_holds,
     row_version,
 )
 from kvp2p.core.edges.events import LinkId, ServeFromCache, Transmit
@@ -21,6 +20,7 @@ from kvp2p.core.edges.messages import Slice, SliceRequest
 from kvp2p.core.edges.streams import Holding
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import CHUNK_PART_BYTES, EXPLANATION_CHARS_MAX
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.store_port import ReadTransaction
 
 NOT_CACHED: Final = "its cache does not have the value"
@@ -34,10 +34,12 @@ def serve_slice(
     is_held = (
         txn.totals(namespace) is not None if holding is None else namespace in holding.namespaces
     )
+    if is_held and is_lost(txn, *request.row_key):
+        return Transmit((link,), refusal_of(request, "its row is damaged"))
     row = stored = txn.row(*request.row_key) if is_held else None
     if is_held and version is not None and (row is None or row_version(row) != version):
         row = next(txn.replaced_rows(request.row_key, version), None)
-    is_large = row and row_checksum_holds(row) and (is_chunked(row) or is_object(row))
+    is_large = row and (is_chunked(row) or is_object(row))
     ids = listed_chunks(row).ids if row and is_large else ()
     if row is None or request.chunk not in ids or version not in (None, row_version(row)):
         is_on_its_way = version is not None and version > txn.position

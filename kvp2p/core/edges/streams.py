@@ -24,7 +24,6 @@ from kvp2p.core.data.entry import (
     Kind,
     encode_row,
     is_tombstone,
-    row_checksum_holds,
     row_expires_at,
     row_version,
 )
@@ -50,6 +49,7 @@ from kvp2p.core.limits import (
     RUNS_MAX,
 )
 from kvp2p.core.transaction.garbage_collection import purge_at
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.pull_and_snapshot_sender import written_row
 from kvp2p.core.transaction.row_runs import run_digest
 from kvp2p.core.transaction.store_port import NO_TOTALS, ReadTransaction, system_rows_under
@@ -134,12 +134,10 @@ def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> Stre
                 break
             return StreamChanges(position, tuple(writes), purge)
         if row_key[0] == SYSTEM_NAMESPACE or row_key[0] in holding.namespaces:
-            stored = txn.row(*row_key)
+            stored = None if is_lost(txn, *row_key) else txn.row(*row_key)
             if stored is None or row_version(stored) < position:
                 break
             row = written_row(txn, position, row_key, stored) or stored
-            if not row_checksum_holds(row):
-                break
             if (sent := _write_at(holding, position, row_key, row)) is not None:
                 writes.append(sent)
                 size += sent_bytes(sent[1], sent[2])
@@ -168,13 +166,11 @@ def _write_at(holding: Holding, position: Version, row_key: RowKey, row: bytes) 
     return None if sent is None else (*sent, other_position)
 
 
-def system_rows_of(txn: ReadTransaction, holding: Holding) -> list[KeyedRow] | None:
-    """Return the system rows of a stream in the order of their keys, or None if one is damaged."""
+def system_rows_of(txn: ReadTransaction, holding: Holding) -> list[KeyedRow]:
+    """Return the system rows of a stream in the order of their keys."""
     found: list[KeyedRow] = []
     for prefix in (NAMESPACE_PREFIX, REVOKED_PREFIX, TOKEN_PREFIX):
         for key, row in system_rows_under(txn, prefix):
-            if not row_checksum_holds(row):
-                return None
             if not is_tombstone(row) and (sent := _system_row(holding, key, row)) is not None:
                 found.append(sent)
     return found
@@ -190,10 +186,10 @@ class StreamRange(NamedTuple):
 
 def read_range(
     txn: ReadTransaction, holding: Holding, system_rows: Sequence[KeyedRow], request: PartRequest
-) -> StreamRange | None:
+) -> StreamRange:
     """Return the next rows of a stream, without the runs that the edge has already.
 
-    Return None if the first row is damaged. The part must not skip it: the edge would remove it.
+    Raises RowsLost. A part must not skip a lost row, because the edge would remove its own.
     """
     system = (one for one in system_rows if request.after is None or one[:2] > request.after)
     rows = chain(system, rows_after(txn, holding.namespaces, request.after))
@@ -213,9 +209,8 @@ def read_range(
                 reached = run[-1][:2]
                 break
             for keyed_row in run:
-                if size >= DELTA_BYTES or not row_checksum_holds(keyed_row[2]):
-                    part = StreamRange(reached, tuple(sent), tuple(equal))
-                    return None if reached == request.after else part
+                if size >= DELTA_BYTES:
+                    return StreamRange(reached, tuple(sent), tuple(equal))
                 sent.append(keyed_row)
                 size += sent_bytes(*keyed_row[1:])
                 reached = keyed_row[:2]

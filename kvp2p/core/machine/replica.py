@@ -91,7 +91,7 @@ class ReplicaMachine:
         self.digests.start()
         self._sweep(*store.namespaces_to_sweep)
         if store.is_recounting:
-            self.repair.suspect("the node has stopped during a repair")
+            self.repair.suspect("the store has lost rows or chunks, or a repair was interrupted")
         if members.is_alone():
             self._on_contact_timeout()
         else:

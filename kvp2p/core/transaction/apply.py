@@ -70,6 +70,7 @@ from kvp2p.core.transaction.backlog import (
 from kvp2p.core.transaction.chunk_rows import pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
 from kvp2p.core.transaction.judge import WriteGroup, judge
+from kvp2p.core.transaction.lost_ranges import is_lost, mark_refilled
 from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, runs_after
 from kvp2p.core.transaction.repair_rows import recount, repair_range
 from kvp2p.core.transaction.row_join import RowJoiner
@@ -138,6 +139,7 @@ def apply_batch(
 
 def summarize(txn: ReadTransaction) -> batches.StoreSummary:
     """Return the state of the store that a starting machine needs."""
+    txn = txn.ignoring_losses()
     return batches.StoreSummary(
         state=state_of(txn),
         clock_offset_ms=txn.clock_offset_ms,
@@ -186,6 +188,7 @@ def state_of(txn: ReadTransaction) -> batches.StoreState:
         txn.bootstrapped,
         garbage,
         txn.journal_size,
+        has_lost_rows=bool(txn.lost_ranges),
     )
 
 
@@ -335,6 +338,7 @@ class _BatchApplier:
             # A snapshot brings rows, but not their positions. So the log begins behind it.
             txn.set_log_start(batch.end)
             txn.set_tail(txn.tail.advanced(batch.end))
+            mark_refilled(txn)
             txn.set_bootstrapped(True)
             txn.set_rejoin_fork(VERSION_ZERO)
 
@@ -489,6 +493,7 @@ class _BatchApplier:
                 and not is_tombstone(row)
                 and not 0 < row_expires_at(row) <= txn.purged.expired_s
                 and txn.row(namespace, key) is None
+                and not is_lost(txn, namespace, key)
             ):
                 tombstone = encode_row(Kind.TOMBSTONE, b"", None, 0, row_version(row))
                 self._journal((namespace, key, tombstone))

@@ -91,7 +91,6 @@ class Repaired(NamedTuple):
 class Findings(NamedTuple):
     """What a recount has found. `corrections` counts totals, usages and entries of indexes."""
 
-    damaged_rows: int = 0  # they do not match their checksums
     damaged_chunks: tuple[ChunkId, ...] = ()
     corrections: int = 0
 
@@ -284,6 +283,7 @@ class StoreState(NamedTuple):
     bootstrapped: bool
     garbage: Garbage
     journal_size: int
+    has_lost_rows: bool
 
 
 @dataclass(frozen=True, slots=True)

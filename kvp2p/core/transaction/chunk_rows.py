@@ -24,7 +24,6 @@ from kvp2p.core.data.entry import (
     ChunkId,
     chunk_id,
     is_chunked,
-    row_checksum_holds,
     row_chunks,
     row_version,
 )
@@ -202,15 +201,14 @@ class ChunkRows:
     def replace_damaged(self, old: bytes | None, row: bytes | None) -> None:
         """Update the references after a repair has replaced `old`. None is no row.
 
-        Damage changes no counts. So the chunks of `row` are usually counted already, and those of
-        an `old` row with a wrong checksum are not. `row` is not pending, because readers must not
-        take its key for absent. They get an error until its chunks are here.
+        The chunks of `row` are usually counted already. `row` is not pending, because readers must
+        not take its key for absent. They get an error until its chunks are here.
         """
         kept = row_chunks(row) if row else ()
         if old and is_chunked(old) and self._txn.pending(row_version(old)):
             self.add_references(row or b"\0")  # in place of those that `remove` drops
             self.remove(old)
-        elif old and row_checksum_holds(old):
+        elif old:
             for chunk in [chunk for chunk in row_chunks(old) if chunk not in kept]:
                 state = _state(self._txn, chunk)
                 self._set_state(chunk, ChunkState(max(0, state.references - 1), state.is_stored))

@@ -12,6 +12,7 @@ Keeps true
 * A namespace of flags gets only valid flags, whichever way a write has taken.
 * A write that names a title changes only the namespace that has this title at its position.
 * A hidden namespace counts as deleted, except for an undelete and for a delete that is final.
+* I12: a write that depends on a lost row is refused. One that only replaces the row is accepted.
 In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
 """
 
@@ -38,7 +39,6 @@ from kvp2p.core.data.entry import (
     is_tombstone,
     is_value,
     object_uploaded_ms,
-    row_checksum_holds,
     row_expires_at,
     row_value_at,
     row_version,
@@ -94,6 +94,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.transaction.batches import PurgeLimits
 from kvp2p.core.transaction.garbage_collection import plan_purge
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.quotas import QuotaJudge, is_system_put
 from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 
@@ -117,6 +118,9 @@ _TOO_MANY_EDGES: Final = refused(
 NOT_IN_BUCKET: Final = not_applied("storage_changed", "the namespace keeps its values locally")
 _OLD_UPLOAD: Final = not_applied(
     "deadline_passed", "the value was uploaded to the bucket too long ago, or in another epoch"
+)
+_ROW_LOST: Final = not_applied(
+    "unavailable", "the leader's row of this key was damaged, and is not repaired yet; try again"
 )
 # The options of a Put without expiry, condition and chunks. No other operation has as many.
 _SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:-1]
@@ -160,7 +164,7 @@ def judge(txn: ReadTransaction, group: WriteGroup) -> Judgement:
 
 class _Judge:
     def __init__(self, txn: ReadTransaction, group: WriteGroup) -> None:
-        self._txn = txn
+        self._txn = txn.ignoring_losses()  # `_refusal` checks them
         self._group = group
         # The leader has begun its term with an entry, which has the nonce.
         self._epoch, self._nonce = txn.epoch.id, version_nonce(group.tail.last)
@@ -170,7 +174,7 @@ class _Judge:
             for entry in group.tail.entries
             for namespace, key, row in entry.rows
         }
-        self._quotas = QuotaJudge(txn, group.tail, self._rows)
+        self._quotas = QuotaJudge(self._txn, group.tail, self._rows)
         self._last = self._after = group.tail.last
         self._stamp = next_stamp(self._last, group.term, group.wall_ms)
         self._entries: list[LogEntry] = []
@@ -257,8 +261,6 @@ class _Judge:
         row, put = self._row(increment.namespace, increment.key), increment
         key = increment.key.decode(errors="replace")
         count: int | None = 0
-        if row is not None and not row_checksum_holds(row):  # a repair would not find the wrong sum
-            return not_applied("unavailable", f"the leader's row of {key!r} is damaged; scrub it")
         if row is not None and _is_visible(row, self._group.wall_ms):
             count = decode_counter(row[row_value_at(row) :]) if is_value(row) else None
             put = put._replace(expires_at=row_expires_at(row), expires_in=0)
@@ -443,6 +445,10 @@ class _Judge:
                     )
                     if refusal is not None:
                         return refusal
+                if _reads_its_key(operation) and is_lost(
+                    self._txn, operation.namespace, operation.key
+                ):
+                    return _ROW_LOST
                 refusal = self._condition_refusal(operation, group.wall_ms)
                 if refusal is None and group.key_interval_ms:
                     refusal = self._rate_refusal(operation, group)
@@ -637,6 +643,11 @@ class _Judge:
     def _namespaces_of(self, account: AccountId) -> dict[str, tuple[NamespaceId, Version]]:
         shown = self._owned_by(account, system_rows.shows_namespace)
         return {one.title: (one.namespace, version) for version, one in shown}
+
+
+def _reads_its_key(operation: Put | Delete) -> bool:
+    is_increment = isinstance(operation, Put) and operation.is_increment
+    return is_increment or operation.condition != Condition.ALWAYS
 
 
 def _must_be_alone(operation: Operation) -> bool:

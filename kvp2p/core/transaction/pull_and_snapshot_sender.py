@@ -10,9 +10,8 @@ Keeps true
 * I9: a part compares at most RUNS_MAX runs, and reads no more of each than a run can have.
 * I7: if a position belongs to a deleted namespace, the peer gets the tombstone of the namespace
   instead of the row.
-* A damaged row is not sent: the entry or snapshot part ends before it. If a snapshot part skipped
-  the row, the receiver would remove its own copy. Chunks are not checked here: the receiver checks
-  their hash, and hashing them here would delay other answers.
+* I12: an entry or a part of a snapshot ends before a lost range. If a part skipped the range, the
+  receiver would remove its own rows.
 In and out: a request in; messages out, each at most ENTRY_BYTES_MAX plus one row and its chunk.
 """
 
@@ -27,7 +26,6 @@ from kvp2p.core.data.entry import (
     decode_chunk_list,
     is_chunked,
     is_value,
-    row_checksum_holds,
     row_value_at,
     row_version,
 )
@@ -45,6 +43,7 @@ from kvp2p.core.data.messages import (
     SnapshotRequest,
 )
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, namespace_key, namespace_of_key
+from kvp2p.core.errors import RowsLost
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_BYTES,
@@ -62,6 +61,7 @@ from kvp2p.core.limits import (
     RUN_ROWS_MAX,
 )
 from kvp2p.core.transaction.garbage_collection import purge_at
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.row_runs import hash_runs, run_digest
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted, last_key_of
@@ -70,6 +70,7 @@ _POSITION_BYTES = 12  # the most that a position takes in CBOR: a stamp and the 
 # A value up to this size comes with its row in a snapshot. Larger ones would fill a part alone.
 _SENT_VALUE_BYTES_MAX = 160 * 1024
 _CHUNK_OVERHEAD_BYTES = 40  # the id of a chunk, and the CBOR heads of two byte strings
+_LOST_ROW = b""
 
 
 def serve(txn: ReadTransaction, request: Pull | SnapshotRequest | ChunkPull) -> Iterator[Message]:
@@ -202,9 +203,9 @@ def _serve_pull(txn: ReadTransaction, pull: Pull) -> Iterator[Message]:
             key = written_key
             if is_deleted(namespace):
                 key = (SYSTEM_NAMESPACE, namespace_key(namespace))
-            row = txn.row(*key)
-            if row is None or not row_checksum_holds(row) or row_version(row) < position:
-                result = PullResult.TRIMMED  # the row was removed or is damaged
+            row = None if is_lost(txn, *key) else txn.row(*key)
+            if row is None or row_version(row) < position:
+                result = PullResult.TRIMMED  # the row was removed or is lost
                 if builder.placed:
                     del builder.placed[_whole_writes(builder.placed) :]
                 break
@@ -237,7 +238,7 @@ def _serve_snapshot(txn: ReadTransaction, request: SnapshotRequest) -> Iterator[
             reached = upto = row_key
             continue
         row = keyed_row[2]
-        is_intact = row_checksum_holds(row)
+        is_intact = row != _LOST_ROW
         # A peer that has sent runs has the chunks of most rows in a run that differs.
         has_chunk = is_intact and is_chunked(row) and not request.runs
         chunk = _small_chunk(txn, row) if has_chunk else None
@@ -246,7 +247,7 @@ def _serve_snapshot(txn: ReadTransaction, request: SnapshotRequest) -> Iterator[
             upto = reached
             break
         if not is_intact:
-            # The first row of this part is damaged, so send no answer. If the part left the row
+            # The first row of this part is lost, so send no answer. If the part left the row
             # out, the peer would remove its own copy [I6].
             return
         (rows if row_key == keyed_row[:2] else deleted).append(keyed_row)
@@ -267,7 +268,7 @@ def _differing_rows(
     After the rows of each run, yield its last key, None, and whether the run is equal. An equal run
     has no rows.
     """
-    rows = rows_of_snapshot(txn, request.after)
+    rows = _rows_upto_loss(txn, request.after)
     if not request.runs:
         yield from ((row_key, keyed_row, False) for row_key, keyed_row in rows)
     ahead = next(rows, None)
@@ -294,6 +295,18 @@ def _differing_rows(
         yield upto, None, False
 
 
+def _rows_upto_loss(
+    txn: ReadTransaction, after: RowKey | None
+) -> Iterator[tuple[RowKey, KeyedRow]]:
+    """Iterate as `rows_of_snapshot` does. At a lost range, end with `_LOST_ROW` at the last key."""
+    row_key = after or (SYSTEM_NAMESPACE, b"")
+    try:
+        for row_key, keyed_row in rows_of_snapshot(txn, after):
+            yield row_key, keyed_row
+    except RowsLost:
+        yield row_key, (*row_key, _LOST_ROW)
+
+
 def _hashed(item: tuple[RowKey, KeyedRow]) -> KeyedRow:
     return *item[0], item[1][2]
 
@@ -304,10 +317,7 @@ def runs_after(txn: ReadTransaction, after: RowKey | None) -> tuple[Run, ...]:
 
 
 def _small_chunk(txn: ReadTransaction, row: bytes) -> tuple[ChunkId, bytes] | None:
-    """Return the chunk of a value that has only one, if it fits into a message beside its row.
-
-    A damaged chunk is sent too: the receiver checks its hash, and pulls it from another peer.
-    """
+    """Return the chunk of a value that has only one, if it fits into a message beside its row."""
     listed = decode_chunk_list(row[row_value_at(row) :])
     if len(listed.ids) > 1 or listed.value_bytes > _SENT_VALUE_BYTES_MAX:
         return None
@@ -398,7 +408,4 @@ def row_to_send(txn: ReadTransaction, position: Version, row_key: RowKey, stored
 
     The chunks of a replaced row may be gone. The peer needs them only until it gets the next row.
     """
-    row = written_row(txn, position, row_key, stored)
-    if row is None or row is stored or not row_checksum_holds(row):
-        return stored
-    return row
+    return written_row(txn, position, row_key, stored) or stored

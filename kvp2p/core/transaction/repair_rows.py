@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice, takewhile
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, ChunkId, row_checksum_holds, row_version
+from kvp2p.core.data.entry import ChunkId, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId
@@ -28,6 +28,7 @@ from kvp2p.core.limits import (
     SNAPSHOT_ROWS_COMPARED_MAX,
 )
 from kvp2p.core.transaction.batches import Findings, RecountBatch, RecountStep, Repaired
+from kvp2p.core.transaction.lost_ranges import is_lost, mark_refilled
 from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, rows_of_snapshot
 from kvp2p.core.transaction.quotas import count_usage
 from kvp2p.core.transaction.row_join import RowJoiner
@@ -49,11 +50,13 @@ def repair_range(
 ) -> Repaired | None:
     """Make the rows in the range of a part equal to the sender's. Return None if it is too old.
 
-    Without `has_majority`, replace only rows that do not match their checksums.
+    Without `has_majority`, only fill the lost ranges.
     """
     written = _keys_written_since(txn, part)
     if written is None:
         return None
+    if any(is_lost(txn, *row_key) and txn.row(*row_key) is None for row_key in written):
+        return None  # the lost row is newer than the part
     ranges = part.differing_ranges(part.after)
     differing = (row_key for ends in ranges for row_key in _keys_between(txn, *ends))
     stored = list(islice(differing, SNAPSHOT_ROWS_COMPARED_MAX))
@@ -67,10 +70,14 @@ def repair_range(
             continue
         # A version beyond the position is wrong, and the newer writes have lost against it.
         is_newer = row_key in written and (old is None or row_version(old) <= txn.position)
-        if not is_newer and (has_majority or (old is not None and not row_checksum_holds(old))):
+        is_missing = old is None and is_lost(txn, *row_key)
+        if not is_newer and (has_majority or is_missing):
+            if is_missing and new is not None:
+                rows.chunks.add_references(new)  # the salvage has dropped them
             rows.replace_damaged(*row_key, old, new)
             txn.set_recount(RECOUNT_DUE)
             replaced += 1
+    mark_refilled(txn, part.after, upto)
     return Repaired(replaced, upto)
 
 
@@ -110,7 +117,7 @@ def recount(
         return found, RecountBatch(batch.step, after=last, found=found)
     if is_expiry:
         return found, RecountBatch(RecountStep.TOMBSTONES, found=found)
-    if not (found.damaged_rows or found.damaged_chunks):
+    if not (txn.lost_ranges or found.damaged_chunks):
         txn.set_recount(None)
     return found._replace(corrections=found.corrections + _recount_usage(txn)), None
 
@@ -119,7 +126,7 @@ def _recount_rows(
     txn: WriteTransaction, rows: RowJoiner, batch: RecountBatch
 ) -> tuple[Findings, RecountBatch]:
     """Check and count some rows of one namespace. At its end, store its totals."""
-    namespace, (damaged_rows, known_chunks, corrections) = batch.namespace, batch.found
+    namespace, (known_chunks, corrections) = batch.namespace, batch.found
     is_live = not is_namespace_deleted(txn, namespace)
     counted = txn.recount.totals if batch.after and txn.recount is not None else NO_TOTALS
     damaged_chunks: dict[ChunkId, None] = dict.fromkeys(known_chunks)
@@ -129,29 +136,23 @@ def _recount_rows(
         if len(checked) == RECOUNT_ROWS_MAX or bytes_read >= RECOUNT_BYTES_MAX:
             is_at_end = False
             break
-        if len(row) < ROW_HEAD_BYTES:  # other code relies on the head of a row
-            row = rows.pad_truncated(namespace, key)  # noqa: PLW2901
         checked.append((key, row))
-        bytes_read += len(row)
-        if row_checksum_holds(row):
-            corrections += txn.index_row(namespace, key, row)
-            damaged, chunk_bytes = rows.chunks.verify(namespace, row)
-            damaged_chunks.update(dict.fromkeys(damaged))
-            bytes_read += chunk_bytes
-        else:
-            damaged_rows += 1
+        corrections += txn.index_row(namespace, key, row)
+        damaged, chunk_bytes = rows.chunks.verify(namespace, row)
+        damaged_chunks.update(dict.fromkeys(damaged))
+        bytes_read += len(row) + chunk_bytes
     counted = rows.counted(counted, namespace, checked, 1)
     chunks = tuple(islice(damaged_chunks, DAMAGED_CHUNKS_MAX))
     if not is_at_end:
         txn.set_recount(Recount(namespace, checked[-1][0], counted))
-        found = Findings(damaged_rows, chunks, corrections)
+        found = Findings(chunks, corrections)
         return found, RecountBatch(batch.step, namespace, checked[-1][0], found)
     txn.set_recount(RECOUNT_DUE)
     totals = counted if is_live else NO_TOTALS
     if totals != (txn.totals(namespace) or NO_TOTALS):
         txn.set_totals(namespace, totals if is_live else None)
         corrections += 1
-    found, following = Findings(damaged_rows, chunks, corrections), _next_namespace(txn, namespace)
+    found, following = Findings(chunks, corrections), _next_namespace(txn, namespace)
     if following is None:
         return found, RecountBatch(RecountStep.EXPIRY, found=found)
     return found, RecountBatch(batch.step, following, found=found)

@@ -26,7 +26,6 @@ from xxhash import xxh3_128_intdigest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX
 from kvp2p.core.data.entry import (
-    PLAIN_HEAD,
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
     Kind,
@@ -42,6 +41,7 @@ from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
 from kvp2p.core.transaction.chunk_rows import ChunkRows
+from kvp2p.core.transaction.lost_ranges import end_lost_ranges
 from kvp2p.core.transaction.quotas import namespace_owner_in, owner_changes, usage_of_totals
 from kvp2p.core.transaction.store_port import (
     RECOUNT_DUE,
@@ -279,12 +279,6 @@ class RowJoiner:
         state.rows += sign
         state.count(key, row, sign)
 
-    def pad_truncated(self, namespace: NamespaceId, key: bytes) -> bytes:
-        """Replace a row that is shorter than a head by one with a wrong checksum. Return that."""
-        row = PLAIN_HEAD.ljust(ROW_HEAD_BYTES, b"\0")
-        self._txn.put_plain_rows({namespace + key: row})
-        return row
-
     def counted(
         self,
         totals: NamespaceTotals,
@@ -318,6 +312,8 @@ class RowJoiner:
                     before = usage_of_totals(txn.totals(namespace))
                     self._add_usage(owner, usage_of_totals(totals).minus(before))
                 txn.set_totals(namespace, totals)
+        if txn.lost_ranges:
+            end_lost_ranges(txn)
 
     def _add_usage(self, account: AccountId, change: Usage) -> None:
         if any(change):

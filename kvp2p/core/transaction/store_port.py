@@ -21,6 +21,7 @@ from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
+from kvp2p.core.errors import RowsLost
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
@@ -114,6 +115,31 @@ class Recount(NamedTuple):
 RECOUNT_DUE: Final = Recount(SYSTEM_NAMESPACE, b"", NO_TOTALS)
 
 
+class LostRange(NamedTuple):
+    """The keys of a namespace from `start` on and below `end`, whose rows damage has taken [I12].
+
+    With `is_refilled`, the rows are back, but one of them is pending.
+    """
+
+    namespace: NamespaceId
+    start: bytes
+    end: bytes
+    is_refilled: bool = False
+
+    @property
+    def is_one_key(self) -> bool:
+        return self.end == self.start + b"\0"
+
+    def has(self, namespace: NamespaceId, key: bytes) -> bool:
+        return namespace == self.namespace and self.start <= key < self.end
+
+    def error(self) -> RowsLost:
+        """Return the error of a read. It names no key, because tokens may hide keys."""
+        return RowsLost(
+            "a row that this request needs was damaged on the disk, and is not repaired yet"
+        )
+
+
 class Usage(NamedTuple):
     """What an account has, or a change of that. The first three are sums of `NamespaceTotals`."""
 
@@ -140,7 +166,17 @@ class Purged(NamedTuple):
 
 
 class ReadTransaction(Protocol):
-    """A consistent view of the store."""
+    """A consistent view of the store. Each read raises StoreCorrupt if it meets damage [I12].
+
+    `row`, `rows` and `all_rows` raise RowsLost when they reach a lost range.
+    """
+
+    @property
+    def lost_ranges(self) -> tuple[LostRange, ...]:
+        """The lost ranges in the order of their keys. The system namespace has none."""
+
+    def ignoring_losses(self) -> ReadTransaction:
+        """Return this view without RowsLost, for counting what the store has."""
 
     @property
     def identity(self) -> Identity: ...
@@ -309,7 +345,12 @@ class ReadTransaction(Protocol):
 
 
 class WriteTransaction(ReadTransaction, Protocol):
-    """A transaction that can change the store. A store has only one at a time."""
+    """A transaction that can change the store. A store has only one at a time.
+
+    It raises no RowsLost, because applying never refuses [I5].
+    """
+
+    def set_lost_ranges(self, ranges: tuple[LostRange, ...]) -> None: ...
 
     def put_row(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Store a row, and update the indexes of tombstones and expiries, but not the totals."""

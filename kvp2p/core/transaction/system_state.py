@@ -30,6 +30,13 @@ def is_namespace_deleted(txn: ReadTransaction, namespace: NamespaceId) -> bool:
     return row is None or not is_value(row)
 
 
+def live_namespaces(txn: ReadTransaction) -> list[NamespaceId]:
+    """Return the namespaces of clients that are not deleted."""
+    rows = system_rows_under(txn, system_rows.NAMESPACE_PREFIX)
+    named = (system_rows.namespace_of_key(key) for key, row in rows if is_value(row))
+    return [namespace for namespace in named if namespace is not None]
+
+
 def last_key_of(namespace: NamespaceId) -> RowKey:
     """Return the greatest key that a namespace can have."""
     return namespace, b"\xff" * KEY_BYTES_MAX

@@ -370,7 +370,7 @@ class ValueCache:
     def _cacheable_row(self, at: RowKey) -> bytes | None:
         with suppress(StoreError), self._store.read() as txn:  # such as too many readers
             row = txn.row(*at)
-            return row if row and row_checksum_holds(row) and needs_cache(txn, row) else None
+            return row if row and needs_cache(txn, row) else None
         return None
 
     def _review(self, at: RowKey) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from time import monotonic
 
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission, Token
+from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.core.transaction.apply import current_ms_of
@@ -44,7 +45,11 @@ class CurrentView:
         if self.view is None:
             view = self.replica.view().__enter__()
             self.view = view
-            self.token_checker.refresh(view)
+            try:
+                self.token_checker.refresh(view)
+            except StoreError:
+                self.close()  # the next request must not use tokens that were not checked again
+                raise
         return self.view
 
     def token(self, authorization: bytes | None) -> Token:

@@ -105,7 +105,7 @@ async def _serve(
         await nursery.start(listen)
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(certificate.keep_valid)
-        nursery.start_soon(facts.run)
+        nursery.start_soon(facts.run, process, drain)
         if follows_address:
             nursery.start_soon(end_at_new_address, config, process, drain)
         log.info("node_serving", role="edge", mesh_url=config.mesh_url, lag_ms=machine.lag_ms())

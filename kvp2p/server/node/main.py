@@ -34,7 +34,6 @@ from kvp2p.server.node.status import ProcessFacts, node_process, readiness
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
 from kvp2p.server.unix_socket.node_server import MemberServer
-from kvp2p.store.checks.damaged_tail import drop_damaged_tail
 from kvp2p.store.lmdb_store import LmdbStore
 
 log = structlog.get_logger("kvp2p.node")
@@ -48,13 +47,6 @@ def run(
     The eventfd `archive` starts the archiver, and `bucket` the bucket process.
     """
     with node_process(config, process) as facts:
-        if damage := drop_damaged_tail(facts.store):
-            log.error(
-                "tail_damaged",
-                damage=damage,
-                advice="this node has dropped the rest of its tail, and does not count as a voter "
-                "until it has caught up; run `kvp2p scrub`, and check the disk",
-            )
         trio.run(_serve, process, facts, edges, archive, bucket)
 
 
@@ -127,7 +119,7 @@ async def _serve(
         await nursery.start(driver.run)
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(certificates.run, mesh)
-        nursery.start_soon(facts.run)
+        nursery.start_soon(facts.run, process, drain)
         nursery.start_soon(_start_processes_when_needed, store, archive, bucket)
         log.info("node_serving", node_id=identity.node.hex(), mesh_url=config.mesh_url)
         process.announce_ready()

@@ -48,10 +48,11 @@ from kvp2p.net.handshake import CHECKS, Refusal, versions_text
 from kvp2p.net.link import Traffic
 from kvp2p.net.link_opening import FailedDial
 from kvp2p.server.audit.audit_log import AuditLog
-from kvp2p.server.child_process import ChildProcess
+from kvp2p.server.child_process import ChildProcess, Drain
 from kvp2p.server.config import STORE_DIRECTORY, NodeConfig
 from kvp2p.server.listeners import has_lost_address
 from kvp2p.server.log_output import logged_problems, problem_samples
+from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
 from kvp2p.server.node.replica_driver import ReplicaDriver, Store
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
@@ -392,6 +393,7 @@ def node_process(
         store.reader_check()
         store.history_bytes_max = config.store.history_bytes_max
         store.backlog_bytes_max = config.store.backlog_bytes_max
+        salvage_if_damaged(store)
         with store.read() as txn:
             name = txn.identity.name
             if is_edge != (txn.enrolment is not None):
@@ -413,6 +415,7 @@ class ProcessFacts:
         self.config = config
         self.store = store
         self.audit = audit
+        self._first_commit = store.last_commit
         self.counters = CounterSums()
         self.clock = WallClock(config.clock_offset_ms)
         self._encryption = StoreEncryption(store)
@@ -425,9 +428,10 @@ class ProcessFacts:
                 check="use --clock-offset-ms for tests only",
             )
 
-    async def run(self) -> None:
-        """Check the master key and the readers of the store, until cancelled."""
+    async def run(self, process: ChildProcess, drain: Drain) -> None:
+        """Check for damage, the master key and the readers of the store, until cancelled."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(end_at_damage, self.store, self._first_commit, process, drain)
             nursery.start_soon(self._encryption.run)
             while True:
                 await trio.sleep(_READER_CHECK_S)

@@ -200,6 +200,7 @@ def _contents_of(directory: Path) -> Iterator[tuple[bytes, FileCopy]]:
         while True:
             with open_file_copy(store) as file_copy:
                 if not (reason := why_store_is_not_whole(file_copy.reader)):
+                    file_copy.check_records()
                     yield settings, file_copy
                     return
             if time.monotonic() >= deadline:

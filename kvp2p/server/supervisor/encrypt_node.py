@@ -59,13 +59,11 @@ _CREATE_KEY: Final = "`(umask 077; openssl rand -hex 32 > master.key)` creates a
 class Encrypted:
     """The result.
 
-    `was_encrypted` is False if the store had values in clear text before. `damaged` counts the
-    values that could not be decrypted. They have not changed. `has_remains` is True if the disk had
-    too little space to overwrite the old values in unused parts of the file.
+    `was_encrypted` is False if the store had values in clear text before. `has_remains` is True if
+    the disk had too little space to overwrite the old values in unused parts of the file.
     """
 
     was_encrypted: bool
-    damaged: int
     has_remains: bool
 
 
@@ -149,7 +147,7 @@ def _encrypt(
             f"{error}. The node works, and a part of its values is encrypted. When there is space,"
             " run the command again: it continues"
         ) from error
-    return Encrypted(ring is not None, progress.damaged, progress.has_remains)
+    return Encrypted(ring is not None, progress.has_remains)
 
 
 def _work(

@@ -50,7 +50,6 @@ from kvp2p.server.supervisor.backup import MANIFEST_FILE, STORE_FILE, Manifest, 
 from kvp2p.server.supervisor.data_directory import new_directory
 from kvp2p.server.supervisor.encrypt_node import write_setting
 from kvp2p.store.atomic_file import sync_directory
-from kvp2p.store.checks.damaged_tail import drop_damaged_tail
 from kvp2p.store.encryption.master_key import setting_of
 from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
@@ -229,24 +228,25 @@ def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> tup
     """Mark the store as restored. Return `is_edge` and `stopped_archive` of `Restored`."""
     url, clock_ms = "", time.time_ns() // 1_000_000
     config = load_config(new / CONFIG_FILE)
-    with LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
-        drop_damaged_tail(store)  # `mark_restored` reads the tail to drop it
-        with store.write(may_use_reserve=True) as writer:
-            _compare(file, manifest, writer)
-            is_edge = writer.enrolment is not None
-            if is_edge and leads_alone:
-                raise ConfigError(
-                    f"{file} is the backup of an edge, which cannot lead and has only some of the "
-                    "data; remove --lead-alone, or use the backup of a member"
-                )
-            disk = DiskId(secrets.token_bytes(DISK_BYTES))
-            mark_restored(writer, disk)
-            if leads_alone:
-                epoch = EpochId(secrets.token_bytes(EPOCH_BYTES))
-                apply_batch(writer, ForkBatch(epoch, disk, clock_ms))
-                if (archive := archive_of(writer)) is not None:
-                    url = archive.url
-                    write_alone(writer, [Delete(*ARCHIVE_ROW)], clock_ms)
+    with (
+        LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store,
+        store.write(may_use_reserve=True) as writer,
+    ):
+        _compare(file, manifest, writer)
+        is_edge = writer.enrolment is not None
+        if is_edge and leads_alone:
+            raise ConfigError(
+                f"{file} is the backup of an edge, which cannot lead and has only some of the "
+                "data; remove --lead-alone, or use the backup of a member"
+            )
+        disk = DiskId(secrets.token_bytes(DISK_BYTES))
+        mark_restored(writer, disk)
+        if leads_alone:
+            epoch = EpochId(secrets.token_bytes(EPOCH_BYTES))
+            apply_batch(writer, ForkBatch(epoch, disk, clock_ms))
+            if (archive := archive_of(writer)) is not None:
+                url = archive.url
+                write_alone(writer, [Delete(*ARCHIVE_ROW)], clock_ms)
     sync_directory(new / STORE_DIRECTORY)
     return is_edge, url
 

@@ -105,8 +105,9 @@ def is_edge(config: NodeConfig) -> bool:
                     found = open_environment(
                         config.directory / STORE_DIRECTORY, None, readonly=True
                     )
-                    enrolment = found.handle.begin(found.tables[META]).get(ENROLMENT.name)
-                    pipe.write(b"" if enrolment is None else b"edge")
+                    # Read all keys, because a damaged one could mislead a search.
+                    names = found.handle.begin(found.tables[META]).cursor().iternext(values=False)
+                    pipe.write(b"edge" if ENROLMENT.name in names else b"")
                 finally:
                     os._exit(0)
         is_found = bool(answer.read())

@@ -39,6 +39,7 @@ from kvp2p.core.errors import (
     ConfigError,
     MasterKeyError,
     StoreAccessError,
+    StoreBeyondRepair,
     StoreError,
     StoreFormatError,
 )
@@ -66,7 +67,7 @@ SECOND_SIGNAL_SECONDS = 0.5
 REAP_SECONDS = 2.0
 EXIT_REFUSED = 3
 # A restart cannot solve these errors, so they lead to EXIT_FATAL.
-FATAL = (ConfigError, StoreFormatError, MasterKeyError)
+FATAL = (ConfigError, StoreFormatError, StoreBeyondRepair, MasterKeyError)
 
 
 @dataclass(slots=True)

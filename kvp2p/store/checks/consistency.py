@@ -4,6 +4,7 @@ Keeps true: a running node causes no false reports. The check may use several tr
 compares only entries that were read in the same transaction. It compares the totals of a namespace
 with its rows only if no write changed the totals meanwhile.
 In and out: read transactions in, `Damage` out. `scrub.py` opens the file and limits the speed.
+The check reads every record, so a damaged one raises StoreCorrupt.
 
 What each entry must satisfy:
 
@@ -11,13 +12,14 @@ What each entry must satisfy:
   the store says that it has uncovered rows. The row's position is in the log, unless the log was
   trimmed there or the namespace is deleted. A row that expires is in the expiry index, and a
   tombstone is in the table of tombstones.
+* No rows are lost, and each copy of a system row is equal to the row.
 * A marker of long keys (`store/tables/layout.py`) has at least one row.
 * No position of the log is beyond that of the store. The key at the position has a row, which is
   not older than the position. The row may be missing if the namespace is deleted, or if the log
   cannot serve the position: up to the log start, or during a snapshot.
-* The entries of the tail match their checksums, and follow the position of the store without a gap.
+* The entries of the tail follow the position of the store without a gap.
 * A row of the journal has a valid format and checksum, and is stored under its version and key.
-* An entry of the backlog matches its checksum, and its rows count as references to their chunks.
+* The rows of the backlog count as references to their chunks.
 * An entry of the expiry index or of the table of tombstones has a matching row.
 * The totals of a namespace are the count and hash of its rows. Deleted namespaces have none.
 * `ChunkCheck` says what the entries of large values must satisfy.
@@ -42,12 +44,14 @@ from kvp2p.core.data.entry import (
     is_chunked,
     is_tombstone,
     is_value,
+    row_checksum_holds,
     row_chunks,
     row_expires_at,
     row_state_hash,
     row_version,
 )
-from kvp2p.core.errors import RemoteProtocolError, StoreError
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.core.ids import (
     ID_BYTES,
     SYSTEM_NAMESPACE,
@@ -60,12 +64,10 @@ from kvp2p.core.ids import (
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 from kvp2p.core.transaction.chunk_rows import may_lack_chunks
 from kvp2p.core.transaction.garbage_collection import PURGE_MARK
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.quotas import count_usage
 from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import NO_TOTALS, NamespaceTotals, Usage
-from kvp2p.store.checks.damaged_tail import check_tail
-from kvp2p.store.encryption.data_keys import NOT_DECRYPTED
-from kvp2p.store.encryption.encrypted_tables import UNREADABLE_POSITION, UNREADABLE_ROW
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import backlog, history, layout
 from kvp2p.store.tables.layout import scan_rows, split_key
@@ -75,6 +77,7 @@ from kvp2p.store.tables.meta import FIELDS
 _ENTRY_BYTES: Final = 64
 _AFTER_ALL_KEYS: Final = b"\xff"  # keys are UTF-8, which has no such byte
 _PURGE: Final = SYSTEM_NAMESPACE + PURGE_MARK
+_ONLY_READ: Final = (layout.HISTORY_INDEX, layout.HISTORY_KEYS, layout.STAGING, layout.META)
 
 
 class Damage(NamedTuple):
@@ -117,6 +120,8 @@ class StoreCheck:
                 ("pending", self._pending),
                 ("history", self._history),
                 ("chunks", self._chunks),
+                ("system_copies", self._system_copies),
+                *((table, partial(self._only_read, table)) for table in _ONLY_READ),
             ]
         )
         self._chunk_check = ChunkCheck(self._found)
@@ -145,7 +150,7 @@ class StoreCheck:
             return CheckedSlice(self.damage, seen)
         self._is_one_transaction = self._is_one_transaction and self._reader in (None, reader)
         self._reader = reader
-        view = CheckedView(reader)
+        view = CheckedView(reader.ignoring_losses())
         while self._stages:
             for entry_bytes in self._stages[0][1](view):
                 seen += entry_bytes + _ENTRY_BYTES
@@ -169,7 +174,7 @@ class StoreCheck:
         for name in FIELDS:
             try:
                 getattr(reader, name)
-            except StoreError as error:
+            except StoreFormatError as error:
                 self.damage.append(Damage("fact", None, None, str(error)))
         return not self.damage
 
@@ -200,6 +205,10 @@ class StoreCheck:
                 if is_skipped:
                     break
         self._end_counting(view)
+        for lost in view.reader.lost_ranges:
+            what = "the row" if lost.is_one_key else "a row after this key"
+            full_key = lost.namespace + lost.start.removesuffix(b"\0" * (not lost.is_one_key))
+            self._found("lost", full_key, f"{what} was damaged, and is not repaired yet")
         self._check_other_totals(view)
         if self._is_one_transaction and not self.damage:  # other damage would explain a difference
             self._check_usage(view.reader)
@@ -212,9 +221,6 @@ class StoreCheck:
                 self._found("usage", None, f"the account {account.hex()} has {has}, not {should}")
 
     def _check_row(self, view: CheckedView, full_key: bytes, row: bytes) -> None:
-        if row == UNREADABLE_ROW:
-            self._found("encryption", full_key, f"the row {NOT_DECRYPTED}")
-            return
         try:
             check_row(full_key[ID_BYTES:], row)
         except RemoteProtocolError as error:
@@ -356,6 +362,18 @@ class StoreCheck:
 
         return self._entries(view, layout.CHUNKS, check)
 
+    def _system_copies(self, view: CheckedView) -> Iterator[int]:
+        def check(_place: bytes, raw: bytes) -> None:
+            namespace, key, row = layout.decode_keyed_row(raw)
+            stored = view.row(namespace + key)
+            if stored != row and (stored is None or row_checksum_holds(stored)):
+                self._found("copy", namespace + key, "the system row differs from its copy")
+
+        return self._entries(view, layout.SYSTEM_COPIES, check)
+
+    def _only_read(self, table: str, view: CheckedView) -> Iterator[int]:
+        return self._entries(view, table, lambda _key, _value: None)
+
     def _entries(
         self, view: CheckedView, table: str, check: Callable[[bytes, bytes], None]
     ) -> Iterator[int]:
@@ -393,16 +411,14 @@ class StoreCheck:
 
     def _check_position(self, view: CheckedView, position: bytes, full_key: bytes) -> None:
         place = f"position {position.hex()} of the log"
-        if full_key == UNREADABLE_POSITION:
-            self._found("encryption", None, f"the {place} {NOT_DECRYPTED}")
-        elif position > view.position:
+        if position > view.position:
             self._found("uncovered_position", full_key, f"the {place} is beyond that of the store")
         elif full_key.startswith(_PURGE) or position <= view.log_start:
             pass  # a Purge has no row, and positions before the log start only wait for a trim
         elif view.is_deleted(NamespaceId(full_key[:ID_BYTES])):
             pass
         elif (row := view.row(full_key)) is None:
-            if not view.has_uncovered_rows:
+            if not view.has_uncovered_rows and not is_lost(view.reader, *split_key(full_key)):
                 self._found("position_without_row", full_key, f"the key at the {place} has no row")
         elif row_version(row) < position:
             self._found("row_too_old", full_key, f"the row is older than the {place}")
@@ -412,9 +428,9 @@ class StoreCheck:
         if self._after:
             return
         self._after = _AFTER_ALL_KEYS
-        intact, damage = check_tail(view.reader)
-        if damage:
-            self._found("tail", None, f"{damage}; restart the node to repair this")
+        intact = tail_before_gap(view.reader)
+        if len(intact) < view.tables.count(layout.TAIL):
+            self._found("tail", None, f"the tail has a gap after {len(intact)} entries")
         for entry in intact:
             for namespace, key, row in entry.rows:
                 self._chunk_check.check_tail_row(view.reader, namespace + key, row)
@@ -438,13 +454,21 @@ class StoreCheck:
 
     def _backlog(self, view: CheckedView) -> Iterator[int]:
         def check(position: bytes, raw: bytes) -> None:
-            entry = backlog.decode_entry(position, raw)
-            if entry is None:
-                self._found("backlog", None, f"the entry {position.hex()} cannot be read")
-            for namespace, key, row in () if entry is None else entry.rows:
+            for namespace, key, row in backlog.decode_entry(position, raw).rows:
                 self._chunk_check.check_references(view.reader, namespace + key, row)
 
         return self._entries(view, layout.BACKLOG, check)
+
+
+def tail_before_gap(reader: StoreReadTransaction) -> list[LogEntry]:
+    """Return the entries of the tail that follow the position of the store without a gap."""
+    entries, after = [], reader.position
+    for entry in reader.tail.entries:
+        if not entry.continues(after):
+            break
+        entries.append(entry)
+        after = entry.position
+    return entries
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@ Keeps true
 * The check works in slices. Normally each slice has its own short transaction, because LMDB
   cannot reuse free pages while a transaction is open.
 * I9: the check reports at most SCRUB_DAMAGE_MAX damaged places, and only counts the others.
+* At the first damaged record, the check only lists all such records. Comparisons need a salvage.
 In and out: a directory in, `Damage` out. `python -m kvp2p.store.checks.scrub` runs the check in a
 process of its own and prints JSON lines. Damage can end this process: LMDB aborts it at certain
 damaged pages (SIGABRT), and the kernel kills it when the file is truncated (SIGBUS). The program
@@ -17,7 +18,7 @@ import json
 import struct
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -26,16 +27,21 @@ import lmdb
 
 from kvp2p.core.data.entry import decode_row, is_value
 from kvp2p.core.data.system_rows import decode_namespace, namespace_key
-from kvp2p.core.errors import RemoteProtocolError, StoreError
+from kvp2p.core.errors import RemoteProtocolError, StoreBeyondRepair, StoreCorrupt, StoreError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import SCRUB_DAMAGE_MAX, SCRUB_SLICE_BYTES
 from kvp2p.store.checks.consistency import Damage, StoreCheck
+from kvp2p.store.checks.damage_flag import report_damage
+from kvp2p.store.checks.salvage import require_own_state
 from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.tables.layout import ROWS, split_key
 
 _SLICE_SECONDS: Final = 0.1  # a slice reads at most what the speed limit allows in this time
 _PROGRESS_SECONDS: Final = 0.1
+# The kinds of damage that need a salvage. The node repairs the others while it runs.
+_SALVAGED: Final = ("row", "tail", "tail_chunk", "chunk_references", "marker_without_rows")
 
 
 class ScrubProgress(NamedTuple):
@@ -92,9 +98,8 @@ def scrub(
 
     Raises StoreError when the store cannot be opened or is replaced during the check.
     """
-    state = _Scrub(on_found, on_progress, bytes_per_second, sleep)
     with LmdbStore.open(path, readonly=True) as store:
-        store.replaces_damage = True  # go on after a damaged value
+        state = _Scrub(store, on_found, on_progress, bytes_per_second, sleep)
         while state.check.stage:
             store.check_in_place()
             with open_file_copy(store) as file_copy:
@@ -111,6 +116,7 @@ def scrub(
 class _Scrub:
     """A check in progress. `pause` waits after a slice, to keep the speed limit."""
 
+    store: LmdbStore
     on_found: Callable[[Finding], object]
     on_progress: Callable[[ScrubProgress], object]
     rate: int | None  # bytes per second
@@ -132,6 +138,12 @@ class _Scrub:
             check.give_up()
             message = f"LMDB cannot read the rest of the file: {error}"
             damage, bytes_seen = [*check.damage, Damage("file", None, None, message)], 0
+        except StoreCorrupt as error:
+            check.give_up()
+            records = [*_damaged_records(self.store)] or [Damage("record", None, None, str(error))]
+            damage, bytes_seen = [*check.damage, *records], 0
+        if any(found.what in _SALVAGED for found in damage):
+            report_damage(self.store.directory, self.store.last_commit)
         self.bytes_seen += bytes_seen
         for one in damage:
             self.damaged += 1
@@ -151,6 +163,20 @@ class _Scrub:
             self.sleep(self.pause_s)
 
 
+def _damaged_records(store: LmdbStore) -> Iterator[Damage]:
+    try:
+        require_own_state(store)
+    except StoreBeyondRepair as error:
+        yield Damage("fact", None, None, str(error))
+        return
+    for record in store.damaged_records():
+        if record.table == ROWS and record.has_intact_key:
+            yield Damage("row", *split_key(record.key), "the row does not match its checksum")
+        else:
+            message = f"a record of the table {record.table} does not match its checksum"
+            yield Damage("record", None, None, message)
+
+
 def title_of(reader: StoreReadTransaction, namespace: NamespaceId | None) -> str:
     """Return the title of a namespace, or "" if its row cannot be read."""
     if namespace is None or len(namespace) != ID_BYTES:
@@ -161,7 +187,7 @@ def title_of(reader: StoreReadTransaction, namespace: NamespaceId | None) -> str
         if row is not None and is_value(row):
             return decode_namespace(key, decode_row(SYSTEM_NAMESPACE, key, row).value).title
     # lmdb.Error is raised when an earlier read has broken the transaction.
-    except (RemoteProtocolError, ValueError, struct.error, lmdb.Error):
+    except (RemoteProtocolError, StoreCorrupt, ValueError, struct.error, lmdb.Error):
         pass
     return ""
 
@@ -191,6 +217,9 @@ def main() -> int:
             bytes_per_second=bytes_per_second or None,
             is_consistent=mode == "consistent",
         )
+    except StoreBeyondRepair as error:
+        report(damage=Finding(Damage("fact", None, None, str(error)), "").document())
+        return 0
     except StoreError as error:
         report(error=str(error))
         return 0

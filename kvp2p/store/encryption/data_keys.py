@@ -36,7 +36,7 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from kvp2p.core.errors import StoreCorrupt, StoreFormatError
+from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreFormatError
 from kvp2p.store.encryption.master_key import MasterKey, find_master_key
 
 RING_NAME: Final = b"data_keys"  # the key of the ring in the table `meta`
@@ -151,7 +151,7 @@ def unwrap(ring: KeyRing, master: MasterKey) -> dict[int, bytes]:
             for number, one in ring.wrapped.items()
         }
     except (InvalidTag, KeyError, ValueError) as error:
-        raise StoreCorrupt("the keys of the store are damaged; restore a backup") from error
+        raise StoreBeyondRepair("its key ring") from error
 
 
 def add_data_key(
@@ -252,10 +252,13 @@ class DataKeys:
     def decrypt_fast(self, encrypted: bytes, context: bytes) -> bytes | None:
         """Decrypt a value if this process has used its value key before. Otherwise return None.
 
-        Raises StoreCorrupt if the value was damaged or moved.
+        The result is None for a damaged value, too.
         """
         cipher = self._ciphers.get(encrypted[:VALUE_KEY_BYTES])
-        return None if cipher is None else _decrypt_with(cipher, encrypted, context)
+        try:
+            return None if cipher is None else _decrypt_with(cipher, encrypted, context)
+        except StoreCorrupt:
+            return None
 
     def _add_cipher(self, value_key: bytes) -> AESGCM:
         if len(self._ciphers) >= _CIPHERS_MAX:

@@ -8,6 +8,7 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
     history           begins with a byte from 0x80; a plain entry begins with a lower one
     tail, backlog     begins with a byte from 0x80; a plain entry begins with 0x00
     pending, journal  begins with a byte from 0x80; a plain entry begins with a length below 1 024
+    system_copies     the same
     log               begins with LOG_MARK, 8 bytes; a plain entry begins with a random namespace id
     hashes            has more than 32 bytes
     chunks            the content has the key chunk id ‖ 'e' instead of chunk id ‖ 'c'
@@ -16,21 +17,20 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
 Keeps true: keys stay readable, because they are an index. So do all values of the tables `expiry`,
 `graves`, `staging`, `history_index` and `history_keys`, and the reference counts of chunks: they
 consist of keys and numbers.
-In and out: like `LmdbTables`. A damaged value raises StoreCorrupt, or is replaced (`UNREADABLE`).
+In and out: like `LmdbTables`. A value that cannot be decrypted counts as a damaged record.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import lmdb
 
-from kvp2p.core.data.entry import Kind
 from kvp2p.core.errors import StoreCorrupt
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE
 from kvp2p.store.encryption.data_keys import ENCRYPTED, NOT_DECRYPTED, DataKeys, KeyRing
-from kvp2p.store.lmdb_environment import LmdbTables
+from kvp2p.store.lmdb_environment import Environment
+from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.tables.layout import (
     BACKLOG,
     CHUNKS,
@@ -43,10 +43,12 @@ from kvp2p.store.tables.layout import (
     META,
     PENDING,
     ROWS,
+    SYSTEM_COPIES,
     TAIL,
     TOTALS_BYTES,
 )
 from kvp2p.store.tables.meta import SECRET_PREFIX
+from kvp2p.store.tables.records import intact_value
 
 LOG_MARK: Final = b"\xffcrypted"
 ENCRYPTED_CONTENT_MARK: Final = b"e"
@@ -56,6 +58,7 @@ ENCRYPTED_CONTENT_MARK: Final = b"e"
 CONTEXTS: Final = {
     ROWS: b"r",
     LONG_KEYS: b"t",
+    SYSTEM_COPIES: b"s",
     PENDING: b"p",
     CHUNKS: b"c",
     LOG: b"l",
@@ -67,58 +70,31 @@ CONTEXTS: Final = {
     META: b"m",
 }
 
-# What a node gets in place of a damaged value. A node must not stop at such a value: it must still
-# be able to replace it, and to tell its peers that it is damaged. So it gets a row with an invalid
-# checksum, and at a damaged position of the log the key of a row that cannot exist.
-# In the tail, the journal and the backlog it gets an empty entry, which is invalid.
-UNREADABLE_ROW: Final = bytes([Kind.VALUE]) + bytes(47)
-UNREADABLE_POSITION: Final = SYSTEM_NAMESPACE + b"\xff"
-UNREADABLE: Final[dict[str, bytes | None]] = {
-    ROWS: UNREADABLE_ROW,
-    LONG_KEYS: UNREADABLE_ROW,
-    PENDING: None,
-    CHUNKS: b"",
-    LOG: UNREADABLE_POSITION,
-    TAIL: b"",
-    JOURNAL: b"",
-    HASHES: bytes(TOTALS_BYTES),
-    HISTORY: b"",
-    BACKLOG: b"",
-}
-
 
 class EncryptedSlice(NamedTuple):
     """A part of a table that was encrypted or rewritten: its last key, or None at the end of the
-    table, the number of bytes that were read, and the number of damaged values.
+    table, and the number of bytes that were read.
     """
 
     last: bytes | None
     bytes_seen: int
-    damaged: int
 
 
 class EncryptedTables(LmdbTables):
-    """The tables in one LMDB transaction.
+    """The tables in one LMDB transaction. `keys` has loaded `ring`."""
 
-    With `replaces_damage`, reads return a value of `UNREADABLE` in place of a damaged one. `keys`
-    has loaded `ring`.
-    """
-
-    __slots__ = ("_keys", "_replaces_damage", "_ring")
+    __slots__ = ("_keys", "_ring")
 
     def __init__(
         self,
         transaction: lmdb.Transaction[bytes],
-        handles: dict[str, Any],
+        environment: Environment,
         keys: DataKeys,
         ring: KeyRing,
-        *,
-        replaces_damage: bool,
     ) -> None:
-        super().__init__(transaction, handles)
+        super().__init__(transaction, environment)
         self._keys = keys
         self._ring = ring
-        self._replaces_damage = replaces_damage
 
     def begin_writing(self) -> None:
         """Prepare for writes. Call this at the start of a write transaction."""
@@ -138,7 +114,7 @@ class EncryptedTables(LmdbTables):
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
         assert table in (ROWS, HISTORY), "the other tables are read one by one"
         found = super().get_many(table, keys)
-        return {key: self._decrypted(table, key, row) or b"" for key, row in found.items()}
+        return {key: self._decrypted(table, key, row) for key, row in found.items()}
 
     def scan(
         self, table: str, start: bytes = b"", *, after: bool = False
@@ -147,15 +123,10 @@ class EncryptedTables(LmdbTables):
             return super().scan(table, start, after=after)
         if table == CHUNKS and after and start[-1:] == CONTENT_MARK:
             start = start[:-1] + ENCRYPTED_CONTENT_MARK  # the entry may have either mark
-        return self._decrypted_scan(table, super().scan(table, start, after=after))
-
-    def _decrypted_scan(
-        self, table: str, entries: Iterator[tuple[bytes, bytes]]
-    ) -> Iterator[tuple[bytes, bytes]]:
-        for key, value in entries:
-            decrypted = self._decrypted(table, key, value)
-            if decrypted is not None:
-                yield _plain_key(table, key), decrypted
+        return (
+            (_plain_key(table, key), self._decrypted(table, key, value))
+            for key, value in super().scan(table, start, after=after)
+        )
 
     def put(self, table: str, key: bytes, value: bytes) -> None:
         if table in CONTEXTS:
@@ -166,9 +137,6 @@ class EncryptedTables(LmdbTables):
         if table in CONTEXTS:
             items = [self._encrypted(table, key, value) for key, value in items]
         super().put_many(table, items)
-
-    def append_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
-        super().append_many(table, [self._encrypted(table, key, value) for key, value in items])
 
     def delete(self, table: str, key: bytes) -> None:
         super().delete(table, key)
@@ -194,28 +162,31 @@ class EncryptedTables(LmdbTables):
             return self._keys.decrypt(encrypted, CONTEXTS[table] + key)
         if self._ring.has_plain or not _must_be_encrypted(table, key, value):
             return value
-        # One flipped bit is enough to make an encrypted value look like a plain one.
+        # Anybody who can write to the file can store a plain value with valid checksums.
         raise StoreCorrupt(f"a value {NOT_DECRYPTED}")
 
-    def _decrypted(self, table: str, key: bytes, value: bytes) -> bytes | None:
+    def _decrypted(self, table: str, key: bytes, value: bytes) -> bytes:
         try:
             return self._decrypt(table, key, value)
+        except StoreCorrupt as error:
+            raise self._damage(table, NOT_DECRYPTED) from error
+
+    def is_intact(self, table: str, key: bytes, stored: bytes) -> bool:
+        value = intact_value(table, key, stored)
+        if value is None:
+            return False
+        try:
+            self._decrypt(table, key, value)
         except StoreCorrupt:
-            if self._replaces_damage and table in UNREADABLE:
-                return UNREADABLE[table]
-            if table == ROWS and key[:ID_BYTES] == SYSTEM_NAMESPACE:
-                # The code that decodes system rows reports the damage. An exception here would hide
-                # all other namespaces.
-                return UNREADABLE_ROW
-            raise
+            return False
+        return True
 
     def encrypt_slice(self, table: str, after: bytes, bytes_max: int) -> EncryptedSlice:
         """Encrypt values with the current data key, unless they are already.
 
-        Read about `bytes_max` bytes after the key `after`. Damaged values stay as they are.
+        Read about `bytes_max` bytes after the key `after`.
         """
         entries, last, seen = self._entries(table, after, bytes_max)
-        damaged = 0
         for key, value in entries:
             if _is_encrypted(table, key, value):
                 first_byte = value[len(LOG_MARK) if table == LOG else 0]
@@ -223,19 +194,14 @@ class EncryptedTables(LmdbTables):
                     continue
             elif not _must_be_encrypted(table, key, value):
                 continue
-            try:
-                plain = self._decrypt(table, key, value)
-            except StoreCorrupt:
-                damaged += 1
-            else:
-                self.put(table, _plain_key(table, key), plain)
-        return EncryptedSlice(last, seen, damaged)
+            self.put(table, _plain_key(table, key), self._decrypted(table, key, value))
+        return EncryptedSlice(last, seen)
 
     def rewrite_slice(self, table: str, after: bytes, bytes_max: int) -> EncryptedSlice:
         """Put values again as they are, so that LMDB copies their pages."""
         entries, last, seen = self._entries(table, after, bytes_max)
         super().put_many(table, entries)
-        return EncryptedSlice(last, seen, 0)
+        return EncryptedSlice(last, seen)
 
     def _entries(
         self, table: str, after: bytes, bytes_max: int

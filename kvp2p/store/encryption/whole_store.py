@@ -47,6 +47,7 @@ from kvp2p.store.encryption.master_key import MasterKey
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import META, ReadableTables, WritableTables
+from kvp2p.store.tables.records import CHECKSUMS_BYTES
 
 ENCRYPT: Final = "encrypt"
 REWRITE: Final = "rewrite"
@@ -65,9 +66,8 @@ class EncryptionProgress(NamedTuple):
     """How far the work has come.
 
     `table` and `after` are the place where `encrypt` or `rewrite` continues, and `pages` counts the
-    pages that have zeros. `bytes_total` is an estimate. `damaged` counts the values that could not
-    be decrypted. `has_remains` is True if free pages still have old values, because the disk had
-    too little space for zeros.
+    pages that have zeros. `bytes_total` is an estimate. `has_remains` is True if free pages still
+    have old values, because the disk had too little space for zeros.
     """
 
     stage: str
@@ -76,7 +76,6 @@ class EncryptionProgress(NamedTuple):
     pages: int
     bytes_done: int
     bytes_total: int
-    damaged: int
     has_remains: bool = False
 
     def encode(self) -> bytes:
@@ -132,7 +131,7 @@ def begin(store: LmdbStore, masters: Sequence[MasterKey]) -> EncryptionProgress:
             has_plain = decoded.has_plain
         if current is None or progress is None:
             current, data_keys = add_data_key(data_keys, current)
-        progress = progress or EncryptionProgress(ENCRYPT, _TABLES[0], b"", 0, 0, bytes_total, 0)
+        progress = progress or EncryptionProgress(ENCRYPT, _TABLES[0], b"", 0, 0, bytes_total)
         made = make_ring(data_keys, current, masters, has_plain=has_plain)
         tables.put(META, RING_NAME, made.encode())
         tables.put(META, _RECORD_NAME, progress.encode())
@@ -170,7 +169,7 @@ def advance(store: LmdbStore) -> EncryptionProgress:
         tables = writer.tables
         progress = _progress_in(tables)
         if progress is None:  # earlier calls have finished the work
-            return EncryptionProgress(DONE, "", b"", 0, 0, 0, 0)
+            return EncryptionProgress(DONE, "", b"", 0, 0, 0)
         file_bytes = store.used_bytes()
         if progress.stage == FILL:
             progress = _fill(tables, progress, store.page_bytes, has_room=has_room)
@@ -217,7 +216,7 @@ def _go_on(tables: EncryptedTables, progress: EncryptionProgress) -> EncryptionP
     is_first = progress.stage == ENCRYPT
     work = tables.encrypt_slice if is_first else tables.rewrite_slice
     done = work(progress.table, progress.after, ENCRYPTION_SLICE_BYTES)
-    progress = _count(progress, done.bytes_seen)._replace(damaged=progress.damaged + done.damaged)
+    progress = _count(progress, done.bytes_seen)
     if done.last is not None:
         return progress._replace(after=done.last)
     if progress.table != _TABLES[-1]:
@@ -240,7 +239,7 @@ def _fill(
     if not has_room:
         return _next_stage(progress)._replace(has_remains=True)
     count = ENCRYPTION_SLICE_BYTES // page_bytes
-    zeros = bytes(page_bytes - _PAGE_HEAD_BYTES)  # with a head, this value has its own page
+    zeros = bytes(page_bytes - _PAGE_HEAD_BYTES - CHECKSUMS_BYTES)  # it fills one page
     pages = range(progress.pages, progress.pages + count)
     tables.put_many(META, [(_ZEROS_NAME + page.to_bytes(8, "big"), zeros) for page in pages])
     return _count(progress, ENCRYPTION_SLICE_BYTES)._replace(pages=pages.stop)

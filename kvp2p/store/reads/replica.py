@@ -5,6 +5,7 @@ Keeps true
 * I7: tombstones, expired rows and rows of deleted or hidden namespaces are never visible.
 * I3: while chunks of a new row are missing, readers see the previous row of the key, with the
   previous version and metadata.
+* I12: a damaged or lost row raises StoreCorrupt. It never looks absent.
 * A read waits for the node only if its value is in a bucket, or an edge has chosen to cache it.
 In and out: namespaces and keys in, copies of the stored values out.
 
@@ -25,7 +26,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, NoReturn, Self
+from typing import Any, Final, NamedTuple, NoReturn, Self, TypeVar
 from weakref import WeakSet
 
 import lmdb
@@ -39,7 +40,6 @@ from kvp2p.core.data.entry import (
     decode_headers,
     is_chunked,
     is_object,
-    row_checksum_holds,
     row_expires_at,
     row_header_lines,
     row_value_at,
@@ -54,7 +54,7 @@ from kvp2p.core.data.system_rows import (
     decode_namespace,
     shows_namespace,
 )
-from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError, ValueUnavailable
+from kvp2p.core.errors import RequestError, StoreError, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MIN,
@@ -69,6 +69,7 @@ from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.cached_values import needs_cache, read_cached_value
 from kvp2p.store.reads.large_values import OpenValue, read_whole_value
@@ -85,14 +86,15 @@ from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_
 from kvp2p.store.tables import meta
 from kvp2p.store.tables.layout import (
     HASHES,
-    LONG_KEY_BYTES_MIN,
-    LONG_KEYS,
     MARKER_BYTES,
     META,
     ROWS,
-    long_key,
+    split_key,
 )
 from kvp2p.store.tables.meta import cached_field
+from kvp2p.store.tables.records import intact_value, with_checksums
+
+T = TypeVar("T")
 
 STORE_DIRECTORY: Final = "store"  # inside a node's data directory
 
@@ -104,6 +106,7 @@ _PLAIN_HEAD_END = PLAIN_HEAD[:-1] + b"\x01"
 # more, the caller must ask the node.
 _PENDING_ROWS_READ_MAX = 16
 _VALUE = int(Kind.VALUE)
+_NOTHING_LOST = with_checksums(META, meta.LOST_RANGES.name, meta.LOST_RANGES.encode(()))
 
 
 class StoredValue(NamedTuple):
@@ -161,7 +164,7 @@ class View:
             replica = self._replica
             transaction = self._transaction = replica.begin()
             if transaction.id() != replica.checked_transaction:
-                replica.update_plain_rows_end(transaction)
+                replica.follow_commit(transaction)
         except lmdb.Error as error:
             raise self._replica.store.translated(error) from error
         return self
@@ -193,8 +196,7 @@ class View:
     @property
     def position(self) -> Version:
         """The last position of the log that the store has applied."""
-        raw = self._transaction.get(meta.POSITION.name, None, self._replica.tables[META])
-        return cached_field(meta.POSITION, raw, self._replica.store.decoded)
+        return self._replica.fact(self._transaction, meta.POSITION)
 
     @property
     def transaction(self) -> StoreReadTransaction:
@@ -289,21 +291,20 @@ class Replica:
         self.tables: dict[str, Any] = self.store.environment.tables
         self._rows = self.tables[ROWS]
         self.begin: Callable[..., lmdb.Transaction[bytes]] = self.store.environment.handle.begin
-        # Rows below these bounds are plain. Both are b"" as soon as the whole store is encrypted:
-        # then a row that looks like a plain one is damaged.
+        # Rows below this bound are plain. It is b"" as soon as the whole store is encrypted: then a
+        # row that looks like a plain one is damaged.
         self.plain_rows_end = ENCRYPTED_START
-        self._plain_head_end = _PLAIN_HEAD_END
-        self.checked_transaction = -1  # the last one that `update_plain_rows_end` has read
+        self._whole_transaction = -1  # the last one that is known to have no lost ranges
+        self.checked_transaction = -1  # the last one that `follow_commit` has read
         self._known = _Known(-1, 0, b"", KnownNamespaces((), {}, {}))
         self._hot = (self._known.transaction, self._known.names.ids)
         self._edge_generation = (-1, b"")  # with the number of its transaction
         try:
-            with self.begin() as transaction:
-                enrolment = transaction.get(meta.ENROLMENT.name, None, self.tables[META])
-        except lmdb.Error as error:
+            with self.store.read() as reader:
+                self.is_edge = reader.enrolment is not None
+        except StoreError:
             self.store.close()
-            raise self.store.translated(error) from error
-        self.is_edge = enrolment is not None
+            raise
 
     @staticmethod
     def _open_all_again() -> None:
@@ -386,29 +387,22 @@ class Replica:
 
         `namespace` is an id (32 hex digits or 16 bytes) or a title. Raises RequestError
         `namespace_not_found` or `bad_key`. If the node caches the value, a miss waits until the
-        node has fetched it, or raises ValueUnavailable.
+        node has fetched it, or raises ValueUnavailable. Damage raises StoreCorrupt.
         """
-        # This is a fast version of `find` for the usual case. The goal is half the speed of a plain
-        # LMDB read. `find` handles all other cases: the first read after a commit, an unknown name,
-        # invalid UTF-8, a subclass of str, a row with more than a value, and a long key, whose row
-        # is in another table.
+        # This is a fast version of `find` for the usual case. `find` handles all other cases: the
+        # first read after a commit, an unknown name, an invalid key, a subclass of str, and a row
+        # with more than a value.
         try:
             raw_key: bytes = key.encode() if type(key) is str else key  # type: ignore[assignment]
             transaction = self.begin(self._rows)
             try:
                 number, ids = self._hot
-                if transaction.id() == number:
-                    row = transaction.get(ids[namespace] + raw_key)
+                if transaction.id() == number and 0 < len(raw_key) <= KEY_BYTES_MAX:
+                    row = self.stored_row(transaction, ids[namespace] + raw_key)
                     if row is None:
-                        if 0 < len(raw_key) < LONG_KEY_BYTES_MIN:
-                            return None
-                    elif PLAIN_HEAD <= row < self._plain_head_end:
+                        return None
+                    if PLAIN_HEAD <= row < _PLAIN_HEAD_END:
                         return row[ROW_HEAD_BYTES:]
-                    elif row >= self.plain_rows_end:
-                        full_key = ids[namespace] + raw_key
-                        row = self.store.decrypt_row(transaction, ROWS, full_key, row)
-                        if PLAIN_HEAD <= row < _PLAIN_HEAD_END:
-                            return row[ROW_HEAD_BYTES:]
             finally:
                 transaction.abort()
                 del transaction
@@ -424,14 +418,9 @@ class Replica:
         found = self.find(namespace, key)
         return None if found is None else (found.value, found.metadata)
 
-    def find(
-        self, namespace: str | bytes, key: str | bytes, *, verify: bool = False
-    ) -> StoredValue | None:
+    def find(self, namespace: str | bytes, key: str | bytes) -> StoredValue | None:
         """Return the value of a key with metadata, expiry and version, or None if readers see no
         value.
-
-        With `verify`, a row that does not match its checksum raises StoreCorrupt. Chunks of large
-        values are always checked.
         """
         raw_key = _key_bytes(key)
         if not 1 <= len(raw_key) <= KEY_BYTES_MAX:
@@ -439,7 +428,7 @@ class Replica:
             raise RequestError("bad_key", message, KEY_BYTES_MAX)
         failure: tuple[bytes, ValueUnavailable] | None = None
         for _ in range(CACHE_READ_ATTEMPTS_MAX):
-            at, row, value = self._read(namespace, raw_key, verify=verify)
+            at, row, value = self._read(namespace, raw_key)
             if row is None:
                 return None
             if failure is not None and failure[0] == row:
@@ -454,7 +443,7 @@ class Replica:
         raise failure[1]
 
     def _read(
-        self, namespace: str | bytes, key: bytes, *, verify: bool
+        self, namespace: str | bytes, key: bytes
     ) -> tuple[RowKey, bytes | None, bytes | None]:
         """Return a key, the row that readers see, and its value unless that needs the cache."""
         try:
@@ -463,37 +452,43 @@ class Replica:
                 at = self._refresh(transaction).names.find(namespace), key
                 row = self.stored_row(transaction, at[0] + key)
                 if row is not None and is_chunked(row):
-                    return at, *self._shown_in(transaction, row, verify=verify)
+                    return at, *self._shown_in(transaction, row)
             finally:
                 transaction.abort()
                 del transaction
         except lmdb.Error as error:
             raise self.store.translated(error) from error
-        return at, *self._shown(row, verify=verify)
+        return at, *self._shown(row)
 
     def stored_row(self, transaction: lmdb.Transaction[bytes], full_key: bytes) -> bytes | None:
         """Return the stored row of a key, or None. `full_key` is the namespace id and the key."""
-        if len(full_key) >= MARKER_BYTES:  # the store splits this key (`store/tables/layout.py`)
-            return self.store.tables(transaction).get(LONG_KEYS, long_key(full_key))
-        row = transaction.get(full_key, None, self._rows)
-        if row is None or row < self.plain_rows_end:
-            return row
-        return self.store.decrypt_row(transaction, ROWS, full_key, row)
+        if len(full_key) < MARKER_BYTES and transaction.id() == self._whole_transaction:
+            stored = transaction.get(full_key, None, self._rows)
+            if stored is None:
+                LmdbTables(transaction, self.store.environment).confirm_absent(ROWS, full_key)
+                return None
+            if (row := intact_value(ROWS, full_key, stored)) is not None:
+                is_plain = row < self.plain_rows_end
+                return row if is_plain else self.store.decrypt_row(transaction, ROWS, full_key, row)
+        # Long keys, lost ranges and damage take the general way.
+        reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+        return reader.row(*split_key(full_key))
+
+    def fact(self, transaction: lmdb.Transaction[bytes], field: meta.Field[T]) -> T:
+        """Return a value of the table `meta` that is never encrypted."""
+        raw = LmdbTables(transaction, self.store.environment).get(META, field.name)
+        return cached_field(field, raw, self.store.decoded)
 
     def _shown_in(
-        self, transaction: lmdb.Transaction[bytes], row: bytes, *, verify: bool
+        self, transaction: lmdb.Transaction[bytes], row: bytes
     ) -> tuple[bytes | None, bytes | None]:
         """Return what readers see at the key of a chunked row, which `transaction` has read."""
         reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
-        return self._shown(shown_of(reader, row), reader, verify=verify)
+        return self._shown(shown_of(reader, row), reader)
 
     def _shown(
-        self, row: bytes | None, reader: ReadTransaction | None = None, *, verify: bool
+        self, row: bytes | None, reader: ReadTransaction | None = None
     ) -> tuple[bytes | None, bytes | None]:
-        if row is not None and verify and not row_checksum_holds(row):
-            raise StoreCorrupt(
-                f"the row of version {row_version(row).hex()} does not match its checksum"
-            )
         if row is None or is_hidden(row, self.now):
             return None, None
         if is_chunked(row):
@@ -582,11 +577,13 @@ class Replica:
         except lmdb.Error as error:
             raise self.store.translated(error) from error
 
-    def update_plain_rows_end(self, transaction: lmdb.Transaction[bytes]) -> None:
-        """Check whether the whole store is encrypted. Call this after each commit."""
-        self.checked_transaction = transaction.id()
+    def follow_commit(self, transaction: lmdb.Transaction[bytes]) -> None:
+        """Check whether the store is encrypted, and has lost rows. Call this after each commit."""
         if self.plain_rows_end and not self.store.plain_rows_end(transaction):
-            self.plain_rows_end = self._plain_head_end = b""
+            self.plain_rows_end = b""
+        if transaction.get(meta.LOST_RANGES.name, None, self.tables[META]) == _NOTHING_LOST:
+            self._whole_transaction = transaction.id()
+        self.checked_transaction = transaction.id()
 
     def generation_of_edge(self, transaction: lmdb.Transaction[bytes]) -> bytes:
         """Return the totals of the system rows, and what else decides what an edge may show."""
@@ -608,14 +605,13 @@ class Replica:
         number = transaction.id()
         if known.transaction == number:
             return known
-        self.update_plain_rows_end(transaction)
+        self.follow_commit(transaction)
         generation = (
             self.generation_of_edge(transaction)
             if self.is_edge
             else transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
         )
-        raw_offset = transaction.get(meta.CLOCK_OFFSET.name, None, self.tables[META])
-        offset_ms = cached_field(meta.CLOCK_OFFSET, raw_offset, self.store.decoded)
+        offset_ms = self.fact(transaction, meta.CLOCK_OFFSET)
         names = known.names
         if known.transaction < 0 or known.generation != generation:
             reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)

@@ -40,6 +40,7 @@ from kvp2p.core.limits import (
     WATCH_WAIT_SECONDS,
 )
 from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.transaction.lost_ranges import require_not_lost
 from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, written_row
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.reads.listing import is_hidden
@@ -127,6 +128,7 @@ class Watch:
 
     def read(self, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
         """Return the next events. `now_s` is the time by which values expire, in unix seconds."""
+        require_not_lost(txn, self.namespace, self.prefix)  # it could miss the expiry of such a row
         if self.progress is StopReason.LOST:
             self.progress, self._reader, self._is_ready = StopReason.MORE, None, False
             return [EventGroup((Event(EventKind.RESET),), None)]

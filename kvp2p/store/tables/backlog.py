@@ -10,11 +10,10 @@ In and out: entries in and out. `core/transaction/backlog.py` decides which ones
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
+from itertools import starmap
 from typing import Final
 
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import BACKLOG_DROP_BYTES_MAX
 from kvp2p.store.tables.layout import (
@@ -29,23 +28,28 @@ _HEAD_BYTES: Final = 9
 
 
 def entries_after(tables: ReadableTables, after: Version) -> Iterator[LogEntry]:
-    """Iterate over the entries that end after a position. A damaged one is left out."""
-    for position, raw in tables.scan(BACKLOG, after, after=True):
-        if (entry := decode_entry(position, raw)) is not None:
-            yield entry
+    """Iterate over the entries that end after a position."""
+    return starmap(decode_entry, tables.scan(BACKLOG, after, after=True))
 
 
-def decode_entry(position: bytes, raw: bytes) -> LogEntry | None:
-    """Decode an entry of the table. Return None if it is damaged."""
-    with suppress(StoreCorrupt):
-        return decode_tail_entry(position, raw[_HEAD_BYTES:])
-    return None
+def decode_entry(position: bytes, raw: bytes) -> LogEntry:
+    """Decode an entry of the table."""
+    return decode_tail_entry(position, raw[_HEAD_BYTES:])
+
+
+def size_of(tables: ReadableTables) -> int:
+    """Count the size of the whole backlog."""
+    return sum(len(raw) + _chunk_bytes(raw) for _, raw in tables.scan(BACKLOG))
+
+
+def _chunk_bytes(raw: bytes) -> int:
+    return int.from_bytes(raw[:_HEAD_BYTES], "big")
 
 
 def add_entry(tables: WritableTables, entry: LogEntry, chunk_bytes: int) -> int:
     """Add an entry whose large values have `chunk_bytes`. Return how many bytes it counts."""
     raw = chunk_bytes.to_bytes(_HEAD_BYTES, "big") + encode_tail_entry(entry)
-    tables.append_many(BACKLOG, [(entry.position, raw)])
+    tables.put_many(BACKLOG, [(entry.position, raw)])
     return len(raw) + chunk_bytes
 
 
@@ -61,15 +65,12 @@ def drop_oldest(
     bytes_read = 0
     for position, raw in tables.scan(BACKLOG):
         if (position > upto and kept <= bytes_max) or bytes_read >= BACKLOG_DROP_BYTES_MAX:
-            kept = max(1, kept)  # the size of a damaged entry is unknown
             break
         positions.append(position)
-        chunk_bytes = int.from_bytes(raw[:_HEAD_BYTES], "big")
+        chunk_bytes = _chunk_bytes(raw)
         kept -= len(raw) + chunk_bytes
         bytes_read += len(raw)
-        if chunk_bytes and (entry := decode_entry(position, raw)) is not None:
-            large.append(entry)
-    else:
-        kept = 0
+        if chunk_bytes:
+            large.append(decode_entry(position, raw))
     tables.delete_many(BACKLOG, positions)
     return kept, large

@@ -196,11 +196,19 @@ def chunked_row_in(entry: bytes) -> bytes | None:
 
 def _counted(chunks: ChunkRows, entry: bytes, *, is_added: bool) -> int:
     """Add or drop the references of an entry to chunks, and return its size."""
+    if (row := chunked_row_in(entry)) is not None:
+        (chunks.add_references if is_added else chunks.drop_references)(row)
+    return _entry_bytes(entry)
+
+
+def _entry_bytes(entry: bytes) -> int:
     row = chunked_row_in(entry)
-    if row is None:
-        return len(entry) - 1 + ROW_OVERHEAD_BYTES
-    (chunks.add_references if is_added else chunks.drop_references)(row)
-    return counted_bytes(b"", row) + ROW_OVERHEAD_BYTES
+    return (len(entry) - 1 if row is None else counted_bytes(b"", row)) + ROW_OVERHEAD_BYTES
+
+
+def size_of(tables: ReadableTables) -> int:
+    """Count the size of the whole history."""
+    return sum(_entry_bytes(entry) for _, entry in tables.scan(HISTORY))
 
 
 def add_replaced(
@@ -242,7 +250,7 @@ def add_replaced(
             added += _counted(chunks, entry, is_added=True)
         else:
             added += len(row) + ROW_OVERHEAD_BYTES
-    tables.append_many(HISTORY, entries)
+    tables.put_many(HISTORY, entries)
     return HistoryTotals(totals.kept + added, unordered_upto, totals.start)
 
 

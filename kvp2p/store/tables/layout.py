@@ -4,12 +4,14 @@ Keeps true: `scan_rows` returns rows in the byte order of (namespace, key), for 
 length.
 
 Each line shows a table, then key → value. ‖ joins fields, and the number behind a field is its
-length in bytes.
+length in bytes. In the file, checksums follow each value (`records.py`).
 
     rows     namespace ‖ key → row, for a key below 495 bytes
              namespace ‖ first 495 bytes of the key → empty, for all other keys: a marker
     long_keys
              blake2b-16(marker) ‖ rest of the key → row
+    system_copies
+             blake2b-16(namespace ‖ key) → a second copy of a system row, encoded as in `journal`
     log      position 20 → namespace ‖ key, or a Purge (`core/transaction/garbage_collection.py`)
     tail     position 20 → an entry that is not known to be committed (`encode_tail_entry`)
     journal  version 20 ‖ blake2b-16(namespace ‖ key) → length of namespace and key 2 ‖ namespace ‖
@@ -56,16 +58,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Final, Protocol
 
-from xxhash import xxh3_64_digest, xxh3_64_intdigest
-
 from kvp2p.core.data.entry import STATE_HASH_MASK
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
-from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NamespaceId, Version
 from kvp2p.core.transaction.store_port import ChunkState, NamespaceTotals, PendingRow, Usage
 
 ROWS: Final = "rows"
 LONG_KEYS: Final = "long_keys"
+SYSTEM_COPIES: Final = "system_copies"
 TAIL: Final = "tail"
 JOURNAL: Final = "journal"
 LOG: Final = "log"
@@ -81,7 +81,7 @@ HISTORY_KEYS: Final = "history_keys"
 BACKLOG: Final = "backlog"
 META: Final = "meta"
 TABLE_NAMES: Final = (
-    *(ROWS, LONG_KEYS, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
+    *(ROWS, LONG_KEYS, SYSTEM_COPIES, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
     *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, HISTORY_KEYS, BACKLOG, META),
 )
 
@@ -137,10 +137,7 @@ class WritableTables(ReadableTables, Protocol):
         """Set the value of a key."""
 
     def put_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
-        """Set the values of several keys. This is faster than several calls of `put`."""
-
-    def append_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
-        """Do the same as `put_many`, but faster if each key is greater than all before it."""
+        """Set the values of several keys. It is fastest for keys beyond the last one."""
 
     def delete(self, table: str, key: bytes) -> None:
         """Remove a key if it exists."""
@@ -197,8 +194,8 @@ def encode_usage(usage: Usage) -> bytes:
 
 
 def decode_usage(raw: bytes | None) -> Usage:
-    """Decode the usage of an account. A missing or damaged entry counts as nothing."""
-    return Usage(*_USAGE.unpack(raw)) if raw and len(raw) == _USAGE.size else Usage()
+    """Decode the usage of an account. A missing entry counts as nothing."""
+    return Usage(*_USAGE.unpack(raw)) if raw else Usage()
 
 
 def sum_hashes(totals: Iterable[NamespaceTotals]) -> int:
@@ -243,8 +240,7 @@ def decode_pending(version: bytes, raw: bytes) -> PendingRow:
 def encode_tail_entry(entry: LogEntry) -> bytes:
     """Encode an entry of the table `tail`.
 
-    0x00 ‖ checksum of the position and the rest 8 ‖
-    after 20 ‖ number of positions 2 ‖ number of rows 2 ‖
+    0x00 ‖ after 20 ‖ number of positions 2 ‖ number of rows 2 ‖
     for each position: stamp 8 ‖ index of its row 2 ‖
     for each row: namespace 16 ‖ length of the key 2 ‖ length of the row 4 ‖ key ‖ row ‖
     for a Purge: horizon 20 ‖ expired_upto 24
@@ -253,19 +249,12 @@ def encode_tail_entry(entry: LogEntry) -> bytes:
     parts += [_ENTRY_POSITION.pack(*position) for position in entry.positions]
     for namespace, key, row in entry.rows:
         parts += (_ENTRY_ROW.pack(namespace, len(key), len(row)), key, row)
-    body = b"".join([*parts, *(entry.purge or ())])
-    return b"\x00" + _entry_checksum(entry.position, body) + body
-
-
-def _entry_checksum(position: bytes, body: bytes) -> bytes:
-    return xxh3_64_digest(body, xxh3_64_intdigest(position))
+    return b"".join([b"\x00", *parts, *(entry.purge or ())])
 
 
 def decode_tail_entry(position: bytes, raw: bytes) -> LogEntry:
-    """Decode an entry of the table `tail`. Raises StoreCorrupt if it is damaged."""
-    body = bytes(raw[9:])
-    if raw[1:9] != _entry_checksum(position, body):
-        raise StoreCorrupt(f"the entry {position.hex()} of the tail does not match its checksum")
+    """Decode an entry of the table `tail`."""
+    body = bytes(raw[1:])
     after, position_count, row_count = _ENTRY_HEAD.unpack_from(body)
     at = _ENTRY_HEAD.size + position_count * _ENTRY_POSITION.size
     positions = tuple(_ENTRY_POSITION.iter_unpack(body[_ENTRY_HEAD.size : at]))

@@ -22,13 +22,14 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, NodeId, Version
-from kvp2p.core.transaction.store_port import Identity, Purged, Recount, TermVote
+from kvp2p.core.transaction.store_port import Identity, LostRange, Purged, Recount, TermVote
 from kvp2p.store.tables.history import HistoryTotals
-from kvp2p.store.tables.layout import TOTALS_BYTES, decode_totals, encode_totals, split_key
+from kvp2p.store.tables.layout import META, TOTALS_BYTES, decode_totals, encode_totals, split_key
+from kvp2p.store.tables.records import intact_value
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 14  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 15  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -58,14 +59,15 @@ def encode_format() -> bytes:
 
 
 def check_format(raw: bytes | None, where: str) -> None:
-    """Raise StoreFormatError unless `raw`, the value of `format`, names the current format."""
+    """Raise StoreFormatError unless `raw`, the record `format`, names the current format."""
     try:
-        fields = json.loads(raw or b"")
+        # Earlier formats have no checksums.
+        fields = json.loads(intact_value(META, FORMAT_KEY, raw or b"") or raw or b"")
         made, made_by = int(fields["format"]), str(fields["made_by"])
     except (ValueError, KeyError, TypeError) as error:
         raise StoreFormatError(
-            f"{where} is not a store of kvp2p: its format is missing. Use a directory that "
-            "`kvp2p init` created"
+            f"{where} is not a store of kvp2p: its format is missing or damaged. Use a directory "
+            "that `kvp2p init` created. If this is one, replace this node, or restore a backup"
         ) from error
     if made != FORMAT_VERSION:
         raise StoreFormatError(
@@ -188,6 +190,9 @@ REJOIN_FORK: Final = _version_field(b"rejoin_fork")
 RECOUNT: Final[Field[Recount | None]] = Field(
     SECRET_PREFIX + b"recount", _encode_recount, _decode_recount, None
 )
+LOST_RANGES: Final[Field[tuple[LostRange, ...]]] = Field(
+    b"lost_ranges", msgspec.json.encode, msgspec.json.Decoder(tuple[LostRange, ...]).decode, ()
+)
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     b"history", _encode_history, _decode_history, HistoryTotals()
 )
@@ -233,6 +238,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "purged": PURGED,
     "rejoin_fork": REJOIN_FORK,
     "recount": RECOUNT,
+    "lost_ranges": LOST_RANGES,
     "history_totals": HISTORY_TOTALS,
     "backlog_bytes": BACKLOG_BYTES,
     "bootstrapped": BOOTSTRAPPED,
@@ -270,6 +276,7 @@ def cached_field(field: Field[T], raw: bytes | None, decoded: Decoded) -> T:
     if cached is not None and cached[0] == raw:
         value: T = cached[1]
         return value
+    raw = raw and bytes(raw)  # it may be a view of the file
     value = decode_field(field, raw)
     decoded[field.name] = (raw, value)
     return value

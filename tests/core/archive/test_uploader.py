@@ -17,7 +17,7 @@ from kvp2p.core.limits import ARCHIVE_GAPS_MAX
 from kvp2p.core.transaction.batches import ForkBatch
 from kvp2p.core.transaction.store_port import RECOUNT_DUE
 from tests.core.archive.world import HOUR_S, World, started
-from tests.core.harness import SPACE, apply
+from tests.core.harness import apply
 
 
 def is_put(_name: str, action: BucketAction) -> bool:
@@ -253,21 +253,18 @@ def test_snapshot_is_taken_when_replaying_would_cost_more() -> None:
     assert len(world.objects("snapshots")) - before == 2
 
 
-@pytest.mark.parametrize("fault", ["row", "chunk", "repair"])
+@pytest.mark.parametrize("fault", ["chunk", "repair"])
 def test_snapshot_waits_for_a_damaged_store_and_says_so(fault: str) -> None:
     world = World()
     world.put_large(b"large", b"x" * 100)
     world.log.put(b"small")
     with world.log.store.write() as txn:
-        row = txn.row(SPACE, b"small") or b""
-        txn.put_row(SPACE, b"small", row + b"!" * (fault == "row"))
         txn.put_chunk(chunk_id(b"x" * 100), b"x" * (100 - (fault == "chunk")))
         txn.set_recount(RECOUNT_DUE if fault == "repair" else None)
     world.run(5)
     assert ("being repaired" if fault == "repair" else "kvp2p scrub") in world.progress.problem
     assert not world.objects("snapshots")
     with world.log.store.write() as txn:
-        txn.put_row(SPACE, b"small", row)
         txn.put_chunk(chunk_id(b"x" * 100), b"x" * 100)
         txn.set_recount(None)
     world.settle()

@@ -14,7 +14,7 @@ from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.core.transaction.store_port import RECOUNT_DUE, WriteTransaction
 from tests.core.bucket.world import KEEP_S, LARGE, World
-from tests.core.harness import SPACE, value_row, version
+from tests.core.harness import SPACE, version
 
 DAY_S = 86_400
 
@@ -100,7 +100,6 @@ def test_object_that_a_row_names_after_a_repair_stays_although_it_was_listed() -
 @pytest.mark.parametrize(
     ("spoil", "problem"),
     [
-        (lambda txn: txn.put_row(SPACE, b"key", value_row(1)[:-1]), "has a damaged row"),
         (lambda txn: txn.set_recount(RECOUNT_DUE), "is being repaired"),
         (lambda txn: txn.set_uncovered(version(1, term=2)), "is catching up"),
         (lambda txn: txn.set_bootstrapped(False), ""),
@@ -118,7 +117,6 @@ def test_store_that_may_lack_rows_removes_nothing(
     assert name in world.bucket.objects
     assert problem in world.progress.problem
     with world.log.store.write() as txn:
-        txn.delete_row(SPACE, b"key")
         txn.set_recount(None)
         txn.set_uncovered(VERSION_ZERO)
         txn.set_bootstrapped(True)

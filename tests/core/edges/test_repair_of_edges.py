@@ -13,6 +13,7 @@ from kvp2p.core.edges.messages import Part, PartRequest, RangeDelta, decode_sign
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.machine.events import PersistFailed
 from kvp2p.store.checks.consistency import StoreCheck
+from kvp2p.store.checks.salvage import rebuild
 from kvp2p.store.tables.layout import ROWS
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from scripts.simulator.memory_store import MemoryStore
@@ -58,6 +59,11 @@ def damaged_edge(damage: Damage) -> tuple[World, EdgeNode]:
     with edge.store.write() as txn:
         damage(txn)
     assert found_in(edge)
+    if "row" in found_in(edge):
+        edge.stop()
+        with edge.store.write() as txn:
+            rebuild(txn, [], txn.disk)
+        edge.start()
     return world, edge
 
 
@@ -74,8 +80,10 @@ def test_edge_repairs_what_a_scrub_finds(kind: str) -> None:
     edge.handle(Resync())
     edge.handle(Resync())
     assert_gets_repaired(world, edge)
-    assert len(edge.noticed("repair_started")) == 1
-    assert edge.machine.repair.rows == (0 if kind in {"totals", "chunk"} else 1)
+    assert len(edge.noticed("repaired")) == 1
+    assert edge.machine.repair.rows == (
+        0 if kind in {"totals", "chunk", "extra row", "namespace"} else 1
+    )
     parts = [decode_signed(one.signed, RangeDelta) for one in edge.got(Part)]
     assert sum(len(one.rows) for one in parts) < 300, "equal runs are not sent"
 
@@ -91,7 +99,7 @@ def test_repair_goes_on_after_a_restart() -> None:
 
 
 def test_repair_starts_over_after_a_full_disk() -> None:
-    world, edge = damaged_edge(DAMAGE["value"])
+    world, edge = damaged_edge(DAMAGE["lost row"])
     edge.machine.handle(Resync(), world.now())  # its batch does not reach the store
     edge.handle(PersistFailed(0, "full"))
     assert_gets_repaired(world, edge)

@@ -3,11 +3,12 @@
 import pytest
 
 from kvp2p.core.data.edges import SIGNING_KEY, matches
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
+from kvp2p.core.data.entry import ROW_HEAD_BYTES, chunk_id, row_version
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.data.system_rows import StoredNamespace, decode_token, namespace_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import dialler_context
+from kvp2p.core.edges.events import Transmit
 from kvp2p.core.edges.messages import (
     Challenge,
     Delta,
@@ -18,11 +19,13 @@ from kvp2p.core.edges.messages import (
     PartRequest,
     PassReport,
     Push,
+    SliceRequest,
     decode_message,
     decode_signed,
     encode,
 )
 from kvp2p.core.edges.signatures import PrivateKey
+from kvp2p.core.edges.slices import refusal_of, serve_slice
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp, moved_version
 from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, STAMP_MAX
@@ -40,6 +43,7 @@ from tests.core.edges.world import (
     MemberNode,
     World,
 )
+from tests.core.lost_rows import lose_row
 
 OTHER_ACCOUNT = AccountId(b"o" * 16)
 
@@ -54,13 +58,6 @@ def purge(world: World) -> None:
         limits = PurgeLimits(Stamp(STAMP_MAX), 0, 100)
         judged = judge(txn, WriteGroup(1, txn.tail, (), world.now().wall_ms, purge=limits))
     world.apply(ApplyBatch(judged.entries, may_use_reserve=False))
-
-
-def damage(world: World, namespace: NamespaceId, key: bytes) -> bytes:
-    with world.store.write() as txn:
-        row = txn.row(namespace, key) or b""
-        txn.put_row(namespace, key, row[:-1] + b"?")
-    return row
 
 
 @pytest.mark.parametrize(
@@ -238,22 +235,19 @@ def test_edges_take_a_snapshot_when_their_member_has_taken_one() -> None:
     world.run_until(lambda: edge.has_same_rows() and late.has_same_rows())
 
 
-@pytest.mark.parametrize("namespace", [MENU, SYSTEM_NAMESPACE])
-def test_damaged_row_of_a_member_is_neither_sent_nor_skipped(namespace: NamespaceId) -> None:
+def test_lost_row_of_a_member_is_not_skipped() -> None:
     world = World()
     fill(world, 10)
     live = world.add_edge("live")
     world.run(1)
-    key = world.add_token("any") if namespace == SYSTEM_NAMESPACE else b"00005"
     world.put(b"00005", b"new")
-    row = damage(world, namespace, key)
+    lose_row(world.store, MENU, b"00005")
     edge = world.add_edge("till")
     world.run(5)
     assert Part(b"") in edge.got(Part)
     assert edge.machine.unready_reason()
     assert live.value(b"00005") == bytes(200)
-    with world.store.write() as txn:
-        txn.put_row(namespace, key, row)
+    world.put(b"00005", b"again")
     world.run_until(lambda: edge.has_same_rows() and live.has_same_rows())
 
 
@@ -275,7 +269,7 @@ def test_forged_and_replayed_reports_are_ignored() -> None:
 def test_member_without_a_clock_or_with_an_invalid_namespace_row_does_no_harm() -> None:
     world = World()
     world.write(CreateNamespace(NamespaceId(b"x" * 16), ACCOUNT, "menu-x"))
-    damage(world, SYSTEM_NAMESPACE, b"namespace/" + (b"x" * 16).hex().encode())
+    world.write(Put(SYSTEM_NAMESPACE, b"namespace/" + (b"x" * 16).hex().encode(), b"?"))
     world.member.handle(events.MemberClock(0))
     edge = world.add_edge("till")
     world.run(1)
@@ -364,8 +358,7 @@ def test_edge_takes_its_snapshot_from_another_member_if_one_has_a_damaged_row() 
     damaged.store, world.store = world.store, world.store.copy()
     for member in world.members:
         member.store = member.store if member is damaged else world.store
-    with damaged.store.write() as txn:
-        txn.put_row(MENU, b"00005", (txn.row(MENU, b"00005") or b"")[:-1] + b"?")
+    lose_row(damaged.store, MENU, b"00005")
     world.run_until(edge.has_same_rows)
     assert damaged.noticed("row_damaged")
 
@@ -379,3 +372,13 @@ def test_purge_during_a_snapshot_is_applied_at_its_end() -> None:
     purge(world)
     world.run_until(lambda: edge.machine.state.store.bootstrapped)
     assert edge.has_same_rows()
+
+
+def test_slice_of_a_lost_row_is_refused_and_not_reported_as_replaced() -> None:
+    world = World()
+    world.put_large(b"large", bytes(100_000))
+    lose_row(world.store, MENU, b"large")
+    request = SliceRequest((MENU, b"large"), chunk_id(bytes(100_000)), 0)
+    with world.store.read() as txn:
+        answer = serve_slice(txn, 1, request)
+    assert answer == Transmit((1,), refusal_of(request, "its row is damaged"))

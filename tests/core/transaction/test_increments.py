@@ -15,6 +15,7 @@ from kvp2p.core.wire.operation_codec import (
 )
 from tests.core.harness import SPACE, all_rows
 from tests.core.logs import Log, atomic
+from tests.core.lost_rows import lose_row
 
 
 def increment(key: bytes = b"n", by: int = 1, expires_in: int = 0) -> Put:
@@ -67,12 +68,10 @@ def test_invalid_amount_of_a_faulty_peer_is_refused(amount: bytes) -> None:
     assert Log().outcome(increment()._replace(value=amount)).code == "bad_request"
 
 
-def test_damaged_counter_does_not_spread() -> None:
+def test_lost_counter_does_not_begin_again() -> None:
     log = Log()
     log.put(b"n", b"1")
-    damaged = row_of(log)[:-1] + b"7"
-    with log.store.write() as txn:
-        txn.put_row(SPACE, b"n", damaged)
+    lose_row(log.store, SPACE, b"n")
     assert log.outcome(increment()).code == "unavailable"
 
 

@@ -35,6 +35,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import entry_at, pull, receive, snapshot, store_with_space
+from tests.core.lost_rows import lose_row
 
 BIG = 100 * 1024
 
@@ -46,13 +47,6 @@ def big_store(count: int) -> MemoryStore:
 
 def spans(entries: list[LogEntry]) -> list[tuple[int, int]]:
     return [(version_stamp(entry.after), version_stamp(entry.position)) for entry in entries]
-
-
-def damage(store: MemoryStore, key: bytes) -> None:
-    with store.write() as txn:
-        row = txn.row(SYSTEM_NAMESPACE, key)
-        assert row is not None
-        txn.put_row(SYSTEM_NAMESPACE, key, row[:-1] + b"!")
 
 
 def test_pull_returns_consecutive_entries() -> None:
@@ -123,27 +117,27 @@ def test_pull_below_the_log_start_returns_trimmed() -> None:
     assert pull(store, after=version(5)) == ([], PullEnd(version(5), PullResult.SERVED))
 
 
-def test_entry_ends_before_a_missing_or_damaged_row() -> None:
-    store = new_store()
-    receive(store, log_entry(0, 1, 2, 3))
-    damage(store, b"key2")
+def test_entry_ends_before_a_missing_or_lost_row() -> None:
+    store = store_with_space()
+    receive(store, log_entry(0, 1, 2, 3, namespace=SPACE))
+    lose_row(store, SPACE, b"key2")
     entries, end = pull(store)
     assert spans(entries) == [(0, 1)]
     assert end == PullEnd(version(1), PullResult.TRIMMED)
     with store.write() as txn:
-        txn.delete_row(SYSTEM_NAMESPACE, b"key2")
+        txn.set_lost_ranges(())
     assert pull(store)[1] == PullEnd(version(1), PullResult.TRIMMED)
 
 
-def test_entry_ends_before_an_atomic_write_whose_last_row_is_damaged() -> None:
-    rows = tuple((SYSTEM_NAMESPACE, key, value_row(3)) for key in (b"key2", b"key3"))
+def test_entry_ends_before_an_atomic_write_whose_last_row_is_lost() -> None:
+    rows = tuple((SPACE, key, value_row(3)) for key in (b"key2", b"key3"))
     atomic = LogEntry(version(1), version(3), ((Stamp(2), 0), (Stamp(3), 1)), rows)
-    store = receive(new_store(), log_entry(0, 1), atomic)
-    damage(store, b"key3")
+    store = receive(store_with_space(), log_entry(0, 1, namespace=SPACE), atomic)
+    lose_row(store, SPACE, b"key3")
     end = PullEnd(version(1), PullResult.TRIMMED)
-    assert pull(store) == ([log_entry(0, 1)], end)
+    assert pull(store) == ([log_entry(0, 1, namespace=SPACE)], end)
     assert pull(store, version(1)) == ([], end)
-    damage(store, b"key1")
+    lose_row(store, SPACE, b"key1")
     assert pull(store) == ([], PullEnd(VERSION_ZERO, PullResult.TRIMMED))
 
 
@@ -167,13 +161,13 @@ def test_snapshot_of_an_empty_store_is_one_empty_part() -> None:
     assert [part.rows for part in snapshot(new_store())] == [()]
 
 
-def test_snapshot_ends_before_a_damaged_row() -> None:
-    store = new_store()
-    receive(store, log_entry(0, 1, 2, 3))
-    damage(store, b"key2")
+def test_snapshot_ends_before_a_lost_row() -> None:
+    store = store_with_space()
+    receive(store, log_entry(0, 1, 2, 3, namespace=SPACE))
+    lose_row(store, SPACE, b"key2")
     (part,) = answer(store, SnapshotRequest(1, None))
     assert isinstance(part, SnapshotPart)
-    assert part.upto == (SYSTEM_NAMESPACE, b"key1")
+    assert part.upto == (SPACE, b"key1")
     assert answer(store, SnapshotRequest(1, part.upto)) == []
 
 

@@ -33,6 +33,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import Log, keys_in, receive, snapshot
+from tests.core.lost_rows import lose_row
 
 SENT: KeyedRow = (SYSTEM_NAMESPACE, b"key4", value_row(4))
 LAST_SPACE = NamespaceId(b"\xff" * 16)
@@ -174,11 +175,11 @@ def test_namespace_that_is_deleted_during_a_snapshot_never_shows_a_key_again() -
     assert all_rows(store) == all_rows(log.store)[:1]
 
 
-def test_part_of_a_snapshot_ends_between_a_deleted_namespace_and_a_damaged_row() -> None:
+def test_part_of_a_snapshot_ends_between_a_deleted_namespace_and_a_lost_row() -> None:
     store = store_with_deleted([SPACE], 3)
     with store.write() as txn:
         txn.put_row(SYSTEM_NAMESPACE, system_rows.namespace_key(LAST_SPACE), value_row(1))
-        txn.put_row(LAST_SPACE, b"k", value_row(1)[:-1] + b"!")
+    lose_row(store, LAST_SPACE, b"k")
     after = (SYSTEM_NAMESPACE, LAST_KEY)
     with store.read() as txn:
         (part,) = serve(txn, SnapshotRequest(1, after))

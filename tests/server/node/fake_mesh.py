@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
+from typing import Any
 
 import trio
 import trio.testing
@@ -74,12 +75,12 @@ class GatedStore(LmdbStore):
         self.gate.set()
 
     @contextmanager
-    def write(self, *, may_use_reserve: bool = False) -> Iterator[StoreWriteTransaction]:
+    def write(self, **options: Any) -> Iterator[StoreWriteTransaction]:
         self.began += 1
         assert self.gate.wait(10), "the test never opened the gate"
         if self.failure is not None:
             raise self.failure
-        with super().write(may_use_reserve=may_use_reserve) as txn:
+        with super().write(**options) as txn:
             yield txn
 
 

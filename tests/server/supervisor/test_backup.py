@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from random import Random
 from unittest.mock import Mock
 
 import pytest
@@ -40,7 +41,7 @@ from kvp2p.server.supervisor.data_directory import Created, create_cluster
 from kvp2p.server.supervisor.restore import open_backup, restore_backup
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
-from kvp2p.store.tables.layout import TAIL
+from scripts.programs.cluster.bit_flips import flip_random_bit
 from tests.store.batches import NAMESPACES, append, draw_whole_store, write
 from tests.store.whole_check import check_store
 
@@ -141,17 +142,21 @@ def test_restored_directory_waits_for_a_peer_or_leads_alone(backup: Path, tmp_pa
     assert not is_only_voter(restore_backup(third, tmp_path / "waits again").directory)
 
 
-@pytest.mark.parametrize("is_damaged", [False, True])
-def test_backup_never_shows_a_row_of_the_tail(tmp_path: Path, is_damaged: bool) -> None:
+def test_backup_of_a_damaged_store_is_refused(tmp_path: Path) -> None:
+    node = create_cluster(tmp_path / "n1", "n1")
+    flip_random_bit(node.directory / "store", Random(1), ["log"])
+    with pytest.raises(StoreCorrupt, match="kvp2p scrub"):
+        make_backup(node.directory, tmp_path / "backup")
+    assert not (tmp_path / "backup").exists()
+
+
+def test_backup_never_shows_a_row_of_the_tail(tmp_path: Path) -> None:
     node, space = create_cluster(tmp_path / "n1", "n1"), NAMESPACES[0]
     with LmdbStore.open(node.directory / "store") as store:
         write(store, CreateNamespace(space, node.account_id, "things"))
         write(store, Put(space, b"a", b"committed"), Put(space, b"b", b"committed"))
         append(store, Put(space, b"a", b"in the tail"), Delete(space, b"b"))
-        last = append(store, Put(space, b"c", b"in the tail"))
-        if is_damaged:
-            with store.write() as writer:
-                writer.tables.put(TAIL, last, b"damaged")
+        append(store, Put(space, b"c", b"in the tail"))
     file = make_backup(node.directory, tmp_path / "backup").file
     waits = restore_backup(file, tmp_path / "waits").directory
     alone = restore_backup(file, tmp_path / "alone", leads_alone=True).directory

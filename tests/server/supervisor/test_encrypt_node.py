@@ -76,7 +76,7 @@ def test_encrypted_node_has_the_same_rows_and_the_new_setting(
     before = rows(directory)
     progress: list[tuple[int, int]] = []
     done = encrypt_node(directory, setting, on_progress=lambda *one: progress.append(one))
-    assert done == Encrypted(was_encrypted=False, damaged=0, has_remains=False)
+    assert done == Encrypted(was_encrypted=False, has_remains=False)
     assert all(bytes_done <= total for bytes_done, total in progress)
     assert load_config(directory / "kvp2p.toml").master_key == setting
     assert rows(directory) == before

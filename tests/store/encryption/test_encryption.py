@@ -15,12 +15,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvp2p import Replica
-from kvp2p.core.data.entry import Kind, encode_row, row_checksum_holds
+from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.errors import StoreCorrupt, StoreFormatError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp
+from kvp2p.core.ids import FIRST_DISK, Stamp
 from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.store.checks.salvage import salvage
 from kvp2p.store.encryption import data_keys, master_key, whole_store
 from kvp2p.store.encryption.data_keys import (
     RING_NAME,
@@ -29,7 +30,7 @@ from kvp2p.store.encryption.data_keys import (
     decode_ring,
     make_ring,
 )
-from kvp2p.store.encryption.encrypted_tables import CONTEXTS, LOG_MARK, UNREADABLE_ROW
+from kvp2p.store.encryption.encrypted_tables import CONTEXTS, LOG_MARK
 from kvp2p.store.encryption.master_key import MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import (
     DONE,
@@ -56,6 +57,7 @@ from kvp2p.store.tables.layout import (
     TOTALS_BYTES,
 )
 from kvp2p.store.tables.meta import Field, decode_field
+from kvp2p.store.tables.records import CHECKSUMS_BYTES, with_checksums
 from tests.store.batches import IDENTITY, NAMESPACES, draw_batches
 from tests.store.whole_check import check_store
 
@@ -108,15 +110,15 @@ def contents(store: LmdbStore) -> Contents:
 
 
 def stored(store: LmdbStore, table: str) -> dict[bytes, bytes]:
-    """Return a table as it is in the file."""
+    """Return a table as it is in the file, but without the checksums."""
     with store.environment.handle.begin(db=store.environment.tables[table]) as transaction:
-        return dict(transaction.cursor())
+        return {key: value[:-CHECKSUMS_BYTES] for key, value in transaction.cursor()}
 
 
 def change_file(store: LmdbStore, table: str, key: bytes, value: bytes) -> None:
-    """Change a value in the file."""
+    """Change a value in the file, and its checksums too, as an attacker would."""
     with store.environment.handle.begin(write=True) as transaction:
-        transaction.put(key, value, db=store.environment.tables[table])
+        transaction.put(key, with_checksums(table, key, value), db=store.environment.tables[table])
 
 
 def encrypt_all(
@@ -144,7 +146,7 @@ def test_contents_are_the_same_before_during_and_after_the_encryption(
     encrypt_all(store, master, check)
     assert steps > 20
     assert contents(store) == before
-    assert encrypt_all(store, master, check).damaged == 0
+    encrypt_all(store, master, check)
     assert contents(store) == before
 
 
@@ -277,7 +279,7 @@ def test_replica_reads_plain_converted_and_new_values(
                         one.title,
                         page := replica.list(one.namespace),
                         [replica.get(one.namespace, key.key) for key in page.keys],
-                        [replica.find(one.namespace, key.key, verify=True) for key in page.keys],
+                        [replica.find(one.namespace, key.key) for key in page.keys],
                     )
                     for one in replica.namespaces()
                 ]
@@ -369,9 +371,8 @@ def test_scrub_names_the_key_of_a_damaged_row(store: LmdbStore, master: MasterKe
     encrypt_all(store, master)
     full_key, row = next(one for one in stored(store, ROWS).items() if one[0].startswith(SPACE))
     change_file(store, ROWS, full_key, row[:-1] + bytes([row[-1] ^ 1]))
-    found = [one for one in check_store(store.directory) if one.what == "encryption"]
+    found = [one for one in check_store(store.directory) if one.what == "row"]
     assert [(one.namespace, one.key) for one in found] == [(SPACE, full_key[16:])]
-    assert "cannot be decrypted" in found[0].message
     with (
         Replica(store.directory, now=lambda: 0.0) as replica,
         pytest.raises(StoreCorrupt, match="cannot be decrypted"),
@@ -379,39 +380,18 @@ def test_scrub_names_the_key_of_a_damaged_row(store: LmdbStore, master: MasterKe
         replica.get(SPACE, full_key[16:])
 
 
-def test_damaged_namespace_does_not_hide_the_others(store: LmdbStore, master: MasterKey) -> None:
-    encrypt_all(store, master)
-    system_rows = [one for one in stored(store, ROWS).items() if one[0].startswith(bytes(16))]
-    full_key, row = system_rows[0]
-    change_file(store, ROWS, full_key, row[:-1] + bytes([row[-1] ^ 1]))
-    with LmdbStore.open(store.directory, readonly=True) as reading, reading.read() as reader:
-        found = dict(reader.rows(SYSTEM_NAMESPACE))
-    assert len(found) == len(system_rows)
-    assert found[full_key[16:]] == UNREADABLE_ROW
-    assert not row_checksum_holds(UNREADABLE_ROW)
-
-
-def test_node_can_replace_a_damaged_row(store: LmdbStore, master: MasterKey) -> None:
-    encrypt_all(store, master)
-    full_key, row = next(one for one in stored(store, ROWS).items() if one[0].startswith(SPACE))
-    change_file(store, ROWS, full_key, row[:-1] + bytes([row[-1] ^ 1]))
-    new = b"\x01" + bytes(50)
-    with store.write() as writer:
-        assert writer.row(SPACE, full_key[16:]) == UNREADABLE_ROW
-        writer.put_row(SPACE, full_key[16:], new)
-    with store.read() as reader:
-        assert reader.row(SPACE, full_key[16:]) == new
-
-
-def test_damaged_values_are_counted_and_kept_when_the_key_changes(
+def test_change_of_the_key_stops_at_damage_and_goes_on_after_a_salvage(
     store: LmdbStore, master: MasterKey
 ) -> None:
     encrypt_all(store, master)
     full_key, row = next(one for one in stored(store, ROWS).items() if one[0].startswith(SPACE))
     damaged = row[:-1] + bytes([row[-1] ^ 1])
     change_file(store, ROWS, full_key, damaged)
-    assert encrypt_all(store, master).damaged == 1
-    assert stored(store, ROWS)[full_key] == damaged
+    with pytest.raises(StoreCorrupt):
+        encrypt_all(store, master)
+    assert salvage(store, FIRST_DISK) == {ROWS: 1}
+    encrypt_all(store, master)
+    assert [damage.what for damage in check_store(store.directory)] == ["lost"]
 
 
 # --- keys
@@ -543,7 +523,7 @@ def test_damaged_data_key_is_an_error(
     change_file(store, META, RING_NAME, json.dumps(document).encode())
     monkeypatch.setattr(master_key, "_failures", {})
     with (
-        pytest.raises(StoreCorrupt, match="the keys of the store are damaged"),
+        pytest.raises(StoreCorrupt, match="its key ring"),
         LmdbStore.open(store.directory, readonly=True),
     ):
         pass

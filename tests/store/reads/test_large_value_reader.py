@@ -93,7 +93,7 @@ def test_large_value_is_returned_with_its_metadata_and_expiry(node: Follower, ke
     for _ in range(2):
         assert node.replica.get("things", key) == LARGE
     assert node.replica.get_with_metadata("things", key) == (LARGE, b'{"a":1}')
-    found = node.replica.find("things", key, verify=True)
+    found = node.replica.find("things", key)
     assert found is not None
     assert (found.expires_at, found.version) == (2_000, version)
 

@@ -11,7 +11,6 @@ import pytest
 
 import kvp2p
 from kvp2p import Replica
-from kvp2p.core.data.entry import row_checksum_holds
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
@@ -21,6 +20,8 @@ from kvp2p.core.transaction.batches import NamespaceSweep
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.listing import Page, is_hidden
+from kvp2p.store.tables.layout import ROWS
+from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from tests.store.batches import append, at, write
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -456,21 +457,14 @@ def test_new_store_has_no_namespaces(tmp_path: Path, identity: Identity) -> None
             replica.get("things", "key")
 
 
-def test_find_with_verify_detects_a_damaged_row(node: Node) -> None:
-    node.write(Put(SPACE, b"key", b"value", b"{}"))
-    with node.store.write() as writer:
-        row = writer.row(SPACE, b"key")
-        assert row is not None
-        assert row_checksum_holds(row)
-        writer.put_row(SPACE, b"key", row[:-1] + b"E")
-    found = node.replica.find("things", "key")
-    assert found is not None
-    assert found.value == b"valuE"
-    with pytest.raises(StoreCorrupt, match="does not match its checksum"):
-        node.replica.find("things", "key", verify=True)
-    node.put(b"sound")
-    sound = node.replica.find("things", "sound", verify=True)
-    assert sound is not None
+@pytest.mark.parametrize("byte", [17, 35, 68], ids=["key", "version", "value"])
+def test_each_read_detects_a_damaged_row(node: Node, byte: int) -> None:
+    node.write(Put(SPACE, b"key", b"value"))
+    assert node.replica.get("things", "key") == b"value"
+    flip_bit(node.store.directory, Flip(ROWS, SPACE + b"key", 8 * byte))
+    for read in (node.replica.get, node.replica.find, node.replica.list):
+        with pytest.raises(StoreCorrupt, match="does not match its checksum"):
+            read("things", "key")
 
 
 def test_path_may_be_the_data_directory_or_the_store_in_it(node: Node) -> None:

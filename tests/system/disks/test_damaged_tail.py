@@ -4,9 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.ids import moved_version
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import TAIL
+from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from tests.system.disks.nodes import running_nodes
 from tests.waiting import wait_until
 
@@ -22,8 +24,10 @@ def test_voter_with_a_damaged_tail_takes_a_new_disk_id_and_catches_up(short_tmp_
         nodes.stop(3)
         with LmdbStore.open(nodes.data_file(3).parent) as store, store.write() as writer:
             disk = writer.disk
-            writer.tables.put(TAIL, moved_version(writer.position, 1), b"damaged")
-        assert [one.what for one in nodes.damage(3)] == ["tail"]
+            position = moved_version(writer.tail.last, 1)
+            writer.set_tail(writer.tail.appended(LogEntry(writer.tail.last, position)))
+        flip_bit(nodes.data_file(3).parent, Flip(TAIL, position, 200))
+        assert [one.what for one in nodes.damage(3)] == ["record"]
         nodes.restart(3)
         wait_until(lambda: "tail_damaged" in nodes.log(3))
         wait_until(lambda: nodes.put("late", b"value").status == 200)

@@ -45,17 +45,16 @@ def test_leader_repairs_rows_and_a_chunk_that_scrub_has_found() -> None:
         overwrite(nodes, b"the end of the second chunk", b"T")
         # Only in the table of rows, the key is followed by the head of a value.
         overwrite(nodes, b"the-disk\x01\0\0\0", b"the-desk")
-        assert nodes.get("renamed-by-the-disk").status == 404
 
         status, document = scrub(nodes.directory / "n1")
 
         assert status == 1
-        assert {"row", "chunk", "totals"} <= {one["what"] for one in document["damage"]}
-        assert (document["repair"]["is_repaired"], document["repair"]["rows"]) == (True, 3)
+        assert sorted(found["what"] for found in document["damage"]) == ["record", "record", "row"]
+        assert document["repair"]["is_repaired"]
         assert values_at(nodes, 1) == VALUES
         assert nodes.get("renamed-by-the-desk").status == 404
         assert [nodes.damage(node) for node in (1, 2, 3)] == [[], [], []]
-        assert [nodes.status(node)["repaired_rows"] for node in (1, 2, 3)] == [3, 0, 0]
+        assert [nodes.status(node)["repaired_rows"] for node in (1, 2, 3)] == [2, 0, 0]
         assert "repair_started" in nodes.log()
         assert b"\nkvp2p_node_repairs_total 1.0\n" in nodes.ask("GET", "/metrics").body
         wait_until(lambda: not any(nodes.status(node)["diverged"] for node in (1, 2, 3)))

@@ -135,7 +135,7 @@ def test_scrub_of_an_edge_repairs_the_damage_that_it_finds(cluster: EdgeCluster)
                 os.pwrite(disk.fileno(), b"??", found.start())
     scrub = edge.command("scrub", str(edge.directory), "--json")
     report = json.loads(scrub.stdout)
-    assert {one["what"] for one in report["damage"]} >= {"row", "chunk"}
+    assert {one["what"] for one in report["damage"]} >= {"row", "record"}
     assert report["repair"]["is_repaired"], report
     assert {key: edge.ask("GET", f"/v1/menu/{key}").body for key in values} == values
     edge.stop()

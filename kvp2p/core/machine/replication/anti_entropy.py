@@ -23,6 +23,7 @@ from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.replication.log import Log
 from kvp2p.core.machine.replication.readiness import Readiness
 from kvp2p.core.machine.replication.snapshot_receiver import SnapshotTransfer
+from kvp2p.core.machine.replication.state_hashes import UNKNOWN_HASH
 from kvp2p.core.machine.shared_state import MS, Peer, SharedState, Timer
 from kvp2p.core.transaction.batches import NodeStateBatch
 
@@ -184,7 +185,9 @@ class DigestSender:
             last=store.tail.last,
             uncovered=store.uncovered,
             log_start=store.log_start,
-            state_hash=store.state_hash.to_bytes(16, "big"),
+            state_hash=UNKNOWN_HASH
+            if store.has_lost_rows
+            else store.state_hash.to_bytes(16, "big"),
             bootstrapped=store.bootstrapped,
             disk=shared.disk,
             term=shared.term,

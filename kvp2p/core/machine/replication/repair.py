@@ -1,18 +1,19 @@
 """Repair: make a damaged store equal to those of the majority, while the log goes on.
 
-A repair begins when a state hash differs, or when `kvp2p scrub` has found damage. It works in
-rounds. Each round asks the peers for digests, waits, and then does the first step that applies:
+A repair begins when a state hash differs, when a salvage has removed rows or chunks, or when
+`kvp2p scrub` asks for it. It works in rounds. Each round asks the peers for digests, waits, and
+then does the first step that applies:
 
 1. *Recount*, unless the majority has this node's hash and no damage is known. The stored hash says
    what was written. After a recount it says what is there.
-2. *Copy* the rows that differ, from a peer with the majority's hash. Then recount.
+2. *Copy* the lost rows from any peer, or those that differ from one with the majority's hash. Then
+   recount.
 3. *End*, if no damage is left and no hash differs.
 
 Decides: when a node distrusts its store, and from which peer it takes rows.
 Keeps true
 * A node takes rows only from a peer with the majority's hash, and only if its own is another one.
-  The exception are rows that do not match their checksums. Without a majority, any peer will do for
-  them.
+  The exception are lost rows, which replace nothing.
 * No part is applied during a snapshot, which relies on the rows that it has hashed [I6].
 * I9. One batch or one request is under way at a time.
 In and out: `RepairStore`, digests and SnapshotPart in; DigestRequest, SnapshotRequest and batches
@@ -81,8 +82,8 @@ class Repair:
         self.hashes = StateHashes(shared, members)
         self.repairs = 0  # that have found damage, and have ended
         self.replaced_rows = 0
-        self.damaged_rows = 0  # those with a wrong checksum, at the latest recount
         self._is_suspect = False  # a repair of this store has begun, and has not ended
+        self._had_lost_rows = shared.store.has_lost_rows
         self._needs_recount = False
         self._is_persisting = False
         self._idle_rounds = 0
@@ -131,6 +132,9 @@ class Repair:
     def on_store_changed(self) -> None:
         """Compare the digests, and apply the part, whose positions the store has reached."""
         self.hashes.on_store_changed()
+        if self._had_lost_rows and not self.shared.store.has_lost_rows:
+            self._had_lost_rows = False
+            self.suspect("only a recount ends the repair of lost rows")
         self._apply_part()
         self._begin_if_different()
 
@@ -172,19 +176,23 @@ class Repair:
             for peer, offset in self.hashes.offsets.items()
             if majority in (None, offset) and peer not in self.shared.removals
         ]
-        wants_rows = sources and (is_outvoted or self.damaged_rows)
+        has_lost_rows = self.shared.store.has_lost_rows
+        if has_lost_rows:  # this node's hash is not compared
+            covered = [peer for peer, digest in self.shared.digests() if digest.is_covered]
+            sources = [peer for peer in covered if peer not in self.shared.removals]
+        wants_rows = sources and (is_outvoted or has_lost_rows)
         if self._needs_recount and not (wants_rows and self._after is not None):
             self._recount()
         elif wants_rows:
             # The last source may have a damaged row that it does not know of.
             others = [peer for peer in sources if peer != self._last_source]
             self._begin_copy(self.shared.choose(others or sources), has_majority=is_outvoted)
-        elif majority == 0 and not self.damaged_rows and not self.chunks.damaged:
+        elif majority == 0 and not has_lost_rows and not self.chunks.damaged:
             self._end(is_diverged=is_diverged)
         else:
-            # Only a recount shows that a damaged row or value was overwritten meanwhile.
+            # Only a recount shows that a damaged value was overwritten meanwhile.
             is_last = self._idle_rounds == _IDLE_ROUNDS_MAX
-            self._needs_recount = is_last and bool(self.damaged_rows or self.chunks.damaged)
+            self._needs_recount = is_last and bool(self.chunks.damaged)
             self._begin_idle_round()
 
     def _end(self, *, is_diverged: bool) -> None:
@@ -216,7 +224,6 @@ class Repair:
     def _recount(self) -> None:
         def done(result: BatchResult) -> None:
             assert result.found is not None, "a recount ends with its findings"
-            self.damaged_rows = result.found.damaged_rows
             self._corrections += result.found.corrections
             self.chunks.replace_damaged(result.found.damaged_chunks, self._on_chunk_replaced)
             self._begin_round()
@@ -278,6 +285,8 @@ class Repair:
             self.replaced_rows += replaced
             if replaced:
                 self._needs_recount, self._idle_rounds = True, 0
+            if not (copy.has_majority or self.shared.store.has_lost_rows):
+                self._after = None  # the rest of the store has nothing to fill
             if self._after is not None:
                 self._request(copy)
             elif self._needs_recount:

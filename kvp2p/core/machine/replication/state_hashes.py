@@ -14,6 +14,7 @@ compared at different positions.
 from __future__ import annotations
 
 from collections import Counter
+from typing import Final
 
 from kvp2p.core.data.entry import STATE_HASH_MASK
 from kvp2p.core.data.messages import Digest, DigestRequest
@@ -21,6 +22,8 @@ from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import STATE_HASHES_MAX
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.shared_state import SharedState
+
+UNKNOWN_HASH: Final = b"\xff" * 16  # in the digest of a node that has lost rows
 
 
 class StateHashes:
@@ -38,7 +41,7 @@ class StateHashes:
         """Remember the hash of the store, and compare the digests that it has reached."""
         shared, own = self.shared, self._own
         position, state_hash = shared.position, shared.store.state_hash
-        if not shared.is_covered:
+        if not shared.is_covered or shared.store.has_lost_rows:
             own.clear()
             return
         if own.get(position, state_hash) != state_hash:  # a recount has corrected it
@@ -53,7 +56,7 @@ class StateHashes:
 
     def on_digest(self, peer: NodeId, digest: Digest) -> None:
         """Compare a digest now, or when the store has reached its position."""
-        if not digest.is_covered:
+        if not digest.is_covered or digest.state_hash == UNKNOWN_HASH:
             return
         if digest.position > self.shared.position:
             self._ahead.setdefault(peer, digest)  # the store may never catch up with the newest

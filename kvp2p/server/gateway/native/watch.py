@@ -28,7 +28,7 @@ import trio
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Token
-from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.errors import RequestError, RowsLost, StoreError
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import (
     HTTP_READING_SECONDS,
@@ -36,6 +36,7 @@ from kvp2p.core.limits import (
     WATCH_HEARTBEAT_SECONDS,
     WATCH_POLL_SECONDS,
 )
+from kvp2p.core.transaction.lost_ranges import require_not_lost
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.current_view import READ, CurrentView
@@ -46,6 +47,7 @@ from kvp2p.server.gateway.request.query import (
     prefix_of,
 )
 from kvp2p.server.gateway.response.delayed import WaitingPlaces
+from kvp2p.server.gateway.response.errors import DAMAGED
 from kvp2p.server.gateway.response.event_stream import (
     CHUNKED,
     LAST_CHUNK,
@@ -329,7 +331,16 @@ class Watchers:
             self._checked_at = (view.system_generation, int(now_s))
             for watcher in list(self._all):
                 self._check_again(view, watcher)
+        if view.transaction.lost_ranges:
+            self._end_watches_of_lost_rows(view.transaction)
         return view, now_s
+
+    def _end_watches_of_lost_rows(self, txn: ReadTransaction) -> None:
+        for watcher in list(self._all):
+            try:
+                require_not_lost(txn, watcher.watch.namespace, watcher.watch.prefix)
+            except RowsLost:
+                watcher.end(DAMAGED)
 
     def _check_again(self, view: View, watcher: Watcher) -> None:
         """Let a watcher follow its title, and end it if its token does not permit that."""

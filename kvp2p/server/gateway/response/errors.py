@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import structlog
 
 from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome
-from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.server.gateway.flags.evaluation import failure
 from kvp2p.server.gateway.request.exchange import BINDING, EVALUATIONS, REST, Exchange, Route
 from kvp2p.server.gateway.response.responses import (
@@ -36,6 +36,11 @@ from kvp2p.server.http.json_text import ascii_json
 from kvp2p.server.secret_hiding import hide_secrets
 
 _LOG = structlog.get_logger("kvp2p.gateway")
+DAMAGED: Final = RequestError(
+    "unavailable",
+    "data that this request needs is damaged on this node, and is not repaired yet; nothing was "
+    "written. Try again, or use another node",
+)
 # The names with which the error texts of the REST API begin.
 _REST_NAMES: Final = {
     (Route.REST_VALUE, b"GET"): "get",
@@ -50,7 +55,9 @@ def error_response_for(
     exchange: Exchange, error: RequestError | CloudflareError | StoreError
 ) -> bytes:
     """Return the response to a request that failed. Errors of the store are logged."""
-    if isinstance(error, StoreError):
+    if isinstance(error, StoreCorrupt):  # the node logs it, once
+        error = DAMAGED
+    elif isinstance(error, StoreError):
         _LOG.warning("store_failed", error=str(error))
         error = RequestError(
             "unavailable", "this node cannot read its store; nothing was written; see its log"

@@ -1,7 +1,8 @@
 """The scenario in which rows are damaged, and the check that they are repaired [I7].
 
-The damaged rows are system rows that only this scenario writes. Clients would otherwise read the
-damage before its repair, which kvp2p does not promise to prevent.
+These rows match their checksums, as after a bug or a write that the disk has lost. Only totals and
+state hashes show them. So they are system rows that no client reads. `bit_flips.py` has the damage
+that checksums show.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ from kvp2p.core.machine.events import RepairStore
 from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import NamespaceTotals
 from kvp2p.store.checks.consistency import StoreCheck
-from kvp2p.store.encryption.encrypted_tables import UNREADABLE_ROW
 from kvp2p.store.tables.layout import ROWS
 from scripts.simulator.faults.nemesis import Nemesis
 from scripts.simulator.faults.scenarios.scenario import Control, Steps, either, row_of
@@ -32,8 +32,6 @@ _EXTRA: Final = b"fragile, and never written"
 # What becomes of a row. None is no row.
 _CHANGES: Final[tuple[Callable[[bytes], bytes | None], ...]] = (
     lambda _: None,
-    lambda _: UNREADABLE_ROW,
-    lambda row: row[:-1] + bytes([row[-1] ^ 1]),
     lambda row: encode_row(Kind.VALUE, b"the same version", None, 0, row_version(row)),
     lambda row: row[:12] + moved_version(row_version(row), _FAR) + row[32:],
     lambda row: row[:12] + moved_version(row_version(row), -_FAR) + row[32:],

@@ -18,7 +18,7 @@ from kvp2p.core.transaction import repair_rows, row_runs
 from kvp2p.core.transaction.batches import HashBatch, RecountBatch, RepairBatch
 from kvp2p.core.transaction.store_port import NamespaceTotals, Usage
 from kvp2p.store.checks.consistency import StoreCheck
-from kvp2p.store.encryption.encrypted_tables import UNREADABLE_ROW
+from kvp2p.store.checks.salvage import rebuild
 from kvp2p.store.tables import layout
 from tests.core.harness import (
     ACCOUNT,
@@ -62,7 +62,6 @@ CHANGES: dict[str, Change] = {
     "greater version": flip(13),
     "lower version": flip(15),
     "missing": lambda _: None,
-    "unreadable": lambda _: UNREADABLE_ROW,
     "truncated": lambda row: row[:9],
     "empty": lambda _: b"",
 }
@@ -124,7 +123,18 @@ def assert_repaired(*nodes: Node) -> None:
         assert not node.machine.readiness.is_diverged
 
 
+def salvage(node: Node) -> None:
+    """Restart a node as after a report of damage. It loses the rows with wrong checksums."""
+    node.cluster.crash(node)
+    with node.store.write() as txn:
+        rebuild(txn, [], txn.disk)
+    node.cluster.restart(node)
+
+
 def repair(node: Node) -> None:
+    """Do what `kvp2p scrub` does, and wait."""
+    if "row" in scrub(node):
+        salvage(node)
     assert node.replies[node.repair()].ending is Ending.ACKED
     assert node.machine.repair.state is RepairState.RUNNING
     node.cluster.pass_ms(REPAIR_MS)
@@ -175,7 +185,7 @@ def test_row_that_only_the_state_hash_shows_is_repaired_without_a_command(
     assert [row for row in all_rows(nodes[damaged].store) if row[0] == SPACE] == before[-12:]
 
 
-@pytest.mark.parametrize("change", ["kind", "missing", "unreadable"])
+@pytest.mark.parametrize("change", ["missing", "greater version"])
 def test_namespace_keeps_its_rows_when_its_own_row_is_repaired(change: str) -> None:
     _, b, _ = filled()
     damage(b, namespace_key(SPACE), CHANGES[change], SYSTEM_NAMESPACE)
@@ -267,11 +277,11 @@ def test_two_nodes_with_different_hashes_keep_their_rows_and_report_it() -> None
         assert node.machine.readiness.is_diverged
 
 
-def test_without_a_majority_only_rows_with_a_wrong_checksum_are_replaced() -> None:
+def test_without_a_majority_only_lost_rows_are_replaced() -> None:
     a, b = filled("ab")
     diverge(a, b"key1", lambda _: None)
     damage(b, b"key2", lambda _: None)
-    damage(b, b"plain", CHANGES["unreadable"])
+    damage(b, b"plain", CHANGES["last byte"])
     repair(b)
     found = [value_at(b.store, key, SPACE) for key in (b"plain", b"key1", b"key2")]
     assert found == [b"value", b"value", None]
@@ -292,21 +302,11 @@ def test_members_without_a_link_count_against_a_majority() -> None:
     assert_repaired(d, e)
 
 
-def test_node_with_the_hash_of_the_majority_asks_only_such_peers_for_a_damaged_row() -> None:
-    a, b, c = filled()
-    diverge(c, b"plain", lambda row: row[:12] + value_row(1)[12:32] + row[32:])
-    c.hold_disk()
-    damage(b, b"plain", CHANGES["last byte"])
-    repair(b)
-    assert (all_rows(b.store), b.sent_to("c", SnapshotRequest)) == (all_rows(a.store), [])
-
-
-@pytest.mark.parametrize("unknown", ["last byte", "missing"])
 @pytest.mark.parametrize("source", [0, 2])
-def test_node_tries_another_source_if_one_has_unknown_damage(unknown: str, source: int) -> None:
+def test_node_tries_another_source_if_one_has_unknown_damage(source: int) -> None:
     nodes = filled()
     before = all_rows(nodes[1].store)
-    damage(nodes[source], b"key1", CHANGES[unknown])
+    damage(nodes[source], b"key1", CHANGES["missing"])
     damage(nodes[1], b"plain", CHANGES["missing"])
     repair(nodes[1])
     nodes[1].cluster.pass_ms(SETTINGS.snapshot_timeout_ms + REPAIR_MS)
@@ -394,8 +394,9 @@ def test_node_that_stops_during_a_recount_begins_it_again() -> None:
 def test_node_remembers_damage_that_it_could_not_repair_before_a_restart(change: str) -> None:
     a, b, _ = filled()
     damage(b, b"plain", CHANGES[change])
-    a.cluster.isolate(b)
+    a.cluster.lost = (SnapshotRequest,)
     repair(b)
+    a.cluster.lost = ()
     a.cluster.crash(b)
     a.cluster.restart(b)
     a.cluster.pass_ms(SETTINGS.digest_idle_ms + REPAIR_MS)
@@ -423,14 +424,15 @@ def test_recount_reads_a_limited_number_of_bytes_in_one_transaction(
 
 
 def asked() -> tuple[Node, SnapshotPart]:
-    """Return a node with a damaged row that has asked z for rows, and an answer without rows."""
+    """Return an outvoted node that has asked z for rows, and an answer without rows."""
     a = Cluster().add("a", knows="z")
     a.connect_peer("z", digest_of())
     a.receive("z", log_entry(0, 1))
-    damage(a, b"key1", CHANGES["last byte"], SYSTEM_NAMESPACE)
+    a.connect_peer("y", digest_of())
     a.repair()
     while not a.sent_to("z", SnapshotRequest):
-        a.receive("z", digest_of(1, state_hash=a.machine.shared.store.state_hash))
+        for name in "yz":
+            a.receive(name, digest_of(1, state_hash=5))
         a.cluster.pass_ms(100)
     return a, SnapshotPart(a.sent_to("z", SnapshotRequest)[0].snapshot, None, None, (), version(1))
 
@@ -441,14 +443,14 @@ def test_part_that_is_ahead_waits_for_the_log() -> None:
     a.receive("z", part)
     assert a.machine.repair.replaced_rows == 0, "only the first answer counts"
     a.receive("z", log_entry(1, 2))
-    assert (a.machine.repair.replaced_rows, value_at(a.store, b"key1")) == (1, None)
+    assert (a.machine.repair.replaced_rows, all_rows(a.store)) == (2, [])
 
 
 @pytest.mark.parametrize("reason", ["snapshot", "uncovered sender", "other number"])
 def test_part_changes_nothing_if_it_may_be_wrong(reason: str) -> None:
     a, part = asked()
     if reason == "snapshot":
-        a.connect_peer("y", digest_of(9, log_start=version(9)))
+        a.connect_peer("x", digest_of(9, log_start=version(9)))
     elif reason == "uncovered sender":
         part = replace(part, uncovered=version(2))
     else:

@@ -1,0 +1,67 @@
+"""Lost ranges: the keys whose rows a store has lost to damage, until it has them again.
+
+Decides: when a range ends. `store/checks/salvage.py` decides where one begins.
+Keeps true: I12. A lost row never counts as absent. Read transactions raise RowsLost for each key of
+a range. The log goes on writing there, because a new row needs nothing of the old one.
+In and out: the keys that a peer has sent in; the remaining ranges out.
+"""
+
+from __future__ import annotations
+
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.transaction.store_port import LostRange, ReadTransaction, WriteTransaction
+from kvp2p.core.transaction.system_state import is_namespace_deleted
+
+
+def is_lost(txn: ReadTransaction, namespace: NamespaceId, key: bytes) -> bool:
+    """Return whether a key is in a lost range."""
+    return any(lost.has(namespace, key) for lost in txn.lost_ranges)
+
+
+def require_not_lost(txn: ReadTransaction, namespace: NamespaceId, prefix: bytes) -> None:
+    """Raise RowsLost if a lost range has keys with this prefix."""
+    for lost in txn.lost_ranges:
+        if max(lost.start, prefix).startswith(prefix) and lost.has(
+            namespace, max(lost.start, prefix)
+        ):
+            raise lost.error()
+
+
+def mark_refilled(
+    txn: WriteTransaction, after: RowKey | None = None, upto: RowKey | None = None
+) -> None:
+    """Record that the store has all rows of a peer between two keys. None is no bound."""
+    ranges = []
+    for lost in txn.lost_ranges:
+        start = (lost.namespace, lost.start)
+        if (after is not None and after >= start) or (upto is not None and upto < start):
+            ranges.append(lost)
+        elif upto is not None and lost.has(upto[0], rest := upto[1] + b"\0"):
+            ranges += [lost._replace(end=rest, is_refilled=True), lost._replace(start=rest)]
+        else:
+            ranges.append(lost._replace(is_refilled=True))
+    txn.set_lost_ranges(tuple(ranges))
+
+
+def end_lost_ranges(txn: WriteTransaction) -> None:
+    """Remove the ranges that readers may see again. Call this at the end of each batch."""
+    left = tuple(lost for lost in txn.lost_ranges if not _has_ended(txn, lost))
+    if left != txn.lost_ranges:
+        txn.set_lost_ranges(left)
+        txn.note_history_gap(max(txn.position, txn.uncovered))
+
+
+def _has_ended(txn: WriteTransaction, lost: LostRange) -> bool:
+    if is_namespace_deleted(txn, lost.namespace):
+        return True
+    # The lost row may have been uncovered. Only the log at its position has one that is as new.
+    is_rewritten = (
+        lost.is_one_key
+        and txn.uncovered <= txn.position
+        and txn.row(lost.namespace, lost.start) is not None
+    )
+    # In place of a pending row, readers would have to see the lost one.
+    return (lost.is_refilled or is_rewritten) and not any(
+        lost.has(pending.namespace, pending.key) for pending in txn.pending_rows()
+    )

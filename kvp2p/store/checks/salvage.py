@@ -1,0 +1,259 @@
+"""Salvage: remove the damaged records of a store, and make the rest consistent again.
+
+A node does this at its start, in one transaction, after any process has reported damage. It needs
+no peer. Afterwards the repair (`core/machine/replication/repair.py`) fetches what is lost.
+
+Decides: what the loss of a record means.
+
+    a row of a client    its key becomes a lost range. If the key is damaged too, so do all keys
+                         between the intact rows beside it
+    a system row         it is taken from its second copy
+    a chunk              it counts as missing
+    the log              it starts anew at the position, so peers that are behind need a snapshot
+    the tail             it ends before the damage, and the node takes a new disk id. The node may
+                         have acked the rest, so it counts as a voter that has lost its disk [I2]
+    history, backlog     they get a gap
+    the journal          the row is gone
+    indexes and counts   they are derived again
+    the node's own state the store is beyond repair, except for the values in `_REPLACEABLE`
+
+Keeps true: I12. Nothing is taken from a damaged record, except a key that matches its checksum.
+In and out: a store in; the number of removed records for each table out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from kvp2p.core.data.entry import ChunkId, row_checksum_holds, row_chunks, row_version
+from kvp2p.core.errors import StoreBeyondRepair
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_ZERO, DiskId
+from kvp2p.core.limits import KEY_BYTES_MAX, LOST_RANGES_MAX
+from kvp2p.core.transaction.batches import RecountBatch
+from kvp2p.core.transaction.repair_rows import recount
+from kvp2p.core.transaction.row_join import RowJoiner
+from kvp2p.core.transaction.store_port import RECOUNT_DUE, ChunkState, LostRange
+from kvp2p.core.transaction.system_state import deleted_namespaces_with_rows, live_namespaces
+from kvp2p.store.checks.consistency import tail_before_gap
+from kvp2p.store.checks.damage_flag import damaged_transaction
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.lmdb_tables import DamagedRecord, LmdbTables
+from kvp2p.store.tables import backlog, history, layout, meta
+from kvp2p.store.tables.layout import LONG_KEYS, MARKER_BYTES, META, ROWS, SYSTEM_COPIES
+from kvp2p.store.tables.records import is_key_intact
+from kvp2p.store.write_transaction import StoreWriteTransaction
+
+# A node can go on without these values: they are counted again, or come from its peers.
+_REPLACEABLE: Final = (
+    meta.BACKLOG_BYTES,
+    meta.CLOCK_OFFSET,
+    meta.CURRENT_AT,
+    meta.HISTORY_TOTALS,
+    meta.LOG_START,
+    meta.MEMBERS,
+    meta.RECOUNT,
+)
+_HISTORY_TABLES: Final = {layout.HISTORY, layout.HISTORY_INDEX, layout.HISTORY_KEYS}
+_AFTER_ALL: Final = b"\xff" * (ID_BYTES + KEY_BYTES_MAX + 1)
+
+_Gap = tuple[bytes, bytes]  # the full keys from the first one on, and below the second one
+
+
+def salvage(
+    store: LmdbStore, new_disk: DiskId, on_table: Callable[[str], object] = lambda _: None
+) -> Counter[str]:
+    """Salvage a store that no node uses. `new_disk` is a random id. `on_table` gets the progress.
+
+    Raises StoreBeyondRepair and StoreFull. Nothing has changed then.
+    """
+    removed: list[DamagedRecord] = []
+
+    def remove_damaged(tables: LmdbTables) -> None:
+        for table in layout.TABLE_NAMES:
+            on_table(table)
+            removed.extend(tables.damaged_records(table, removes=True))
+            tables.reorder(table)
+
+    require_own_state(store)
+    with store.write(may_use_reserve=True, prepare=remove_damaged) as writer:
+        rebuild(writer, removed, new_disk)
+    return Counter(record.table for record in removed)
+
+
+def needs_salvage(store: LmdbStore) -> bool:
+    """Return whether damage was reported, or is in the records that a starting node relies on."""
+    if damaged_transaction(store.directory) or any(store.damaged_records([META, layout.TAIL])):
+        return True
+    with store.read() as reader:
+        return len(tail_before_gap(reader)) < reader.tables.count(layout.TAIL)
+
+
+def require_own_state(store: LmdbStore) -> None:
+    """Raise StoreBeyondRepair if a value is damaged that no peer has, such as the vote."""
+    for record in store.damaged_records([META]):
+        name = _name_of(record)
+        is_usage = name is None and len(record.key) == len(layout.USAGE_PREFIX) + ID_BYTES
+        if not is_usage and name not in [field.name for field in _REPLACEABLE]:
+            shown = (name or record.key).decode("ascii", "replace")
+            raise StoreBeyondRepair(f"this node's own state ({shown!r})")
+
+
+def _name_of(record: DamagedRecord) -> bytes | None:
+    """Return which value of `meta` a record had, even if its key is damaged."""
+    names = (field.name for field in meta.FIELDS.values())
+    return next((name for name in names if is_key_intact(META, name, record.stored)), None)
+
+
+def rebuild(writer: StoreWriteTransaction, removed: Sequence[DamagedRecord], disk: DiskId) -> None:
+    """Make a store consistent from which these records were removed. Raises StoreBeyondRepair."""
+    tables = {record.table for record in removed}
+    names = {_name_of(record) for record in removed if record.table == META}
+    gaps = [*_gaps_of(writer, removed), *_remove_invalid_rows(writer)]
+    _restore_system_rows(writer, has_lost_copies=SYSTEM_COPIES in tables)
+    _cut_tail(writer, disk, is_damaged=layout.TAIL in tables)
+    _drop_stale_pending_rows(writer)
+    _count_chunks(writer)
+    if layout.LOG in tables or meta.LOG_START.name in names:
+        writer.set_log_start(writer.position)
+    writer.set_sizes(history.size_of(writer.tables), backlog.size_of(writer.tables))
+    if tables & _HISTORY_TABLES or meta.HISTORY_TOTALS.name in names:
+        writer.note_history_gap(max(writer.position, writer.uncovered))
+    _recount(writer, gaps)
+
+
+# --- rows
+
+
+def _gaps_of(writer: StoreWriteTransaction, removed: Sequence[DamagedRecord]) -> Iterator[_Gap]:
+    """Yield where rows are missing. Drop the markers and long keys that have lost each other."""
+    tables = writer.tables
+    markers = {
+        layout.short_hash(key): key for key, _ in tables.scan(ROWS) if len(key) == MARKER_BYTES
+    }
+    for record in removed:
+        key, after, before = record.key, record.after or b"", record.before or _AFTER_ALL
+        if record.table != ROWS:
+            continue
+        if not record.has_intact_key:
+            yield after + b"\0", before
+        elif len(key) < MARKER_BYTES:
+            yield key, key + b"\0"
+        else:  # a marker has no value, so nothing is lost
+            tables.put(ROWS, key, b"")
+            markers[layout.short_hash(key)] = key
+    for record in removed:
+        if record.table == LONG_KEYS:
+            yield from _gaps_of_long_key(record, markers)
+    long_keys = [key for key, _ in tables.scan(LONG_KEYS)]
+    used = {key[: layout.HASH_BYTES] for key in long_keys}
+    tables.delete_many(ROWS, [marker for hashed, marker in markers.items() if hashed not in used])
+    tables.delete_many(
+        LONG_KEYS, [key for key in long_keys if key[: layout.HASH_BYTES] not in markers]
+    )
+
+
+def _gaps_of_long_key(record: DamagedRecord, markers: dict[bytes, bytes]) -> Iterator[_Gap]:
+    if record.has_intact_key:
+        if marker := markers.get(record.key[: layout.HASH_BYTES]):
+            full_key = marker + record.key[layout.HASH_BYTES :]
+            yield full_key, full_key + b"\0"
+        return
+    for hashed, marker in markers.items():
+        if (record.after or b"")[: layout.HASH_BYTES] <= hashed <= (record.before or _AFTER_ALL):
+            yield marker, marker + _AFTER_ALL[MARKER_BYTES:]
+
+
+def _remove_invalid_rows(writer: StoreWriteTransaction) -> Iterator[_Gap]:
+    """Remove the rows that were damaged before they were stored, as by a fault of the memory."""
+    rows = layout.scan_rows(writer.tables, b"", after=False)
+    for full_key in [full_key for full_key, row in rows if not row_checksum_holds(row)]:
+        writer.drop_record_of_row(full_key)
+        yield full_key, full_key + b"\0"
+
+
+def _restore_system_rows(writer: StoreWriteTransaction, *, has_lost_copies: bool) -> None:
+    """Store both copies of each system row of which one is left."""
+    rows, totals = dict(writer.rows(SYSTEM_NAMESPACE)), writer.totals(SYSTEM_NAMESPACE)
+    keyed_rows = (layout.decode_keyed_row(raw) for _, raw in writer.tables.scan(SYSTEM_COPIES))
+    copies = {key: row for _, key, row in keyed_rows}
+    either = copies | rows
+    is_one_missing = has_lost_copies and (totals is None or totals.rows != len(either))
+    if is_one_missing or not all(map(row_checksum_holds, either.values())):
+        raise StoreBeyondRepair("a system row and its copy")
+    for key in sorted(rows.keys() ^ copies.keys()):
+        writer.put_row(SYSTEM_NAMESPACE, key, either[key])
+
+
+def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap]) -> None:
+    """Derive totals and indexes again, and make lost ranges of the gaps."""
+    before, was_repairing = dict(writer.all_totals()), writer.recount is not None
+    batch: RecountBatch | None = RecountBatch()
+    while batch is not None:
+        _, batch = recount(writer, RowJoiner(writer), batch)
+    for namespace in deleted_namespaces_with_rows(writer):  # a recount skips them
+        for key, row in writer.rows(namespace):
+            writer.index_row(namespace, key, row)
+    ranges = set(writer.lost_ranges)
+    for namespace in live_namespaces(writer):
+        # A gap can span namespaces. One that still matches its totals has lost nothing.
+        if namespace in before and before[namespace] == writer.totals(namespace):
+            continue
+        for start, end in gaps:
+            first, last = max(start, namespace), min(end, namespace + _AFTER_ALL[ID_BYTES:])
+            if first < last:
+                ranges.add(LostRange(namespace, first[ID_BYTES:], last[ID_BYTES:]))
+    if len(ranges) > LOST_RANGES_MAX:
+        raise StoreBeyondRepair(f"rows in {len(ranges)} places; the limit is {LOST_RANGES_MAX}")
+    writer.set_lost_ranges(tuple(sorted(ranges)))
+    if ranges or was_repairing:
+        writer.set_recount(RECOUNT_DUE)
+
+
+# --- the tail and large values
+
+
+def _cut_tail(writer: StoreWriteTransaction, disk: DiskId, *, is_damaged: bool) -> None:
+    """Keep the entries of the tail that follow each other and have their chunks."""
+    kept = 0
+    for entry in tail_before_gap(writer):
+        chunks = [chunk for _, _, row in entry.rows for chunk in row_chunks(row)]
+        if any(writer.chunk(chunk) is None for chunk in chunks):
+            break
+        for chunk in chunks:
+            writer.set_staged(chunk, staged=True)
+        kept += 1
+    if is_damaged or kept < writer.tables.count(layout.TAIL):
+        writer.cut_tail(kept)
+        writer.set_disk(disk)
+
+
+def _drop_stale_pending_rows(writer: StoreWriteTransaction) -> None:
+    for pending in list(writer.pending_rows()):
+        row = writer.row(pending.namespace, pending.key)
+        if row is None or row_version(row) != pending.version:
+            writer.delete_pending(pending.version)
+
+
+def _count_chunks(writer: StoreWriteTransaction) -> None:
+    """Derive the state of each chunk, and remove those that nothing needs."""
+    references = Counter(
+        chunk for row in _rows_that_keep_chunks(writer) for chunk in row_chunks(row)
+    )
+    keys = {key for key, _ in writer.tables.scan(layout.CHUNKS)}
+    for chunk in sorted({ChunkId(key[:-1]) for key in keys}.union(references)):
+        state = ChunkState(references[chunk], is_stored=chunk + layout.CONTENT_MARK in keys)
+        if not state.references and not (state.is_stored and writer.is_staged(chunk)):
+            writer.set_chunk_state(chunk, None)
+        elif state != writer.chunk_state(chunk):
+            writer.set_chunk_state(chunk, state)
+
+
+def _rows_that_keep_chunks(writer: StoreWriteTransaction) -> Iterator[bytes]:
+    yield from (row for _, _, row in writer.all_rows())
+    yield from (row for _, _, row in writer.journal_rows())
+    yield from (pending.shown for pending in writer.pending_rows() if pending.shown)
+    yield from (row for entry in writer.backlog(VERSION_ZERO) for _, _, row in entry.rows)
+    entries = writer.tables.scan(layout.HISTORY)
+    yield from filter(None, (history.chunked_row_in(entry) for _, entry in entries))
