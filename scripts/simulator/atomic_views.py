@@ -24,6 +24,7 @@ from kvp2p.core.transaction.batches import (
     SnapshotBatch,
 )
 from kvp2p.core.transaction.chunk_rows import shown_row
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from scripts.simulator.host import Host
@@ -86,7 +87,7 @@ class AtomicViews:
 def _is_older(txn: ReadTransaction, row_key: RowKey, version: Version) -> bool:
     """Return whether readers see a key as it was before a version."""
     shown = shown_row(txn, *row_key)
-    if is_namespace_deleted(txn, row_key[0]):
+    if is_namespace_deleted(txn, row_key[0]) or is_lost(txn, *row_key):
         return False
     if shown is None:
         # A missing row proves nothing if the version is older than a GC horizon. A Purge may have

@@ -24,7 +24,7 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Outcome
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.machine.events import Await, Write
@@ -43,6 +43,7 @@ from scripts.simulator.store_inspection import (
     content_of_row,
     has_all_chunks,
     is_namespace_shown,
+    served_content,
     shows,
 )
 from scripts.simulator.virtual_time import MS, Schedule
@@ -114,10 +115,15 @@ class Readers:
         began_ns: int = 0,
     ) -> Read:
         """Read a key as a gateway of the node `host` would, and record the result."""
-        with host.disk.store.read() as txn:
-            is_answered = txn.bootstrapped
-            row = host.read_row(txn, namespace, key) if is_answered else None
-            content = ABSENT_CONTENT if row is None else content_of_row(txn, namespace, key, row)
+        try:
+            with host.disk.store.read_as_node() as txn:
+                is_answered = txn.bootstrapped
+                row = host.read_row(txn, namespace, key) if is_answered else None
+                content = (
+                    ABSENT_CONTENT if row is None else served_content(txn, namespace, key, row)
+                )
+        except StoreCorrupt:
+            is_answered, row, content = False, None, ABSENT_CONTENT
         version = None if row is None else row_version(row).hex()
         if row is not None and self._is_hidden(host, row):
             content = ABSENT_CONTENT
@@ -261,9 +267,9 @@ class Readers:
                     return
             now_s = self._clocks.estimated_clock_ms(host) / 1_000
             try:
-                with host.disk.store.read() as txn:
+                with host.disk.store.read_as_node() as txn:
                     page = host.list_page(txn, namespace, prefix, limit, cursor, lambda: now_s)
-            except RequestError:  # the namespace is deleted
+            except (RequestError, StoreCorrupt):  # the namespace is deleted, or a row is damaged
                 end(is_whole=False)
                 return
             keys.extend(listed.key.hex() for listed in page.keys)
@@ -285,7 +291,7 @@ class Readers:
             row = host.read_row(txn, namespace, key)
             if row is None or is_tombstone(row) or self._is_hidden(host, row):
                 return read
-            content = content_of_row(txn, namespace, key, row)
+            content = served_content(txn, namespace, key, row)
             return replace(read, found=(FoundKey(key.hex(), row_version(row).hex(), content),))
 
         asked = LinearizableRead(0, 0, host.name, namespace.hex(), (), "", key.hex(), key.hex())
@@ -333,13 +339,16 @@ class Readers:
         def look(disk: int) -> None:
             read: LinearizableRead | None
             read = replace(asked, at_ns=self._schedule.now_ns, began_ns=began_ns)
-            with host.disk.store.read() as txn:
-                if txn.uncovered != VERSION_ZERO or host.disk.generation != disk:
-                    read = None
-                elif not is_namespace_shown(txn, NamespaceId(bytes.fromhex(asked.namespace))):
-                    read = replace(read, has_namespace=False)
-                else:
-                    read = answer(txn, read)
+            try:
+                with host.disk.store.read_as_node() as txn:
+                    if txn.uncovered != VERSION_ZERO or host.disk.generation != disk:
+                        read = None
+                    elif not is_namespace_shown(txn, NamespaceId(bytes.fromhex(asked.namespace))):
+                        read = replace(read, has_namespace=False)
+                    else:
+                        read = answer(txn, read)
+            except StoreCorrupt:
+                return
             if read is None:
                 self._schedule.after(RETRY_MS * MS, ask)
             else:

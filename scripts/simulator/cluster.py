@@ -457,11 +457,13 @@ class Cluster:
         return any({voter.node for voter in one} == {host.node} for one in sets)
 
     def are_equal(self, hosts: list[Host]) -> bool:
-        """Return whether the stores of these hosts are bootstrapped, and have the same epoch,
-        position and state hash.
+        """Return whether the stores of these hosts are bootstrapped and intact, and have the same
+        epoch, position and state hash.
         """
         facts = []
         for host in hosts:
+            if host.disk.store.is_damaged:
+                return False
             with host.disk.store.read() as txn:
                 hashes = sum(totals.state_hash for _, totals in txn.all_totals()) & STATE_HASH_MASK
                 facts.append((txn.bootstrapped, txn.epoch.id, txn.position, hashes))

@@ -12,9 +12,11 @@ In and out: batches with tickets in; calls of `on_persisted` and `on_failed` out
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 
+from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import DiskId
 from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import Batch, BatchResult, EpochBatch
@@ -66,6 +68,7 @@ class Disk:
         self.apply_batch = apply_batch  # planted bugs replace this function
         # called right after each transaction, also for one that ends during a crash
         self.on_applied: Callable[[Batch, BatchResult], None] = lambda _batch, _result: None
+        self.on_damage: Callable[[], None] = lambda: None  # a transaction has met damage
         self._is_syncing = False
         self._crashes = 0  # a sync gives up if this number has changed
 
@@ -103,7 +106,11 @@ class Disk:
             durable, self.waiting = self.waiting[:group], self.waiting[group:]
             self.syncs += 1
             self._is_syncing = False
-            results = [self._result_of(one.batch) for one in durable]
+            try:
+                results = [self._result_of(one.batch) for one in durable]
+            except StoreCorrupt:
+                self.on_damage()
+                return
             if self.waiting:
                 self._sync()
             for one, result in zip(durable, results, strict=True):
@@ -140,8 +147,9 @@ class Disk:
         self._is_syncing = False
         waiting, self.waiting = self.waiting, []
         kept = 0 if self.is_full else round(share_kept * len(waiting))
-        for one in waiting[:kept]:
-            self.apply(one.batch)
+        with suppress(StoreCorrupt):
+            for one in waiting[:kept]:
+                self.apply(one.batch)
         return [one.batch for one in waiting[:kept]], [one.batch for one in waiting[kept:]]
 
     def replace(self, store: MemoryStore) -> None:

@@ -13,14 +13,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from kvp2p.core.data.messages import ChunkPull, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import Outcome
-from kvp2p.core.ids import NamespaceId, NodeId, Now
+from kvp2p.core.errors import RowsLost, StoreCorrupt
+from kvp2p.core.ids import DISK_BYTES, DiskId, NamespaceId, NodeId, Now
 from kvp2p.core.limits import CHUNK_PART_BYTES
 from kvp2p.core.machine.election.voting import Election
 from kvp2p.core.machine.events import (
@@ -53,8 +55,11 @@ from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_reques
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.store.reads.listing import Page, page_of
 from kvp2p.store.reads.watch import EventGroup, Watch
+from scripts.programs.cluster.bit_flips import Flip
 from scripts.simulator.clocks import Oscillator
+from scripts.simulator.damaged_file import DamagedFile
 from scripts.simulator.disk import Disk
+from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.network import Network
 from scripts.simulator.store_inspection import is_namespace_shown
 from scripts.simulator.trace import Trace, show_batch, show_event, show_outcome
@@ -62,10 +67,35 @@ from scripts.simulator.virtual_time import MS, Schedule
 
 EPOCH_MS = 1_790_000_000_000  # wall clocks start on a day in 2026
 CHECK_EVERY = 16  # number of events between two checks of the machine's invariants
+RESTART_MS = 100  # as the supervisor waits
+_T = TypeVar("_T")
 
 
 class MachineFailed(Exception):
     """A replica machine raised an exception, or its check failed. `__cause__` is the exception."""
+
+
+@contextmanager
+def on_damage(end_process: Callable[[], None]) -> Iterator[None]:
+    """End a process that meets a damaged record. A lost row must not end one: it may last."""
+    try:
+        yield
+    except RowsLost as error:
+        raise MachineFailed("a lost row has ended a process") from error
+    except StoreCorrupt:
+        end_process()
+
+
+def read_at_start(store: MemoryStore, read: Callable[[ReadTransaction], _T], random: Random) -> _T:
+    """Salvage a store if that is due, and read it. Start again if that read meets damage."""
+    while True:
+        try:
+            if store.file is not None:
+                store.salvage_if_due(DiskId(random.randbytes(DISK_BYTES)))
+        except Exception as error:
+            raise MachineFailed(f"the salvage: {type(error).__name__}: {error}") from error
+        with on_damage(lambda: None), store.read_as_node() as txn:
+            return read(txn)
 
 
 class Machine(Protocol):
@@ -124,6 +154,7 @@ class Host:
         self.member = member
         self.disk = disk
         disk.on_applied = partial(world.observer.on_applied, self)
+        disk.on_damage = self.end_at_damage
         self.settings = settings
         self.random = random
         self.seeds = seeds
@@ -152,8 +183,7 @@ class Host:
         self.is_alive = True
         self._boot_ns = self.world.schedule.now_ns - 1 - int(self.random.random() * 3_600_000 * MS)
         self.started_ns = self.now().mono_ns
-        with self.disk.store.read() as txn:
-            summary = summarize(txn)
+        summary = read_at_start(self.disk.store, summarize, self.random)
         known = [one.incarnation for one in summary.members if one.node == self.node]
         # The incarnation must grow even if the disk was replaced by an older copy, which does not
         # know the last incarnation. So `member` keeps that number too. A real node uses the clock
@@ -183,6 +213,19 @@ class Host:
         waiting, self._waiting = self._waiting, {}
         for reply in waiting.values():
             reply(None)
+
+    def on_flipped(self, file: DamagedFile, flip: Flip) -> None:
+        """Trace a flipped bit. Planted bugs override this method to hide it from the checksums."""
+        self.note(f"flipped: {flip}")
+
+    def end_at_damage(self) -> None:
+        """End the process because its store is damaged, and start it again."""
+        self.note("damage ends the process")
+        self.crash(share_kept=0.0, notice_ms=5.0)
+        life = self.life
+        self.world.schedule.after(
+            RESTART_MS * MS, lambda: self.start() if self.life == life else None
+        )
 
     def on_crashed(self, kept: list[Batch], lost: list[Batch]) -> None:
         """Do nothing. Planted bugs override this method to change what a crash leaves on the disk.
@@ -351,9 +394,10 @@ class Host:
 
         def answer() -> None:
             if self.is_alive and self.life == life:
-                with self.disk.store.read() as txn:
-                    judgement = self.judge(txn, group)
-                self.deliver(Judged(group, judgement))
+                with on_damage(self.end_at_damage):
+                    with self.disk.store.read_as_node() as txn:
+                        judgement = self.judge(txn, group)
+                    self.deliver(Judged(group, judgement))
 
         # Other events may come first, and batches may become durable meanwhile.
         self.world.schedule.after(self.random.random() ** 4 * MS, answer)
@@ -371,7 +415,8 @@ class Host:
                 and self.is_alive
                 and link == self.world.network.link_number(self, peer)
             ):
-                with self.disk.store.read() as txn:
+                messages = []
+                with on_damage(self.end_at_damage), self.disk.store.read_as_node() as txn:
                     messages = list(self.answer(txn, request))
                 self._send_next(link, peer, messages, next_snapshot_request(request, messages))
 

@@ -14,15 +14,17 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from kvp2p.core.errors import LocalProtocolError
+from kvp2p.core.ids import DiskId
 from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT
 from kvp2p.core.transaction.store_port import Identity
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import TABLE_KEY_BYTES_MAX, TABLE_NAMES
 from kvp2p.store.tables.meta import Decoded
 from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, initialize_store
+from scripts.simulator.damaged_file import BothTables, DamagedFile
 
 
 class _Table:
@@ -159,6 +161,8 @@ class MemoryStore:
 
     history_bytes_max = HISTORY_BYTES_DEFAULT
     backlog_bytes_max = BACKLOG_BYTES_DEFAULT
+    file: DamagedFile | None = None  # from a flipped bit until the salvage
+    has_had_damage = False
 
     def __init__(
         self,
@@ -186,20 +190,30 @@ class MemoryStore:
         other = MemoryStore.__new__(MemoryStore)
         other.history_bytes_max = self.history_bytes_max
         other.backlog_bytes_max = self.backlog_bytes_max
+        other.has_had_damage = self.has_had_damage
         with self._lock:
             for table in self._tables.values():
                 table.is_shared = True
             other._begin(dict(self._tables))  # noqa: SLF001  the same class
         return other
 
+    def read(self) -> AbstractContextManager[StoreReadTransaction]:
+        """Open a read transaction on the committed state. Flipped bits cause no error in it."""
+        return self._read(ignores_losses=self.has_had_damage)
+
+    def read_as_node(self) -> AbstractContextManager[StoreReadTransaction]:
+        """Open a read transaction that meets damage, as those of a node's processes do."""
+        return self._read(ignores_losses=False) if self.file is None else self.file.store.read()
+
     @contextmanager
-    def read(self) -> Iterator[StoreReadTransaction]:
-        """Open a read transaction on the committed state."""
+    def _read(self, *, ignores_losses: bool) -> Iterator[StoreReadTransaction]:
         with self._lock:
             self._readers += 1
             tables = self._tables
         try:
-            yield StoreReadTransaction(_Tables(tables), self._decoded)
+            yield StoreReadTransaction(
+                _Tables(tables), self._decoded, ignores_losses=ignores_losses
+            )
         finally:
             with self._lock:
                 self._readers -= 1
@@ -219,6 +233,12 @@ class MemoryStore:
         cache, self._cache = self._cache or WriteCache(), None
         try:
             changes = _Changes(self._tables)
+            if self.file is not None:
+                with self.file.store.write(may_use_reserve=True) as writer:
+                    writer.tables = BothTables(writer.tables, changes)
+                    yield writer
+                self._commit(changes)
+                return
             writer = StoreWriteTransaction(
                 changes, cache, self.history_bytes_max, lambda _: self.backlog_bytes_max
             )
@@ -238,6 +258,35 @@ class MemoryStore:
                         tables[name] = tables[name].copy()
                     tables[name].apply(changed)
             self._tables = tables
+
+    def move_to_file(self, *, is_encrypted: bool) -> DamagedFile:
+        """Let the node work on a real file, in which bits can flip."""
+        with self.read() as txn:
+            self.file, self.has_had_damage = DamagedFile(txn, is_encrypted=is_encrypted), True
+        self.file.store.history_bytes_max = self.history_bytes_max
+        self.file.store.backlog_bytes_max = self.backlog_bytes_max
+        return self.file
+
+    def salvage_if_due(self, disk: DiskId) -> None:
+        """Do what a node does at its start.
+
+        A store that is beyond repair goes on without its damage. Other faults replace nodes.
+        """
+        if self.file is not None and self.file.is_salvage_due():
+            with self.read() as txn:
+                tables = self.file.salvaged(txn, disk)
+            self.file.remove()
+            self.file = self._cache = None
+            if tables is not None:
+                self._tables = {name: _Table([*found], found) for name, found in tables.items()}
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether bits have flipped, and the repair has not ended."""
+        if self.file is not None or not self.has_had_damage:
+            return self.has_had_damage
+        with self.read() as txn:
+            return txn.recount is not None
 
     def reader_check(self) -> int:
         """Return 0, because there are no reader slots in memory."""

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from kvp2p.core.data.entry import is_tombstone, row_expires_at, row_version
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp, Version, version_stamp, with_stamp
 from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch
 from kvp2p.store.read_transaction import StoreReadTransaction
@@ -45,7 +46,7 @@ class PastStates:
         # After an inexact fork, the state of the cluster does not follow from any log.
         if self._batches % _BATCHES_BETWEEN or is_damaged or not self._ledger.is_exact:
             return
-        with host.disk.store.read() as txn:
+        with suppress(StoreCorrupt), host.disk.store.read_as_node() as txn:
             if not self._ledger.may_branch(txn.epoch.id):
                 yield from self._compare(txn)
 

@@ -209,7 +209,8 @@ class Recorder:
         """Check a store after a batch. Record the operations that became durable with it."""
         for claim, text in self.ledger.on_applied(host.disk.store, batch):
             self.alarm(host, claim, text)
-        if result.repaired is not None and result.repaired.rows and host is not self.damaged:
+        is_damaged = host is self.damaged or host.disk.store.has_had_damage
+        if result.repaired is not None and result.repaired.rows and not is_damaged:
             self.alarm(host, "I7", f"replaced {result.repaired.rows} rows that were not damaged")
         for text in self._atomic_views.on_applied(host, batch, result):
             self.alarm(host, "C17", text)

@@ -99,7 +99,7 @@ class RunPlan:
         return (
             self.cluster.history_bytes_max == HISTORY_BYTES_DEFAULT
             and self.cluster.settings.log_age_ms == ReplicaSettings().log_age_ms
-            and all(fault.kind != "disk_full" for fault in self.faults)
+            and all(fault.kind not in ("disk_full", "flip_bits") for fault in self.faults)
         )
 
 

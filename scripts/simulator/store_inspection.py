@@ -20,6 +20,7 @@ from kvp2p.core.data.entry import (
     chunk_id,
     decode_chunk_list,
     decode_row,
+    is_chunked,
     is_value,
     row_chunks,
     row_expires_at,
@@ -30,10 +31,12 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import HISTORY_LINKS_MAX
 from kvp2p.core.transaction.chunk_rows import shown_row
 from kvp2p.core.transaction.garbage_collection import purge_at
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.row_join import state_hash_seed
 from kvp2p.core.transaction.store_port import ChunkState, ReadTransaction, system_rows_under
 from kvp2p.core.transaction.system_state import is_namespace_deleted
 from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.reads.large_values import read_whole_value
 from kvp2p.store.tables.layout import CHUNKS, HISTORY, STATE_MARK, decode_chunk_state
 from scripts.simulator.history import (
     ABSENT_CONTENT,
@@ -145,6 +148,13 @@ def content_of_row(txn: ReadTransaction, namespace: NamespaceId, key: bytes, row
     return content_of(value, entry.metadata)
 
 
+def served_content(txn: ReadTransaction, namespace: NamespaceId, key: bytes, row: bytes) -> str:
+    """Return `content_of_row`. Raises StoreCorrupt if a repair awaits a chunk."""
+    if txn.recount is not None and is_chunked(row):
+        read_whole_value(txn, row)
+    return content_of_row(txn, namespace, key, row)
+
+
 def is_namespace_shown(txn: ReadTransaction, namespace: NamespaceId) -> bool:
     """Return whether readers find a namespace: it is neither deleted nor hidden."""
     row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
@@ -159,7 +169,7 @@ def shows(txn: ReadTransaction, namespace: NamespaceId, key: bytes, version: Ver
     nothing. Then the result is True if the version is below the GC horizon, because a Purge may
     have removed its row.
     """
-    if txn.row(namespace, key) is None:
+    if is_lost(txn, namespace, key) or txn.row(namespace, key) is None:  # lost: readers get 503
         return True
     shown = shown_row(txn, namespace, key)
     return version <= txn.gc_horizon if shown is None else row_version(shown) >= version

@@ -15,7 +15,7 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.data.entry import is_chunked
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import WATCH_STEP_ROWS_MAX
 from kvp2p.core.transaction.store_port import ReadTransaction
@@ -25,7 +25,7 @@ from scripts.simulator.cluster import Cluster
 from scripts.simulator.history import Watched, WatchEvent, WatchFinished, WatchOpened
 from scripts.simulator.host import Host
 from scripts.simulator.seeds import Seeds
-from scripts.simulator.store_inspection import content_of_row
+from scripts.simulator.store_inspection import served_content
 from scripts.simulator.virtual_time import MS, SECOND
 
 WATCHERS: Final = 4  # at the same time
@@ -147,8 +147,14 @@ class _Client:
 
     def _read(self, watch: Watch, *, breaks: bool) -> None:
         """Read one step. If the connection `breaks`, only the first events of it arrive."""
+        try:
+            self._read_step(watch, breaks=breaks)
+        except StoreCorrupt:
+            self._watch = None
+
+    def _read_step(self, watch: Watch, *, breaks: bool) -> None:
         cluster, host = self._cluster, self._host
-        with host.disk.store.read() as txn:
+        with host.disk.store.read_as_node() as txn:
             if not self._is_served(txn):
                 self._watch = None
                 return
@@ -210,4 +216,4 @@ def _recorded(txn: ReadTransaction, event: Event) -> WatchEvent:
     # The chunks of a large value are gone when a newer write has replaced it.
     if not event.row or (is_chunked(event.row) and txn.row(*event[1:3]) != event.row):
         return WatchEvent(*what)
-    return WatchEvent(*what, content_of_row(txn, event.namespace, event.key, event.row))
+    return WatchEvent(*what, served_content(txn, event.namespace, event.key, event.row))

@@ -26,7 +26,7 @@ from kvp2p.core.machine.events import Notice, Write
 from kvp2p.server.archiver.main import TICK_SECONDS, WRITE_DEADLINE_MS, perform
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.weather import BucketWeather
-from scripts.simulator.host import Host, MachineFailed
+from scripts.simulator.host import Host, MachineFailed, on_damage
 from scripts.simulator.virtual_time import MS, SECOND
 
 KEY: Final = b"the key of a simulated archive.."
@@ -74,8 +74,9 @@ class ArchiverHost:
         if host.is_paused:
             self._schedule.after(TICK_SECONDS * SECOND, lambda: self._handle(machine, event))
             return
+        effects = []
         try:
-            with host.disk.store.read() as txn:
+            with on_damage(self._end_process), host.disk.store.read_as_node() as txn:
                 effects = machine.handle(event, host.now(), txn)
         except Exception as error:
             raise MachineFailed(f"the archiver of {host.name}: {error!r}") from error
@@ -84,6 +85,9 @@ class ArchiverHost:
                 host.note(f"> Notice {effect.kind} {effect.fields}")
             else:
                 self._begin(machine, effect)
+
+    def _end_process(self) -> None:
+        self.machine = None
 
     def _begin(self, machine: ArchiveUploader, request: UploaderRequest) -> None:
         def answer(result: Result) -> None:

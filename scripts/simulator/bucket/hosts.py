@@ -48,7 +48,7 @@ from scripts.simulator.archive.hosts import IDLE_TICK_S, KEY
 from scripts.simulator.archive.weather import BucketWeather
 from scripts.simulator.bucket.promises import BucketPromises
 from scripts.simulator.cluster import Cluster
-from scripts.simulator.host import Host, MachineFailed
+from scripts.simulator.host import Host, MachineFailed, on_damage
 from scripts.simulator.virtual_time import SECOND
 
 Answer = Callable[[Any], None]
@@ -128,8 +128,9 @@ class KeeperHost:
             self._after(TICK_SECONDS * SECOND, lambda: self._handle(machine, event))
             return
         now = self.now()
+        effects = []
         try:
-            with host.disk.store.read() as txn:
+            with on_damage(self._end_process), host.disk.store.read_as_node() as txn:
                 effects = machine.handle(event, now, self.view(txn))
         except Exception as error:
             raise MachineFailed(f"the keeper of {host.name}: {error!r}") from error
@@ -138,6 +139,9 @@ class KeeperHost:
                 host.note(f"> Notice {effect.kind} {effect.fields}")
             else:
                 self._begin(machine, effect)
+
+    def _end_process(self) -> None:
+        self.machine = None
 
     def _begin(self, machine: BucketKeeper, request: KeeperRequest) -> None:
         results: dict[int, ActionResult] = {}

@@ -244,6 +244,26 @@ def damage_edge_store(_nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     edge.deliver(events.Resync())
 
 
+def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Flip some bits in the store of an edge. It restarts when it or a scrub has met them."""
+    store, random, schedule = edge.store, nemesis.random, nemesis.cluster.schedule
+    if store.file is not None:
+        return
+    file = store.move_to_file(is_encrypted=random.random() < 0.3)
+    for flip in file.flip_some_bits(random):
+        edge.note(f"flipped: {flip}")
+
+    def poll() -> None:
+        if store.file is file and edge in nemesis.mesh.edges:
+            if file.is_reported and edge.is_alive:
+                nemesis.crash(edge)
+                edge.start()
+            schedule.after(0.1 * SECOND, poll)
+
+    schedule.after(0.1 * SECOND, poll)
+    nemesis.repair_later(file.scrub)
+
+
 def change_caching(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Restart an edge with another setting for the namespaces that it only caches."""
     edge.cached = nemesis.random.choice(CACHED)
@@ -322,7 +342,7 @@ EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
     fault.__name__: fault
     for fault in (
         *(crash_edge, cut_power, kill_links, cut_site, cut_edge, congest, move_edge),
-        *(fill_edge_disk, set_edge_clock, damage_edge_store, copy_edge),
+        *(fill_edge_disk, set_edge_clock, damage_edge_store, flip_edge_bits, copy_edge),
         *(change_edge, remove_edge, replace_signing_key, change_caching, break_bucket),
     )
 }

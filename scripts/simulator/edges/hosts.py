@@ -31,6 +31,7 @@ from kvp2p.core.edges.events import EdgeEffect, EdgeEvent, MemberClock, Publishe
 from kvp2p.core.edges.messages import EdgeMessage
 from kvp2p.core.edges.publisher import PublisherMachine
 from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
+from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import Now
 from kvp2p.core.machine.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
 from kvp2p.core.machine.replica import ReplicaMachine
@@ -38,7 +39,7 @@ from scripts.simulator.clocks import Oscillator
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.edges.caches import SLICE_WAIT_MS, Cache
 from scripts.simulator.edges.network import EdgeNetwork, Endpoint, Place
-from scripts.simulator.host import EPOCH_MS, Host, MachineFailed
+from scripts.simulator.host import EPOCH_MS, Host, MachineFailed, on_damage, read_at_start
 from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.trace import show_outcome
 from scripts.simulator.virtual_time import MS
@@ -182,7 +183,7 @@ class EdgeHost(_Process):
         self.store, self.secret, self.random = store, secret, random
         self.oscillator = Oscillator()
         self.clock_offset_ms = 0
-        self.is_full = False
+        self.is_full = self._has_met_damage = False
         self.lie: Callable[[int, EdgeMessage], None] | None = None
         self.handle, self.perform, self.wake_at_ns = self._handle, self._perform, self._wake_at_ns
         self._unsynced: list[events.StoreBatch] = []
@@ -195,6 +196,8 @@ class EdgeHost(_Process):
         uptime_ns = 1 + int(self.random.random() * 3_600_000 * MS)
         self._booted_ns = self.oscillator.own_ns(self.schedule.now_ns) - uptime_ns
         settings = self.around.cluster.plan.settings
+        read_at_start(self.store, summarize_edge, self.random)
+        self._has_met_damage = False
         facts = (self.summary(), self.secret, self.url, settings, self.random, self.now())
         self.machine = EdgeMachine(*facts, cached=self.cached)
         self.cache = Cache(self.deliver, self.later)
@@ -252,9 +255,10 @@ class EdgeHost(_Process):
             case events.CloseLink(link=link):
                 network.close(self, link)
             case events.ServeSlice(link=link, request=request):
-                with self.store.read() as txn:
-                    answer = serve_slice(txn, link, request)
-                self._perform(answer)
+                with on_damage(lambda: None):
+                    with self.store.read_as_node() as txn:
+                        answer = serve_slice(txn, link, request)
+                    self._perform(answer)
             case events.ServeFromCache(link=link):
                 self.cache.serve(effect, partial(self.transmit, (link,)))
             case events.Fetched():
@@ -278,14 +282,20 @@ class EdgeHost(_Process):
     def _sync(self) -> None:
         group, self._unsynced = self._unsynced, []
         results = [self._store(one.batch) for one in group]
+        if self._has_met_damage:
+            return  # the fault restarts the process
         for one, result in zip(group, results, strict=True):
             failure = PersistFailed(one.ticket, "the simulated disk is full")
             self.deliver(failure if result is None else events.Stored(one.ticket, result))
 
     def _store(self, batch: EdgeBatch) -> EdgeResult | None:
-        if self.is_full and not batch.may_use_reserve:
+        if self._has_met_damage or (self.is_full and not batch.may_use_reserve):
             return None
-        result = self.apply(batch)
+        try:
+            result = self.apply(batch)
+        except StoreCorrupt:
+            self._has_met_damage = True
+            return None
         self.around.on_stored(self, batch)
         return result
 
@@ -350,8 +360,12 @@ class PublisherHost(_Process):
         if self.member.is_paused or self._late or not self._has_member():
             self._late.append(event)
             return []
-        with self.store.read() as txn:
+        with on_damage(self._end_process), self.store.read_as_node() as txn:
             return self.machine.handle(event, self.member.now(), txn)
+        return []
+
+    def _end_process(self) -> None:
+        self._member_life = 0  # so `follow_member` starts it again
 
     def _perform(self, effect: PublisherEffect) -> None:
         network, member = self.around.network, self.member

@@ -37,6 +37,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.batches import HashBatch
 from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.store_port import ReadTransaction
 from scripts.simulator.commit_ledger import Problem
 from scripts.simulator.edges.committed_log import CommittedLog, State
@@ -132,7 +133,9 @@ class Inspector:
         if txn.position < seen.position:
             yield Problem("E1", f"went back from {show_version(seen.position)}")
         seen.position, visible = txn.position, visible_namespaces(txn)
-        rows = {one[:2]: one[2] for one in stored if one[0] in visible}
+        rows = {
+            one[:2]: one[2] for one in stored if one[0] in visible and not is_lost(txn, *one[:2])
+        }
         # During a snapshot, each key may be as it was at any position up to the head.
         states = [
             self.log.states[txn.position],
@@ -140,7 +143,9 @@ class Inspector:
         ]
         for row_key in rows.keys() | {one for one in states[0].rows if one[0] in visible}:
             row = rows.get(row_key)
-            if not any(_is_as_in(state, row_key, row) for state in states):
+            if not any(_is_as_in(state, row_key, row) for state in states) and not is_lost(
+                txn, *row_key
+            ):
                 found = "lacks" if row is None else f"has {show_version(row_version(row))} at"
                 yield Problem("E1", f"{found} {_name(row_key)} at {show_version(txn.position)}")
         newest, caching = txn.position, txn.edge_progress.caching
@@ -161,7 +166,8 @@ class Inspector:
             contents = {one: txn.chunk(one) for one in row_chunks(shown)}
             if any(content and chunk_id(content) != one for one, content in contents.items()):
                 yield Problem("E1", f"shows {_name(row_key)} with a wrong chunk")
-            if not all(contents.values()) and not caching.covers(row_key[0]):
+            # During a repair, a read of a lost chunk fails.
+            if not (all(contents.values()) or caching.covers(row_key[0]) or txn.recount):
                 yield Problem("E1", f"shows {_name(row_key)} without its chunks")
         if visible and newest in self.log.states:
             yield from self._check_tokens(txn, self.log.states[newest])

@@ -16,6 +16,7 @@ from scripts.simulator.faults.disk_faults import (
     wipe,
 )
 from scripts.simulator.faults.elections import cut_off_leader, disturb_election, regroup
+from scripts.simulator.faults.flipped_bits import flip_bits
 from scripts.simulator.faults.forced_leaders import force_leader, force_two_leaders, move_leader
 from scripts.simulator.faults.link_faults import datagrams, drop, reset, slow
 from scripts.simulator.faults.nemesis import FaultKind
@@ -86,6 +87,7 @@ FAULTS: Final[dict[str, FaultKind]] = {
         FaultKind(disk_full, nodes_min=1),
         FaultKind(disk_stall, nodes_min=1),
         FaultKind(failed_sync, nodes_min=1),
+        FaultKind(flip_bits, every_s=3.0, chance=0.9),
         FaultKind(restore, every_s=10.0, chance=0.6),
         FaultKind(wipe, chance=0.25),
         FaultKind(lose_leader_disk, every_s=12.0, chance=0.25),

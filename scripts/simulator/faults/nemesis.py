@@ -225,8 +225,10 @@ class Nemesis:
         for host in self._others_of_epoch(victim):
             with host.disk.store.read() as txn:
                 is_complete = txn.bootstrapped and next(txn.pending_rows(), None) is None
-                if is_complete and self.cluster.recorder.ledger.is_on_branch(
-                    position, txn.position
+                if (
+                    is_complete
+                    and not host.disk.store.is_damaged
+                    and self.cluster.recorder.ledger.is_on_branch(position, txn.position)
                 ):
                     return True
         return False
@@ -235,4 +237,4 @@ class Nemesis:
 def _disk_of(host: Host) -> DiskId | None:
     """Return the id of a host's disk, or None if the disk lacks data since its loss."""
     with host.disk.store.read() as txn:
-        return txn.disk if txn.bootstrapped else None
+        return txn.disk if txn.bootstrapped and not host.disk.store.is_damaged else None

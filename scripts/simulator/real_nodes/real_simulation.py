@@ -29,7 +29,8 @@ CHUNKED_SHARE: Final = 0.25
 # nodes than a scenario needs.
 NODES_MAX: Final = scenario_plan.NODES
 # left out: TCP does not lose or delay single messages
-MESSAGE_FAULTS: Final = ("drop", "datagrams", "thin_links")
+# TCP does not lose single messages, and no supervisor restarts these nodes for a salvage.
+FAULTS_LEFT_OUT: Final = ("drop", "datagrams", "flip_bits")
 # How many events the inbox of a driver can hold. Each run uses one of these numbers. With a small
 # inbox, senders often have to wait.
 INBOXES: Final = (
@@ -55,7 +56,7 @@ def draw_real_plan(seeds: Seeds) -> RunPlan:
             network=network,
         ),
         workload=replace(plan.workload, chunked_share=plan.workload.chunked_share * CHUNKED_SHARE),
-        faults=tuple(fault for fault in plan.faults if fault.kind not in MESSAGE_FAULTS),
+        faults=tuple(fault for fault in plan.faults if fault.kind not in FAULTS_LEFT_OUT),
         features=(),  # their processes need simulated members
     )
 

@@ -1,8 +1,8 @@
 """The scenario in which rows are damaged, and the check that they are repaired [I7].
 
 These rows match their checksums, as after a bug or a write that the disk has lost. Only totals and
-state hashes show them. So they are system rows that no client reads. `bit_flips.py` has the damage
-that checksums show.
+state hashes show them. So they are system rows that no client reads. `flipped_bits.py` has the
+damage that checksums show.
 """
 
 from __future__ import annotations

@@ -1,0 +1,38 @@
+"""The fault that flips bits in any key or value of any table, on a minority of the disks [I12].
+
+The node finds the damage when a process reads it, or else by a scrub. All checkers go on judging
+what clients see. `damaged_file.py` also compares all rows before and after the salvage.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from scripts.simulator.faults.nemesis import Nemesis
+
+_POLL_S: Final = 0.5  # how often a node looks for a report of damage
+
+
+def flip_bits(nemesis: Nemesis, random: Random) -> None:
+    """Flip some bits on a disk that may be lost. Often it is the leader's."""
+    cluster, leader = nemesis.cluster, nemesis.cluster.leader()
+    victim = leader if leader and random.random() < 0.4 else random.choice(cluster.hosts)
+    store = victim.disk.store
+    if nemesis.kept_down or store.file or not cluster.has_one_epoch():
+        return
+    if not nemesis.may_lose_disk(victim):
+        return
+    file = store.move_to_file(is_encrypted=random.random() < 0.3)
+    for flip in file.flip_some_bits(random):
+        victim.on_flipped(file, flip)
+        nemesis.count_effect("flip_bits")
+
+    def poll() -> None:
+        if victim.disk.store.file is file and victim in cluster.hosts:
+            if file.is_reported and victim.is_alive and not victim.is_paused:
+                victim.end_at_damage()
+            nemesis.after(_POLL_S, poll)
+
+    nemesis.after(_POLL_S, poll)
+    nemesis.repair_after(6 * random.random(), file.scrub)
