@@ -184,14 +184,14 @@ class EdgeProgress(Struct, frozen=True):
                   that deltas have brought
     loading       namespaces that are new, and still lack rows. Readers must not use them
     current_ms    by the cluster's clock, the store had all writes at this time
-    purge         the greatest fields of the Purges that wait for the end of the snapshot
+    purges        the Purges that wait for the end of the snapshot
     """
 
     holding: bytes = b""
     is_complete: bool = False
     loading: tuple[NamespaceId, ...] = ()
     current_ms: int = 0
-    purge: Purge | None = None
+    purges: tuple[Purge, ...] = ()
     caching: Caching = Caching()
 
 

@@ -294,6 +294,17 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
     )
 
 
+def _with_purge(waiting: tuple[Purge, ...], new: Purge) -> tuple[Purge, ...]:
+    """Add a Purge to the waiting ones. It absorbs those that name no later expiry.
+
+    The others may be from a clock that was ahead. With a newer horizon, they would remove values
+    that were written after its correction. So each correction adds at most one Purge [I9].
+    """
+    kept = [purge for purge in waiting if purge.expired_upto > new.expired_upto]
+    horizon = max(purge.horizon for purge in (*waiting, new) if purge not in kept)
+    return (*kept, Purge(horizon, new.expired_upto))
+
+
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
     head, progress = _head(txn), txn.edge_progress
     if delta.holding != progress.holding or not delta.after <= head <= delta.upto:
@@ -316,9 +327,8 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
         # wait, too: a tombstone keeps an older part from bringing its key back.
         txn.set_uncovered(delta.upto)
         if delta.purge is not None:
-            horizon, expired_upto = progress.purge or delta.purge
-            purge = Purge(max(horizon, delta.purge[0]), max(expired_upto, delta.purge[1]))
-            txn.set_edge_progress(structs.replace(progress, purge=purge))
+            purges = _with_purge(progress.purges, Purge(*delta.purge))
+            txn.set_edge_progress(structs.replace(progress, purges=purges))
         return
     txn.put_positions([(position, keyed_row[:2]) for position, keyed_row in written])
     if delta.purge is not None and head < delta.upto:
@@ -382,14 +392,14 @@ def _apply_part(
 
 def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, end: SnapshotEnd) -> None:
     head, progress = _head(txn), txn.edge_progress
-    if progress.purge is not None:
-        apply_purge(txn, rows, progress.purge, head)
+    for purge in progress.purges:
+        apply_purge(txn, rows, purge, head)
     txn.set_log_start(head)  # a snapshot brings rows, but not their positions
     txn.set_tail(Tail(head))
     txn.set_uncovered(VERSION_ZERO)
     mark_refilled(txn)
     txn.set_bootstrapped(True)
-    txn.set_edge_progress(structs.replace(progress, is_complete=True, purge=None))
+    txn.set_edge_progress(structs.replace(progress, is_complete=True, purges=()))
     is_reached = head >= end.head  # the disk may have been too full for a delta [E5]
     written_ms = min(end.current_ms, version_ms(head))
     _note_current(txn, end.current_ms if is_reached else written_ms)

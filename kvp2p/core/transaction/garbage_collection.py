@@ -78,7 +78,7 @@ def apply_purge(txn: WriteTransaction, rows: RowJoiner, purge: Purge, position: 
             continue
         rows.purge(namespace, key, row)
     expired_s = int.from_bytes(purge.expired_upto[:8], "big")
-    txn.set_purged(Purged(position, max(txn.purged.expired_s, expired_s)))
+    txn.set_purged(Purged(position, expired_s or txn.purged.expired_s))
     txn.put_positions([(position, (SYSTEM_NAMESPACE, PURGE_MARK + b"".join(purge)))])
     txn.set_gc_horizon(max(txn.gc_horizon, purge.horizon))
     txn.set_log_start(max(txn.log_start, purge.horizon))

@@ -159,7 +159,7 @@ class Usage(NamedTuple):
 
 
 class Purged(NamedTuple):
-    """The last Purge. Rows that expired by the unix second `expired_s` may be gone."""
+    """The last Purge, and the unix second at which the row that was purged last had expired."""
 
     position: Version = VERSION_ZERO
     expired_s: int = 0

@@ -2,8 +2,9 @@
 
 Decides: what time it is by the leader's clock. The node process sends estimates of this clock.
 Until the first one arrives, this module uses the clock offset in the store.
-Keeps true: [I7] no row is hidden too early. After the first estimate the clock never goes back, so
-an expired row stays hidden.
+Keeps true: [I7] no row is hidden too early. After the first estimate the clock does not go back,
+so an expired row stays hidden. The exception is a correction of the cluster's clock: edges run on
+while the members restart.
 In and out: the node sends by how much the leader's clock is ahead of CLOCK_MONOTONIC
 (`Readiness.clock_ahead_ms`). CLOCK_MONOTONIC is the same in both processes. While the node is down,
 its last estimate is used.
@@ -14,6 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from kvp2p.core.limits import LEADER_SKEW_MS_MAX
 from kvp2p.server.unix_socket.node_client import NodeClient
 
 
@@ -46,6 +48,6 @@ class ExpiryClock:
         # Round down to milliseconds, as the leader does when it checks the condition of a write.
         # Otherwise a row could be hidden from reads while it still counts for conditions.
         now = (int(self._monotonic_s() * 1_000) + self._ahead_ms) / 1_000
-        if now > self._latest:  # noqa: PLR1730  `max` takes as long as the rest of this method
+        if now > self._latest or now < self._latest - LEADER_SKEW_MS_MAX / 1_000:
             self._latest = now
         return self._latest

@@ -40,6 +40,7 @@ from kvp2p.core.limits import (
     WATCH_WAIT_SECONDS,
 )
 from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.transaction.garbage_collection import purge_at
 from kvp2p.core.transaction.lost_ranges import require_not_lost
 from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, written_row
 from kvp2p.core.transaction.store_port import ReadTransaction
@@ -197,19 +198,13 @@ def expiries_upto(now_s: float) -> bytes:
 
 
 def has_changes_after(txn: ReadTransaction, position: Position) -> bool:
-    """Return whether the store still has all changes after a position that it has reached."""
-    seen, purged = position.version, txn.purged
-    # A watcher passes a Purge only after this check. So it has missed no expiry before that Purge.
-    has_expiries = seen >= purged.position or position.expired_upto >= expiries_upto(
-        purged.expired_s
-    )
+    """Return whether the log still has all writes after a position that it has reached."""
+    seen = position.version
     needed = (one for one in (seen, position.awaited) if seen <= one < txn.position)
     if txn.enrolment is not None:
         # The log of an edge has only the positions of its namespaces, but all of those.
-        return has_expiries and all(
-            one >= txn.log_start and not txn.epoch.excludes(one) for one in needed
-        )
-    return has_expiries and all(is_in_log(txn, one) for one in needed)
+        return all(one >= txn.log_start and not txn.epoch.excludes(one) for one in needed)
+    return all(is_in_log(txn, one) for one in needed)
 
 
 def is_left_behind(txn: ReadTransaction, version: Version) -> bool:
@@ -346,9 +341,14 @@ class ChangeReader:
         if not has_changes_after(txn, self.position):
             self.progress = StopReason.LOST
             return
-        if self._is_clock_behind(txn, now_s):
-            is_close = self.position.expired_upto <= expiries_upto(now_s + WATCH_WAIT_SECONDS)
-            self.progress = StopReason.WAITING if is_close else StopReason.LOST
+        if self.position.expired_upto > expiries_upto(now_s + WATCH_WAIT_SECONDS):
+            # The position is from a clock that was ahead.
+            if self._may_lack_live_value(txn, now_s):
+                self.progress = StopReason.LOST
+                return
+            self.position = self.position._replace(expired_upto=expiries_upto(now_s))
+        elif self._is_clock_behind(txn, now_s):
+            self.progress = StopReason.WAITING
             return
         self.progress = StopReason.CAUGHT_UP
         self._rows_left, self._bytes_left = self._step_rows, WATCH_STEP_BYTES_MAX
@@ -384,6 +384,10 @@ class ChangeReader:
                 self._advance(read_upto)
                 return
             if not self._wants(row_key):
+                purge = purge_at(row_key)
+                if purge is not None and purge.expired_upto > self.position.expired_upto:
+                    self.progress = StopReason.LOST  # the watcher has missed expiries
+                    return
                 read_upto = position
                 continue
             self._advance(read_upto)
@@ -452,6 +456,17 @@ class ChangeReader:
         """Return whether a value has expired for the watcher, but not for readers of this node."""
         last, seen = expiries_upto(now_s), self.position.expired_upto
         return last < seen and any(key <= seen for key, _ in islice(txn.expiring(last), 1))
+
+    def _may_lack_live_value(self, txn: ReadTransaction, now_s: float) -> bool:
+        """Return whether the watcher may have dropped one of its values that has not expired."""
+        seen, expired_upto, _ = self.position
+        for count, (index_key, row_key) in enumerate(txn.expiring(expiries_upto(now_s))):
+            if index_key > expired_upto:
+                break
+            row = txn.row(*row_key) if self._wants(row_key) else None
+            if count == WATCH_STEP_ROWS_MAX or (row is not None and row_version(row) <= seen):
+                return True
+        return False
 
     def _read_expiries(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
         seen, read_upto, _ = self.position  # at the end of the log, nothing is awaited

@@ -53,9 +53,9 @@ def system_keys(edge: EdgeNode) -> set[bytes]:
         return {key for key, _ in txn.rows(SYSTEM_NAMESPACE)}
 
 
-def purge(world: World) -> None:
+def purge(world: World, expired_by_s: int = 0) -> None:
     with world.store.read() as txn:
-        limits = PurgeLimits(Stamp(STAMP_MAX), 0, 100)
+        limits = PurgeLimits(Stamp(STAMP_MAX), expired_by_s, 100)
         judged = judge(txn, WriteGroup(1, txn.tail, (), world.now().wall_ms, purge=limits))
     world.apply(ApplyBatch(judged.entries, may_use_reserve=False))
 
@@ -382,3 +382,20 @@ def test_slice_of_a_lost_row_is_refused_and_not_reported_as_replaced() -> None:
     with world.store.read() as txn:
         answer = serve_slice(txn, 1, request)
     assert answer == Transmit((1,), refusal_of(request, "its row is damaged"))
+
+
+def test_purge_by_a_wrong_clock_during_a_snapshot_removes_no_later_value() -> None:
+    world = World()
+    fill(world, 3_000)
+    world.write(Put(MENU, b"0 lost", b"v", expires_in=3_600))
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.value(b"00000"))
+    purge(world, expired_by_s=START_MS // 1_000 + 86_400)
+    world.write(Put(MENU, b"0 kept", b"v", expires_in=60))
+    for key in (b"00001", b"00002"):
+        deleted = world.write(Delete(MENU, key))
+        world.run_until(lambda: edge.machine.state.head >= deleted)  # noqa: B023
+        purge(world)
+    assert not edge.machine.state.store.bootstrapped
+    world.run_until(lambda: edge.machine.state.store.bootstrapped)
+    assert edge.has_same_rows()

@@ -29,7 +29,7 @@ def test_position_from_a_node_with_a_fast_clock_does_not_expire_values_early() -
     client = client.move_to(log.store)
     assert client.read() == ["ready"], "no value is affected so far"
     log.put(b"k", expires_at=NOW_S + 60)
-    assert client.read() == ["reset", "put k v", "ready"]
+    assert client.read() == ["put k v"]
     assert client.read(NOW_S + 60) == ["expired k"]
 
 
@@ -135,3 +135,22 @@ def test_watch_starts_at_a_node_whose_clock_is_behind_the_last_purge() -> None:
     client = Client(log.store)
     assert client.step() == ["put k v", "ready"]
     assert client.step(NOW_S + 1) == []
+
+
+def test_purge_by_a_clock_that_was_ahead_does_not_let_later_purges_reset_a_watcher() -> None:
+    log = Log()
+    log.put(b"lost", expires_at=NOW_S + 86_400)
+    log.purge(before_s=NOW_S + 2 * 86_400)
+    client = ready_client(log.store)
+    log.put(b"k", expires_at=NOW_S + 60)
+    assert client.read() + client.read(NOW_S + 60) == ["put k v", "expired k"]
+    log.purge(before_s=NOW_S + 60)
+    assert client.read(NOW_S + 99) == []
+
+
+def test_watcher_starts_over_if_a_fast_clock_has_expired_one_of_its_values() -> None:
+    log = Log()
+    log.put(b"k", expires_at=NOW_S + 60)
+    client = ready_client(log.store)
+    assert client.read(NOW_S + 86_400) == ["expired k"]
+    assert client.read() == ["reset", "put k v", "ready"]

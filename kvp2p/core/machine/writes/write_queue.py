@@ -120,6 +120,8 @@ class WriteQueue:
         self._waiting: deque[_Waiting] = deque()
         self._waiting_for_all: deque[_Waiting] = deque()  # committed; a voter still lacks them
         self._count = self._bytes = 0  # all writes that have no outcome yet
+        self._first_in_tail: Version | None = None
+        self._first_since_ms = 0
         self._found_no_room = False  # the only voter could not apply the last group
 
     @property
@@ -194,7 +196,11 @@ class WriteQueue:
         """
         if not tail.entries:
             return False
-        age_ms = self.shared.clock_ms() - version_ms(tail.entries[0].position)
+        first, clock_ms = tail.entries[0].position, self.shared.clock_ms()
+        if first != self._first_in_tail:
+            # Stamps are ahead of a clock that was corrected.
+            self._first_in_tail, self._first_since_ms = first, min(clock_ms, version_ms(first))
+        age_ms = clock_ms - self._first_since_ms
         is_full = tail.size >= TAIL_BYTES_MAX or len(tail.entries) >= TAIL_ENTRIES_MAX
         return is_full or age_ms > self.shared.settings.check_quorum_ms
 

@@ -8,7 +8,7 @@ from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Ack, Append, Forward, ForwardOutcome, Heartbeat
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put
 from kvp2p.core.data.system_rows import ClusterSettings
-from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE
+from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, first_stamp_at
 from kvp2p.core.limits import OPS_PER_WRITE_MAX, WRITE_BYTES_MAX
 from kvp2p.core.machine.events import Stop
 from kvp2p.core.machine.settings import ReplicaSettings
@@ -270,15 +270,22 @@ def test_stopping_leader_refuses_queued_writes_and_finishes_those_being_stored()
     assert [a.replies[request].code for request in requests] == ["", "no_leader", "no_leader"]
 
 
-def test_writes_wait_in_the_queue_while_an_old_entry_holds_up_the_tail() -> None:
+@pytest.mark.parametrize("stamps_ahead_ms", [0, 86_400_000])
+def test_writes_wait_in_the_queue_while_an_old_entry_holds_up_the_tail(
+    stamps_ahead_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "kvp2p.core.ids.first_stamp_at", lambda at_ms: first_stamp_at(at_ms + stamps_ahead_ms)
+    )
     b = played_leader()
     committed = b.position
+    b.write(put(b"k"))
     b.write(put(b"k"))
     for _ in range(6):
         b.cluster.pass_ms(250)
         b.receive("a", Ack(b.term, FIRST_DISK, committed, b.sent_to("a", Heartbeat)[-1].round))
     request = b.write(put(b"l"))
-    assert (len(tail_of(b)), request in b.replies) == (1, False)
+    assert (len(tail_of(b)), request in b.replies) == (2, False)
     b.ack("a")
     b.ack("a")
     assert b.replies[request].ending is Ending.ACKED
