@@ -254,6 +254,9 @@ LEADER_SKEW_MS_MAX: Final = 10_000
 # A leader without peers ignores a jump of its wall clock for this time. Guess: long enough to undo
 # a wrong `date`, short enough for a machine that gets the right time only after its start.
 CLOCK_JUMP_WAIT_MS: Final = 600_000
+# An idle node stores the time this often. After a restart, its lag may be too great by this much.
+# Guess.
+STORE_CURRENT_MS: Final = 60_000
 INCARNATION_MAX: Final = 2**63 - 1
 # If a peer reports a greater incarnation of this node than its current one, the node raises its
 # incarnation above the reported one, but never above this limit. So 2^32 incarnations remain, one

@@ -42,10 +42,11 @@ from kvp2p.core.edges.transfers import ChunkFetcher, Snapshots
 from kvp2p.core.edges.tree import STALE_NS, Tree
 from kvp2p.core.edges.values import MissFetcher
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import VERSION_ZERO, Now, first_stamp_at
+from kvp2p.core.ids import VERSION_ZERO, Now
 from kvp2p.core.limits import EDGE_HOPS_MAX, EXPLANATION_CHARS_MAX, LOG_TRIM_MAX
 from kvp2p.core.machine.events import Await, EndUpload, PersistFailed, StageChunk
 from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
+from kvp2p.core.machine.garbage_collection.stamp_ages import StampAges
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.machine.shared_state import Random
 from kvp2p.core.transaction.batches import LogTrim
@@ -81,6 +82,7 @@ class EdgeMachine:
         self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
         self.callers = CallerRequests(state, self.links)
         self._settings = settings
+        self._log_ages = StampAges(settings.log_age_ms)
         self._cached = cached
         self._is_converting = False  # a CachingBatch is on its way
         self._instance = random.randbytes(4)
@@ -169,7 +171,7 @@ class EdgeMachine:
         if state.is_due(self._trim_at_ns):
             self._trim_at_ns = state.now_ns + _TRIM_NS
             settings = self._settings
-            older_than = first_stamp_at(max(0, state.current_ms - settings.log_age_ms))
+            older_than = self._log_ages.old_below(state.store.position, state.now, state.current_ms)
             limits = (older_than, settings.log_positions_max, LOG_TRIM_MAX)
             state.persist(LogTrim(state.store.position, *limits))
 

@@ -20,7 +20,7 @@ from kvp2p.core.data.messages import Digest, Member, Message
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.ids import DISK_BYTES, VERSION_ZERO, DiskId, NodeId, Now, Version, version_term
 from kvp2p.core.machine.events import Effect, Notice, Persist, Send, SetTimer
-from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock
+from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock, majority_time_ms
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.core.transaction.batches import Batch, BatchResult, NodeStateBatch, StoreSummary
 
@@ -118,6 +118,7 @@ class SharedState:
         self.position = store.state.tail.position
         self.pending = store.pending
         self.clock = LeaderClock(store.clock_offset_ms, now, settings.leader_skew_ms_max)
+        self._stored_ms = store.current_ms  # a time of that clock before this start
         # `election/voting.py` changes the next four. `leader` is the node that leads in `term`, if
         # known.
         self.term, self.voted_for = store.term_vote
@@ -302,7 +303,7 @@ class SharedState:
     def clock_ms(self) -> int:
         """Return the estimate of the leader's clock, by which values expire [I7]."""
         if self.leads:
-            self.clock.lead(self.now, self.is_wall_clock_confirmed)
+            self.clock.lead(self.now, self._majority_time_ms)
         else:
             self.clock.follow(self.now)
         return self.clock.read(self.now)
@@ -321,12 +322,20 @@ class SharedState:
         """
         return self.clock_ms() - self.now.wall_ms if self.leads else None
 
-    def is_wall_clock_confirmed(self) -> bool | None:
-        """Return whether the wall clocks of a majority of the nodes, this one included, are at most
-        `leader_skew_ms_max` behind this node's. Return None without peers.
+    def _majority_time_ms(self) -> int | None:
+        """Return the time that a majority of the voters has reached, or None if this node decides
+        alone and has no peers.
         """
-        skew_ms = self.peers_skew_ms()
-        return None if skew_ms is None else skew_ms >= -self.settings.leader_skew_ms_max
+        walls_ms = {self.me.node: self.now.wall_ms}
+        for node, peer in self.peers.items():
+            if (skew_ms := peer.skew_ms(self.now)) is not None:
+                walls_ms[node] = self.now.wall_ms + skew_ms
+        groups = [[voter.node for voter in voters] for voters in self.voters.sets]
+        if self.decides_alone:
+            if len(walls_ms) == 1:
+                return None
+            groups.append(list(walls_ms))  # only non-voters can show that its clock is wrong
+        return majority_time_ms(groups, walls_ms, 0 if self.clock.is_known else self._stored_ms)
 
     def peers_skew_ms(self) -> int | None:
         """Return the median of the peers' wall clocks minus this node's, or None without peers.

@@ -59,6 +59,7 @@ from kvp2p.core.limits import (
     JOURNAL_SLICE_ROWS_MAX,
     SNAPSHOT_ROWS_COMPARED_MAX,
     STAMP_MAX,
+    STORE_CURRENT_MS,
 )
 from kvp2p.core.transaction import batches
 from kvp2p.core.transaction.backlog import (
@@ -163,8 +164,12 @@ def current_ms_of(txn: ReadTransaction) -> int:
     """Return the last known time of the leader's clock at which a store had all writes, or 0."""
     if txn.enrolment is not None:
         return txn.edge_progress.current_ms
-    written_ms = version_ms(txn.position)
-    return max(txn.current_at_ms, written_ms) if txn.bootstrapped else 0
+    if not txn.bootstrapped:
+        return 0
+    stored_ms, written_ms = txn.current_at_ms, version_ms(txn.position)
+    # A stamp far beyond the stored time is from a clock that was corrected since.
+    is_credible = not stored_ms or written_ms <= stored_ms + 2 * STORE_CURRENT_MS
+    return max(stored_ms, written_ms) if is_credible else stored_ms
 
 
 def state_of(txn: ReadTransaction) -> batches.StoreState:

@@ -252,7 +252,7 @@ def _clock_warning(driver: ReplicaDriver) -> str:
         )
     return f"this machine's clock has jumped ahead by {seconds}. The cluster ignores the jump " + (
         "because no majority of the clocks agrees. Correct the clocks that are wrong"
-        if shared.peers
+        if shared.peers or not shared.decides_alone
         else f"until it has lasted for {CLOCK_JUMP_WAIT_MS // 60_000} minutes"
     )
 

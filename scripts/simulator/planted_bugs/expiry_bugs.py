@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import ClassVar
 
 from kvp2p.core.ids import Now
@@ -18,7 +19,7 @@ class _WallClock(LeaderClock):
     def add_reading(self, clock_ms: int, now: Now) -> None:
         self.is_known = True
 
-    def lead(self, now: Now, is_confirmed: object = None) -> None:
+    def lead(self, now: Now, majority_ms: object = None) -> None:
         self.is_known = True
 
     def read(self, now: Now) -> int:
@@ -32,6 +33,15 @@ class _LateClock(LeaderClock):
 
     def add_reading(self, clock_ms: int, now: Now) -> None:
         super().add_reading(clock_ms - 5_000, now)
+
+
+class _TrustingClock(LeaderClock):
+    """A leader's clock that begins with the wall clock."""
+
+    __slots__ = ()
+
+    def lead(self, now: Now, majority_ms: Callable[[], int | None] = lambda: None) -> None:
+        super().lead(now, majority_ms if self.is_known else lambda: None)
 
 
 class OtherClock(Host):
@@ -55,3 +65,9 @@ class ExpiryLate(OtherClock):
     """Values are shown for 5 s after their expiry [C7]."""
 
     clock = _LateClock
+
+
+class ClockTrustedAtStart(OtherClock):
+    """A node that leads after its start takes its wall clock without asking the voters [C22]."""
+
+    clock = _TrustingClock

@@ -15,10 +15,12 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import LIST_ROWS_SCANNED_MAX
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.secret_hiding import hide_secrets
+from kvp2p.server.unix_socket.messages import ReadinessReport
 from tests.net.tls.connections import KEY
 from tests.server.gateway.event_streams import watching
 from tests.server.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, request, rig
 from tests.server.gateway.test_https import renew
+from tests.waiting import until
 
 APP = "https://app.example"
 SETTINGS = HttpSettings(cors_origins=(APP,))
@@ -226,3 +228,16 @@ async def test_list_with_a_delimiter_skips_the_keys_below_each_prefix(short_tmp_
 
         assert await pages(1_000) == [["a/1", "a/many0", "a/long/", "a/many/", "a/z/"]]
         assert await pages(1) == [["a/1"], ["a/long/"], ["a/many/"], ["a/many0"], ["a/z/"]]
+
+
+async def test_url_token_of_a_machine_whose_clock_is_ahead_lasts_no_longer(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r:
+        set_signing_key(r)
+        cluster_s = time.time() - 86_400
+        ahead_ms = int((cluster_s - time.monotonic()) * 1_000)
+        await r.node.push_readiness(ReadinessReport(True, "", ahead_ms))
+        await until(lambda: r.node_port.readiness.clock_ahead_ms == ahead_ms)
+        reply = await r.ask("POST", "/v1/words?url_token&expires_in=600")
+        assert 600 <= reply.json["expires_at"] - cluster_s < 700

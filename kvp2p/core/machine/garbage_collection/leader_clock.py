@@ -9,9 +9,9 @@ Keeps true: I7. A replica never hides a value before its leader would.
   least as much time as two clocks drift apart, so it does not overtake the leader's clock.
 * The estimate never steps back, so an expired value stays hidden. At the leader itself, the
   estimate is the wall clock. It ignores backward steps of that clock.
-* A forward jump of the leader's wall clock would hide values too early, and for good. So the
-  estimate follows a jump of more than `leader_skew_ms_max` only if the clocks of a majority of the
-  nodes show the new time too. A leader follows it after CLOCK_JUMP_WAIT_MS without peers.
+* A forward jump would hide and purge values too early, and for good. So a leader uses its wall
+  clock only within `leader_skew_ms_max` of the time that a majority of the voters has reached.
+  Otherwise it uses that time. The only voter follows a jump after CLOCK_JUMP_WAIT_MS without peers.
 In and out: readings from digests, and this node's wall clock and monotonic clock, in; milliseconds
 since 1970 out.
 Source: Cristian, *Probabilistic clock synchronization* (1989). kvp2p uses only the lower bound of
@@ -24,18 +24,17 @@ expired values too late: after an hour without contact, by less than two seconds
 
 Until the first reading, the estimate is provisional: the wall clock plus the offset that was stored
 last. The wall clock may be far off after a start. So the first reading replaces the estimate, even
-with an earlier time. A node that leads without any reading uses its wall clock without the stored
-offset. If that offset was stored while the clock was wrong, it could make the leader hide and purge
-values that have not expired.
+with an earlier time. Nothing is removed by a provisional estimate. A node that leads without any
+reading ignores the stored offset, which may be from a time when a clock was wrong.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from kvp2p.core.ids import Now
+from kvp2p.core.ids import NodeId, Now
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS, LEADER_CLOCK_MS_MAX, LEADER_SKEW_MS_MAX
 
 _NS_PER_MS: Final = 1_000_000
@@ -53,11 +52,30 @@ DRIFT_PARTS: Final = 2_000
 OFFSET_CHANGE_MS_MIN: Final = 500  # a smaller change of the offset is not stored; guess
 
 
+def majority_time_ms(
+    groups: Iterable[Iterable[NodeId]], walls_ms: Mapping[NodeId, int], past_ms: int
+) -> int:
+    """Return the latest time that the wall clocks of a majority of each group have reached.
+
+    `past_ms` is a time that the cluster's clock has shown, or 0. It stands in for each absent node,
+    and breaks a tie. So one clock that is behind cannot pull the result below it.
+    """
+    past_ms = min(past_ms, max(walls_ms.values()))  # all clocks may have been corrected since
+    medians_ms = []
+    for group in groups:
+        times_ms = [walls_ms.get(node, past_ms) for node in group]
+        if len(times_ms) % 2 == 0:
+            times_ms.append(past_ms)
+        medians_ms.append(sorted(times_ms)[len(times_ms) // 2])
+    return min(medians_ms)
+
+
 class LeaderClock:
     """An estimate of the leader's clock. At the leader itself it is exact."""
 
     __slots__ = (
         "_ahead_ns",
+        "_compare_at_ns",
         "_jump_ms_max",
         "_jumped_ns",
         "_latest_ms",
@@ -74,8 +92,8 @@ class LeaderClock:
         # the estimate minus `_elapsed_ns`
         self._ahead_ns = (now.wall_ms + offset_ms) * _NS_PER_MS - self._elapsed_ns(now)
         self._latest_ms = 0
-        # While the estimate ignores a forward jump of this leader's wall clock: the monotonic time
-        # of the jump or, if later, the time when its peers last disagreed with it. Otherwise None.
+        self._compare_at_ns = 0
+        # Since when a leader without peers has ignored a jump of its wall clock; monotonic.
         self._jumped_ns: int | None = None
         self._readings: deque[int] = deque(maxlen=_READINGS)
         self._reading_ends_ns = 0
@@ -95,31 +113,35 @@ class LeaderClock:
         self._ahead_ns = max(self._readings)
         self.is_known = True
 
-    def lead(self, now: Now, is_confirmed: Callable[[], bool | None] = lambda: None) -> None:
-        """Use this node's own wall clock, because this node leads.
+    def lead(self, now: Now, majority_ms: Callable[[], int | None] = lambda: None) -> None:
+        """Take the time from wall clocks, because this node leads. The estimate never steps back.
 
-        If the wall clock is behind the latest estimate, the estimate does not step back.
-        `is_confirmed` returns whether the clocks of a majority of the nodes agree with this one, or
-        None without peers. It is called only after a jump.
+        `majority_ms` returns the result of `majority_time_ms`, or None if this node decides alone
+        and has no peers.
         """
         self._set_role(now, leads=True)
-        wall_ns = now.wall_ms * _NS_PER_MS - self._elapsed_ns(now)
-        if not self.is_known or wall_ns <= self._ahead_ns + self._jump_ms_max * _NS_PER_MS:
-            self._jumped_ns = None
-        elif self._jumped_ns is None:
-            self._jumped_ns = now.mono_ns
-        if self._jumped_ns is None or self._may_follow_jump(now, is_confirmed()):
-            self._ahead_ns = max(self._ahead_ns, wall_ns) if self.is_known else wall_ns
         self._readings.clear()
+        has_stepped = now.wall_ms * _NS_PER_MS > self._ahead_ns + self._elapsed_ns(now)
+        if self.is_known and not has_stepped and now.mono_ns < self._compare_at_ns:
+            return  # to compare all clocks at each event would slow writes down
+        self._compare_at_ns = now.mono_ns + _READING_NS
+        ahead_ns = self._trusted_ms(now, majority_ms()) * _NS_PER_MS - self._elapsed_ns(now)
+        self._ahead_ns = max(self._ahead_ns, ahead_ns) if self.is_known else ahead_ns
         self.is_known = True
 
-    def _may_follow_jump(self, now: Now, is_confirmed: bool | None) -> bool:
-        assert self._jumped_ns is not None, "call this only after a jump"
-        if is_confirmed is False:
-            self._jumped_ns = now.mono_ns
-        if is_confirmed is not None:
-            return is_confirmed
-        return now.mono_ns >= self._jumped_ns + CLOCK_JUMP_WAIT_MS * _NS_PER_MS
+    def _trusted_ms(self, now: Now, majority_ms: int | None) -> int:
+        """Return a time to which the estimate of a leader may advance."""
+        jumped_ns, self._jumped_ns = self._jumped_ns, None
+        if majority_ms is not None:
+            is_close = abs(now.wall_ms - majority_ms) <= self._jump_ms_max
+            return now.wall_ms if is_close else majority_ms
+        if not self.is_known or now.wall_ms <= self.read(now) + self._jump_ms_max:
+            return now.wall_ms
+        jumped_ns = now.mono_ns if jumped_ns is None else jumped_ns
+        if now.mono_ns >= jumped_ns + CLOCK_JUMP_WAIT_MS * _NS_PER_MS:
+            return now.wall_ms
+        self._jumped_ns = jumped_ns
+        return 0
 
     def follow(self, now: Now) -> None:
         """Estimate the clock of another node, because that node leads.

@@ -5,15 +5,17 @@ Keeps true
 * I8. A Purge is an entry like any other, so it waits for no node. A node that has missed a purged
   delete takes a snapshot. To make that rare, garbage stays for `purge_after_ms`.
 * A trim keeps the positions that a connected voter lacks.
+* Nothing counts as old by this node's own wall clock.
 * I9. One Purge removes about PURGE_ROWS_MAX rows. If more is left, the next one follows soon.
 In and out: the garbage of the store in; `PurgeLimits` and `LogTrim` out.
 """
 
 from __future__ import annotations
 
-from kvp2p.core.ids import first_stamp_at, version_stamp
+from kvp2p.core.ids import version_stamp
 from kvp2p.core.limits import LOG_TRIM_MAX, PURGE_ROWS_MAX
 from kvp2p.core.machine.election.voting import Election
+from kvp2p.core.machine.garbage_collection.stamp_ages import StampAges
 from kvp2p.core.machine.shared_state import MS, SharedState, Timer
 from kvp2p.core.transaction.batches import LogTrim, PurgeLimits
 
@@ -30,6 +32,8 @@ class PurgeSchedule:
         self.purges = 0
         self._is_trimming = False
         self._trim_at_ns = 0
+        self._tombstone_ages = StampAges(shared.settings.purge_after_ms)
+        self._log_ages = StampAges(shared.settings.log_age_ms)
 
     def start(self) -> None:
         """Start the timer."""
@@ -53,6 +57,11 @@ class PurgeSchedule:
         soon_ms = min(settings.digest_busy_ms, settings.purge_interval_ms)
         shared.set_timer(Timer.PURGE, soon_ms if is_large else settings.purge_interval_ms)
 
+    def _known_clock_ms(self) -> int:
+        """Return the cluster's clock, or 0 while the estimate is provisional."""
+        clock_ms = self.shared.clock_ms()
+        return clock_ms if self.shared.clock.is_known else 0
+
     def _is_overdue(self, limits: PurgeLimits) -> bool:
         """Return whether a row has expired that an earlier Purge should have removed."""
         interval_s = self.shared.settings.purge_interval_ms // 1_000 + 1
@@ -61,10 +70,10 @@ class PurgeSchedule:
     def _due_limits(self) -> PurgeLimits | None:
         """Return what a Purge may remove now, or None if nothing is old enough."""
         shared, settings, garbage = self.shared, self.shared.settings, self.shared.store.garbage
-        clock_ms = shared.clock_ms()
+        clock_ms = self._known_clock_ms()
         # An expired row is kept as long as a tombstone, so that a returning watcher learns of it.
         expired_ms = clock_ms - max(settings.purge_after_ms, settings.purge_skew_ms)
-        deleted_before = first_stamp_at(max(0, clock_ms - settings.purge_after_ms))
+        deleted_before = self._tombstone_ages.old_below(shared.position, shared.now, clock_ms)
         limits = PurgeLimits(deleted_before, max(0, expired_ms // 1_000), PURGE_ROWS_MAX)
         oldest = garbage.oldest_tombstone
         has_old_tombstone = oldest is not None and version_stamp(oldest) < deleted_before
@@ -83,7 +92,7 @@ class PurgeSchedule:
                 return  # the voter has just connected: its digest will show what it lacks
             if peer is not None and peer.digest is not None and peer.digest.bootstrapped:
                 removable = min(removable, peer.digest.position)
-        older_than = first_stamp_at(max(0, shared.clock_ms() - settings.log_age_ms))
+        older_than = self._log_ages.old_below(shared.position, shared.now, self._known_clock_ms())
         self._is_trimming = True
 
         def end(_: object) -> None:

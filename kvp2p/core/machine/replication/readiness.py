@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from kvp2p.core.data.messages import Digest
 from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, version_ms
-from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS
+from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS, STORE_CURRENT_MS
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.shared_state import MS, SharedState
 from kvp2p.core.transaction.batches import NodeStateBatch
@@ -22,8 +22,6 @@ from kvp2p.core.transaction.batches import NodeStateBatch
 # The number of samples kept. A sample is the leader's clock in a digest, minus this node's clock at
 # its arrival. The greatest sample counts, because its digest had the shortest delay.
 _SKEW_SAMPLES = 8
-# An idle node syncs this often. After a restart, its lag may be too great by this much. Guess.
-_STORE_CURRENT_MS = 60_000
 _DIGEST_DELAY_MS = 500  # a digest may be this late before that counts as lag; guess
 
 
@@ -141,13 +139,12 @@ class Readiness:
         return self._measured_leader == self.shared.leader
 
     def store_current_time(self) -> None:
-        """Let the next start know its lag. While there are writes, the position shows it."""
+        """Let the next start know its lag, and a time that the cluster's clock has shown."""
         shared = self.shared
         if not (shared.clock.is_known and shared.store.bootstrapped):
             return
-        current_ms = shared.clock_ms() - self.lag_ms()
-        known_ms = max(self._current_ms, version_ms(shared.position))
-        if current_ms >= known_ms + _STORE_CURRENT_MS:
+        current_ms = max(1, shared.clock_ms() - self.lag_ms())
+        if abs(current_ms - self._current_ms) >= STORE_CURRENT_MS:
             self._current_ms = current_ms
             shared.persist(NodeStateBatch(current_at_ms=current_ms))  # no retry on a full disk
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import (
+    LEADER_SKEW_MS_MAX,
     URL_TOKEN_SECONDS_DEFAULT,
     URL_TOKEN_SECONDS_MAX,
     URL_TOKEN_SECONDS_MIN,
@@ -47,7 +48,9 @@ def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
             f"expires_in must be from {URL_TOKEN_SECONDS_MIN} to {URL_TOKEN_SECONDS_MAX} seconds",
             URL_TOKEN_SECONDS_MAX,
         )
-    expires_at = int(time.time()) + seconds
+    # If this machine's clock is ahead, the token must not last longer at the other nodes.
+    now_s = min(time.time(), view.replica.now() + LEADER_SKEW_MS_MAX / 1_000)
+    expires_at = int(now_s) + seconds
     expires_at = min(expires_at, parent.expires_at or expires_at)
     made = UrlTokenClaims(bytes.fromhex(parent.token_id), namespace, expires_at, prefix_of(query))
     document = {"token": made.text(view.open(), parent), "expires_at": expires_at}

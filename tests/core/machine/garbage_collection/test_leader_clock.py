@@ -258,39 +258,39 @@ def test_clock_of_a_leader_follows_small_forward_steps_and_ignores_backward_step
 
 
 @pytest.mark.parametrize(
-    ("is_confirmed", "jump_s", "follows"),
+    ("majority_ms", "jump_s", "follows"),
     [
-        (True, 0, True),
-        (False, 24 * 3_600, False),
+        (EPOCH_MS + HOUR_MS, 0, True),
+        (EPOCH_MS, 24 * 3_600, False),
         (None, 599, False),
         (None, 600, True),
     ],
 )
 def test_clock_of_a_leader_follows_only_jumps_that_peers_confirm_or_that_last_without_peers(
-    is_confirmed: bool | None, jump_s: int, follows: bool
+    majority_ms: int | None, jump_s: int, follows: bool
 ) -> None:
     clock = LeaderClock(0, Now(0, EPOCH_MS))
     clock.lead(Now(0, EPOCH_MS))
-    clock.lead(Now(0, EPOCH_MS + HOUR_MS), lambda: is_confirmed)
+    clock.lead(Now(0, EPOCH_MS + HOUR_MS), lambda: majority_ms)
     now = Now(jump_s * SECOND, EPOCH_MS + jump_s * 1_000 + HOUR_MS)
-    clock.lead(now, lambda: is_confirmed)
+    clock.lead(now, lambda: majority_ms)
     assert clock.read(now) == now.wall_ms - (0 if follows else HOUR_MS)
 
 
-def test_leader_that_loses_its_peers_follows_a_jump_only_ten_minutes_later() -> None:
+def test_only_voter_that_loses_its_peers_follows_a_jump_only_ten_minutes_later() -> None:
     clock = LeaderClock(0, Now(0, EPOCH_MS))
     clock.lead(Now(0, EPOCH_MS))
 
-    def ahead_ms(at_s: int, is_confirmed: bool | None) -> int:
+    def ahead_ms(at_s: int, majority_ms: int | None) -> int:
         now = Now(at_s * SECOND, EPOCH_MS + HOUR_MS + at_s * 1_000)
-        clock.lead(now, lambda: is_confirmed)
+        clock.lead(now, lambda: majority_ms)
         return clock.read(now) - EPOCH_MS - at_s * 1_000
 
-    assert ahead_ms(1, is_confirmed=False) == 0
-    assert ahead_ms(5_000, is_confirmed=False) == 0
-    assert ahead_ms(5_001, is_confirmed=None) == 0
-    assert ahead_ms(5_599, is_confirmed=None) == 0
-    assert ahead_ms(5_600, is_confirmed=None) == HOUR_MS
+    assert ahead_ms(1, majority_ms=EPOCH_MS) == 0
+    assert ahead_ms(5_000, majority_ms=EPOCH_MS) == 0
+    assert ahead_ms(5_001, majority_ms=None) == 0
+    assert ahead_ms(5_600, majority_ms=None) == 0
+    assert ahead_ms(5_601, majority_ms=None) == HOUR_MS
 
 
 def test_short_jumps_of_a_leaders_clock_do_not_add_up() -> None:

@@ -1,0 +1,98 @@
+"""Three real nodes start with clocks that are two days ahead: one of them, or all."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from kvp2p import Client
+from kvp2p.core.ids import Version, version_ms
+from scripts.programs.cluster.start_nodes import wait_for_leader
+from tests.system.cluster.rig import Cluster, running_cluster
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.deadline_s(180)]
+
+DAY_S = 86_400
+AHEAD_MS = 2 * DAY_S * 1_000
+NAMES = ("n1", "n2", "n3")
+SETTINGS: dict[str, object] = {
+    "replica.first_contact_ms": 500,
+    "replica.purge_interval_ms": 200,
+    "replica.purge_after_ms": 4_000,  # a watcher may stall this long on a busy machine
+}
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with running_cluster(has_faults=True, settings=SETTINGS) as running:
+        running.choose_voters(*NAMES)
+        yield running
+
+
+def client_of(cluster: Cluster) -> Client:
+    return Client(cluster.node("n1").data_url, cluster.state.admin_token)
+
+
+def wait_until_purged(cluster: Cluster, key: bytes) -> None:
+    wait_until(lambda: key not in cluster.stored("n1", "data").keys)
+
+
+def test_leader_that_boots_two_days_ahead_purges_no_living_value(cluster: Cluster) -> None:
+    cluster.let_lead("n1")
+    with client_of(cluster) as client:
+        client.create_namespace("data")
+        cluster.kill("n3")  # so n1 has the longer log, and wins
+        for number in range(20):
+            client.put("data", f"key {number}", "old", expires_in_s=DAY_S)
+        client.put("data", "key 0", "new", expires_in_s=DAY_S)
+    cluster.kill("n1")
+    cluster.kill("n2")
+    cluster.shift_clock("n1", AHEAD_MS)
+    cluster.restart("n1")
+    cluster.restart("n3")
+    wait_for_leader(cluster.state)
+    with client_of(cluster) as client:
+        version = client.put("data", "short", "x", expires_in_s=1)
+        assert client.get("data", "key 0", linearizable=True) == b"new"
+        wait_until_purged(cluster, b"short")
+        assert len(list(client.list("data"))) == 20
+        assert len(list(client.history("data", "key 0"))) == 2
+    assert version_ms(Version(bytes.fromhex(version))) <= time.time() * 1_000
+
+
+def test_watches_purges_and_lifetimes_work_after_the_documented_cure(cluster: Cluster) -> None:
+    with client_of(cluster) as client:
+        client.create_namespace("data")
+        client.create_namespace("other")
+        client.put("data", "lost", "x", expires_in_s=DAY_S)
+        client.get("data", "lost", linearizable=True)
+        for name in NAMES:
+            cluster.shift_clock(name, AHEAD_MS)
+        wait_until_purged(cluster, b"lost")
+        client.put("data", "given", "x", expires_in_s=60)
+        given = client.find("data", "given")
+        with closing(client.watch("other")) as watch:
+            position = next(watch).position
+    for name in NAMES:
+        cluster.kill(name)
+        cluster.shift_clock(name, 0)
+    cluster.start()
+    wait_for_leader(cluster.state)
+    with client_of(cluster) as client, closing(client.watch("other", after=position)) as watch:
+        assert next(watch).event == "ready"
+        client.put("data", "short", "x", expires_in_s=1)
+        client.put("data", "deleted", "x")
+        client.delete("data", "deleted")
+        client.get("data", "deleted", linearizable=True)
+        wait_until_purged(cluster, b"short")
+        client.put("other", "key", "x", expires_in_s=5)
+        assert [next(watch).event, next(watch).event] == ["put", "expired"]
+        wait_until_purged(cluster, b"deleted")
+        kept = client.find("data", "given")
+    assert given is not None
+    assert kept is not None
+    assert (kept.version, kept.expires_at) == (given.version, given.expires_at)
