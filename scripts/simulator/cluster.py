@@ -28,7 +28,6 @@ from kvp2p.core.ids import (
     NamespaceId,
     NodeId,
     Version,
-    version_ms,
 )
 from kvp2p.core.limits import (
     HISTORY_BYTES_DEFAULT,
@@ -403,15 +402,6 @@ class Cluster:
         """
         is_known = host.machine is not None and host.machine.shared.clock.is_known
         return self.recorder.leader_clocks.least_ms(self.schedule.now_ns) if is_known else 0
-
-    def stamps_ahead_ms(self) -> int:
-        """Return how far the latest stamp in the first node's store is ahead of the leader's clock.
-        The result is negative if the stamp is behind.
-        """
-        with self.hosts[0].disk.store.read() as txn:
-            return version_ms(txn.position) - self.estimated_clock_ms(
-                self.leader() or self.hosts[0]
-            )
 
     # --- questions about processes and stores
 

@@ -48,7 +48,9 @@ from scripts.simulator.history import (
 )
 from scripts.simulator.host import Host
 from scripts.simulator.past_states import COMPARED, PastStates
+from scripts.simulator.true_time import TrueTime
 from scripts.simulator.virtual_time import MS, Schedule
+from scripts.simulator.watch_resets import WatchResets
 
 # Notices of a machine that report a broken rule, each with the number of the rule. They are
 # expected only while a fault has damaged a store.
@@ -124,6 +126,8 @@ class Recorder:
         self._hidden_s = hidden_s
         self.acked = 0  # number of acknowledged writes
         self.leader_clocks = LeaderClocks()
+        self.watch_resets = WatchResets()
+        self._true_time = TrueTime(schedule)
         # called when a node asks for votes, has voted or begins to lead, so that a fault can strike
         # at this moment
         self.on_election: Callable[[Host, str], None] = lambda _host, _kind: None
@@ -216,6 +220,8 @@ class Recorder:
             self.alarm(host, "C17", text)
         for text in self._past_states.on_applied(host, batch, is_damaged=host is self.damaged):
             self.alarm(host, "C19", text)
+        for text in self._true_time.on_applied(host, batch):
+            self.alarm(host, "C22", text)
         for entry in batch.entries if isinstance(batch, AppendBatch | ApplyBatch) else ():
             judged = self._judged.get(entry.position)
             if judged is not None and judged[0] == entry:
@@ -227,20 +233,25 @@ class Recorder:
         """Check a machine after an event, and remember what its leader has accepted."""
         assert host.machine is not None, "a running process has handled the event"
         shared = host.machine.shared
+        self._true_time.on_event(host, event)
         self.note_clock(host)
         self._check_term(host, shared)
         if isinstance(event, Judged):
             self._on_judged(host, event)
+            self.watch_resets.on_judged(host, event)
         elif isinstance(event, Received):
             self._on_received(host, shared, event, effects)
 
     def note_clock(self, host: Host) -> None:
-        """Record the node's clock if the node leads."""
+        """Record the node's wall clock. If the node leads, record and check its time."""
+        self._true_time.note_wall_clock(host)
         if host.machine is not None and host.machine.shared.leads:
             self.last_leader, clock_ms = host, host.machine.shared.clock_ms()
             self.leader_clocks.note(
                 host.name, host.life, host.oscillator, clock_ms, self._schedule.now_ns
             )
+            for text in self._true_time.on_leader_clock(host, clock_ms):
+                self.alarm(host, "C22", text)
 
     def _check_term(self, host: Host, shared: SharedState) -> None:
         """Within an epoch, only a node that stands begins a term, and it takes the next one."""

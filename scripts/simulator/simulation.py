@@ -297,12 +297,7 @@ class Simulation:
     def _purge(self) -> None:
         """Wait until all garbage is purged [I8], unless that would take hours."""
         cluster = self.cluster
-        if (
-            cluster.plan.settings.purge_after_ms > PURGE_S_MAX * 1_000
-            or cluster.stamps_ahead_ms() > 0
-        ):
-            # A full purge would take too long. For example, a tombstone with a stamp of a fast
-            # clock is purged only after the leader's clock has passed this stamp.
+        if cluster.plan.settings.purge_after_ms > PURGE_S_MAX * 1_000:
             return
         cluster.wait("all garbage is purged", PURGE_S_MAX, cluster.is_purged)
         self._is_purged = True

@@ -160,6 +160,7 @@ class _Client:
                 return
             clock_ms = cluster.estimated_clock_ms(host)
             groups = host.read_watch(watch, txn, clock_ms / 1_000)
+            self._check_reset(watch, txn, clock_ms / 1_000)
             if breaks:
                 groups = groups[: self._random.randint(0, len(groups))]
             for events, position in groups:
@@ -172,6 +173,13 @@ class _Client:
             self._watch = None
         elif self._random.random() < HEARTBEAT_CHANCE:
             self._remember(watch.position)
+
+    def _check_reset(self, watch: Watch, txn: ReadTransaction, now_s: float) -> None:
+        recorder, seen = self._cluster.recorder, watch.position
+        if watch.progress is not StopReason.LOST or seen is None or recorder.ledger.may_fork:
+            return
+        if not recorder.watch_resets.has_reason(txn, seen, now_s):
+            recorder.alarm(self._host, "C23", f"resets watcher {self._number} without a reason")
 
     def _is_served(self, txn: ReadTransaction) -> bool:
         """Return whether the node still has its disk, and has the namespace."""

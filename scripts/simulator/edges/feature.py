@@ -68,7 +68,7 @@ class Edges(Feature):
         self.mesh.on_applied = self.log.on_applied
         self.inspector = Inspector(self.mesh, self.log)
         # The lag is a difference of two readings of the cluster's clock, so that must not jump.
-        self.inspector.checks_lag = "clock" not in stage.drawn
+        self.inspector.checks_lag = all("clock" not in name for name in stage.drawn)
         self.edge_nemesis = EdgeNemesis(self.inspector, self.kinds, seeds.random("faults"))
         self.clients = EdgeClients(self.inspector, stage.namespaces, seeds.random("clients"))
         self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))

@@ -7,6 +7,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from scripts.simulator.faults.clock_faults import boot_with_wrong_clock, most_clocks_ahead
 from scripts.simulator.faults.disk_faults import (
     disk_full,
     disk_stall,
@@ -71,6 +72,8 @@ FAULTS: Final[dict[str, FaultKind]] = {
         FaultKind(join, nodes_min=3),
         FaultKind(replace_node, every_s=10.0, chance=0.3, nodes_min=3),
         FaultKind(clock, every_s=4.0, nodes_min=1),
+        FaultKind(boot_with_wrong_clock, every_s=20.0, nodes_min=1),
+        FaultKind(most_clocks_ahead, every_s=20.0),
         FaultKind(cut),
         FaultKind(one_way_cut),
         FaultKind(isolate),

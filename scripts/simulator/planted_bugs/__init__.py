@@ -89,6 +89,8 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     # expiry, purging and snapshots
     "expiry by the node's own clock": expiry_bugs.ExpiryByOwnClock,
     "expiry five seconds late": expiry_bugs.ExpiryLate,
+    "clock trusted at the start": expiry_bugs.ClockTrustedAtStart,
+    "reset by an earlier Purge": watch_bugs.ResetByEarlierPurge,
     "expiry ignored by a gateway": reader_bugs.ExpiryIgnored,
     "value purged before it expires": purge_bugs.PurgedTooSoon,
     "tombstones never purged": purge_bugs.NeverPurged,

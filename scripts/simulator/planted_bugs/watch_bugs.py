@@ -13,7 +13,7 @@ from kvp2p.core.data.log_entry import LogEntry, entry_of
 from kvp2p.core.ids import NamespaceId, with_stamp
 from kvp2p.core.machine.events import Effect, Send
 from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.store.reads.watch import NO_POSITION, EventGroup, EventKind, Watch
+from kvp2p.store.reads.watch import NO_POSITION, EventGroup, EventKind, StopReason, Watch
 from scripts.simulator.host import Host
 
 
@@ -122,3 +122,17 @@ def _cut(entry: LogEntry) -> list[LogEntry]:
         entry_of(entry.after, middle, dict(placed[:at])),
         entry_of(middle, entry.position, dict(placed[at:])),
     ]
+
+
+class ResetByEarlierPurge(Host):
+    """A Purge resets each watcher whose clock is behind that of any earlier Purge [C23]."""
+
+    _purged_s = 0
+
+    def read_watch(self, watch: Watch, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
+        self._purged_s, seen = max(self._purged_s, txn.purged.expired_s), watch.position
+        is_at_purge = seen is not None and seen.version < txn.purged.position
+        if is_at_purge and now_s < self._purged_s and watch.progress is not StopReason.LOST:
+            watch.progress = StopReason.LOST
+            return []
+        return watch.read(txn, now_s)

@@ -13,10 +13,13 @@ from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_se
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_term
 from kvp2p.core.machine.events import Effect, Send
 from kvp2p.core.machine.settings import ReplicaSettings
+from scripts.simulator.faults.clock_faults import AHEAD_MS
 from scripts.simulator.faults.scenarios.damage_scenarios import FRAGILE_KEYS, damage_rows
 from scripts.simulator.host import Host
 from scripts.simulator.monitor import Monitor
+from scripts.simulator.seeds import Seeds
 from scripts.simulator.virtual_time import SECOND
+from scripts.simulator.watchers import Watchers
 from tests.scripts.simulator.simulated_cluster import NAMESPACE, SimulatedCluster
 
 Scenario = Callable[[type[Host]], SimulatedCluster]
@@ -280,4 +283,39 @@ def damaged_node_has_a_slow_disk(host_type: type[Host]) -> SimulatedCluster:
     sim.run(0.3)
     sim.b.disk.stall_ns = 4 * SECOND
     sim.run(15.0)
+    return sim
+
+
+def _restart_with_clocks(sim: SimulatedCluster, offsets_ms: dict[Host, int]) -> None:
+    """Stop all nodes, and start the given ones."""
+    for host in sim.cluster.alive():
+        sim.cluster.crash(host)
+    for host, offset_ms in offsets_ms.items():
+        host.clock_offset_ms = offset_ms
+        host.start()
+    sim.run(2 * ELECTION_S)
+
+
+def leader_boots_with_a_wrong_clock(host_type: type[Host]) -> SimulatedCluster:
+    """After a power cut, the node with the longest log is hours ahead."""
+    sim = ThreeVoters(host_type)
+    sim.cluster.crash(sim.c)
+    assert sim.put(sim.a, b"key", b"value") is Ending.ACKED
+    _restart_with_clocks(sim, {sim.a: AHEAD_MS, sim.c: 0})
+    sim.b.start()
+    return sim
+
+
+def purge_follows_the_cure_of_a_clock(host_type: type[Host]) -> SimulatedCluster:
+    """A value is purged while the clock is ahead, and another one after its correction."""
+    settings = ReplicaSettings(purge_interval_ms=500, purge_after_ms=5_000)
+    sim = SimulatedCluster(1, host_type=host_type, settings=settings)
+    host = sim.node(1)
+    assert sim.write(host, Put(NAMESPACE, b"first", b"", expires_in=3_600)) is Ending.ACKED
+    _restart_with_clocks(sim, {host: AHEAD_MS})
+    assert sim.put(host, b"ahead", b"value") is Ending.ACKED
+    _restart_with_clocks(sim, {host: 0})
+    Watchers(sim.cluster, Seeds(1), [NAMESPACE]).start()
+    assert sim.write(host, Put(NAMESPACE, b"second", b"", expires_in=2)) is Ending.ACKED
+    sim.run(10)
     return sim

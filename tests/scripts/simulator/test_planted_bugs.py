@@ -78,6 +78,16 @@ SEEDS: dict[str, tuple[int, str, bool]] = {
 }
 # The same for bugs that few seeds find.
 SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
+    "clock trusted at the start": (
+        scenarios.leader_boots_with_a_wrong_clock,
+        "check_no_alarm",
+        ALONE,
+    ),
+    "reset by an earlier Purge": (
+        scenarios.purge_follows_the_cure_of_a_clock,
+        "check_no_alarm",
+        ALONE,
+    ),
     "old term committed by counting": (
         scenarios.old_entry_reaches_a_majority,
         "check_no_alarm",
