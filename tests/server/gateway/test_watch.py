@@ -334,10 +334,7 @@ async def test_position_from_the_future_does_not_keep_others_from_sharing_a_read
             await first.until_ready()
             async with watching(r) as second:
                 await second.until_ready()
-                alone = r.gateway._watchers._alone
-                assert [one.watch.position for one in alone] == [
-                    decode_position(forged, NAMESPACE, b"")
-                ]
+                assert not r.gateway._watchers._alone
 
 
 async def test_requests_that_follow_a_watch_are_ignored(short_tmp_path: Path) -> None:
