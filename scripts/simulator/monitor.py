@@ -156,7 +156,9 @@ class Monitor:
             troubled=tuple(
                 host.name
                 for host in hosts
-                if host.life != lives.get(host) or host is cluster.recorder.damaged
+                if host.life != lives.get(host)
+                or host is cluster.recorder.damaged
+                or host.disk.store.is_damaged
             ),
             behind=tuple(
                 host.name

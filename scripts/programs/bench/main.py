@@ -163,7 +163,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         type=Path,
         metavar="DIR",
         help="compare with the checkout of kvp2p in DIR: the bulk writes of the figure `peers`, or "
-        "without a figure, PUT on three nodes",
+        "without a figure, GET and PUT on three nodes",
     )
     parser.add_argument(
         "--guard",

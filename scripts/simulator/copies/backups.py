@@ -77,7 +77,8 @@ class Backups(Feature):
             if self._command.is_refused(txn):
                 self.counts["refused"] += 1
                 return False
-            # A backup copies damage. And after an unmarked copy of a disk, an epoch has two logs.
+            # A backup copies the damage that no checksum shows. And after an unmarked copy of a
+            # disk, an epoch has two logs.
             if host is recorder.damaged or recorder.ledger.may_branch(version_epoch(txn.position)):
                 return True
             self.counts["made"] += 1

@@ -16,6 +16,7 @@ from random import Random
 from typing import cast
 
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.entry import encode_plain_row
 from kvp2p.core.data.messages import ChunkPull, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Operation, Put
 from kvp2p.core.data.voters import VoterId
@@ -111,7 +112,7 @@ def _repair(stores: dict[NodeId, LmdbStore], keys: list[bytes]) -> Counter[str]:
             if number % 2:
                 txn.tables.delete(ROWS, _SPACE + key)
             else:
-                txn.tables.put(ROWS, _SPACE + key, (txn.row(_SPACE, key) or b"")[:-1] + b"!")
+                txn.tables.put(ROWS, _SPACE + key, encode_plain_row(b"other", txn.position))
     cluster = _Cluster(stores)
     cluster.post(_ODD, events.RepairStore(1))
     return cluster.run_until("repaired")
