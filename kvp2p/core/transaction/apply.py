@@ -71,7 +71,7 @@ from kvp2p.core.transaction.backlog import (
 from kvp2p.core.transaction.chunk_rows import pending_of
 from kvp2p.core.transaction.garbage_collection import apply_purge, trim_log
 from kvp2p.core.transaction.judge import WriteGroup, judge
-from kvp2p.core.transaction.lost_ranges import is_lost, mark_refilled
+from kvp2p.core.transaction.lost_ranges import forget_lost_hashes, is_lost, mark_refilled
 from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, runs_after
 from kvp2p.core.transaction.repair_rows import recount, repair_range
 from kvp2p.core.transaction.row_join import RowJoiner
@@ -334,6 +334,7 @@ class _BatchApplier:
         txn.set_uncovered(max(txn.uncovered, part.position, part.uncovered))
         txn.set_gc_horizon(max(txn.gc_horizon, part.gc_horizon))
         txn.note_history_gap(max(txn.position, txn.uncovered))
+        forget_lost_hashes(txn)
         has_rows_here = self._remove_absent_rows(batch) or bool(part.equal)
         if batch.compared_upto is None:
             # The first slice stores the rows. The next part may come before the next slice, and

@@ -31,6 +31,7 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.transaction.batches import LogTrim, PurgeLimits
+from kvp2p.core.transaction.lost_ranges import forget_lost_hashes
 from kvp2p.core.transaction.row_join import RowJoiner
 from kvp2p.core.transaction.store_port import Purged, ReadTransaction, WriteTransaction
 
@@ -52,6 +53,8 @@ def purge_at(row_key: RowKey) -> Purge | None:
 
 def plan_purge(txn: ReadTransaction, limits: PurgeLimits) -> Purge | None:
     """Return a Purge of the oldest garbage, or None if nothing is old enough."""
+    if any(lost.state_hash for lost in txn.lost_ranges) and len(txn.members) > 1:
+        return None  # after a Purge, a member that is behind could not give back the lost rows
     tombstones = (version for version, _ in islice(txn.tombstones_by_version(), limits.rows_max))
     versions = list(takewhile(lambda one: version_stamp(one) < limits.deleted_before, tombstones))
     if len(versions) == limits.rows_max:
@@ -77,6 +80,7 @@ def apply_purge(txn: WriteTransaction, rows: RowJoiner, purge: Purge, position: 
         if row is None:  # damage; the state hash will differ, and a repair corrects the index
             continue
         rows.purge(namespace, key, row)
+    forget_lost_hashes(txn)
     expired_s = int.from_bytes(purge.expired_upto[:8], "big")
     txn.set_purged(Purged(position, expired_s or txn.purged.expired_s))
     txn.put_positions([(position, (SYSTEM_NAMESPACE, PURGE_MARK + b"".join(purge)))])

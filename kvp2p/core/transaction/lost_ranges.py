@@ -44,6 +44,12 @@ def mark_refilled(
     txn.set_lost_ranges(tuple(ranges))
 
 
+def forget_lost_hashes(txn: WriteTransaction) -> None:
+    """Record that a lost row may be garbage by now. Restoring it could bring back a deleted key."""
+    if txn.lost_ranges:
+        txn.set_lost_ranges(tuple(lost._replace(state_hash=0) for lost in txn.lost_ranges))
+
+
 def end_lost_ranges(txn: WriteTransaction) -> None:
     """Remove the ranges that readers may see again. Call this at the end of each batch."""
     left = tuple(lost for lost in txn.lost_ranges if not _has_ended(txn, lost))

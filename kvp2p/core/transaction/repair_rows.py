@@ -54,9 +54,7 @@ def repair_range(
     """
     written = _keys_written_since(txn, part)
     if written is None:
-        return None
-    if any(is_lost(txn, *row_key) and txn.row(*row_key) is None for row_key in written):
-        return None  # the lost row is newer than the part
+        return None if has_majority else Repaired(_restore_by_hash(txn, rows, part), part.upto)
     ranges = part.differing_ranges(part.after)
     differing = (row_key for ends in ranges for row_key in _keys_between(txn, *ends))
     stored = list(islice(differing, SNAPSHOT_ROWS_COMPARED_MAX))
@@ -72,13 +70,42 @@ def repair_range(
         is_newer = row_key in written and (old is None or row_version(old) <= txn.position)
         is_missing = old is None and is_lost(txn, *row_key)
         if not is_newer and (has_majority or is_missing):
-            if is_missing and new is not None:
-                rows.chunks.add_references(new)  # the salvage has dropped them
-            rows.replace_damaged(*row_key, old, new)
-            txn.set_recount(RECOUNT_DUE)
+            _replace(txn, rows, row_key, new)
             replaced += 1
     mark_refilled(txn, part.after, upto)
     return Repaired(replaced, upto)
+
+
+def _replace(txn: WriteTransaction, rows: RowJoiner, row_key: RowKey, new: bytes | None) -> None:
+    old = txn.row(*row_key)
+    if old is None and new is not None and is_lost(txn, *row_key):
+        rows.chunks.add_references(new)  # the salvage has dropped them
+    rows.replace_damaged(*row_key, old, new)
+    txn.set_recount(RECOUNT_DUE)
+
+
+def _restore_by_hash(txn: WriteTransaction, rows: RowJoiner, part: SnapshotPart) -> int:
+    """Take lost rows from a part of any age, if their hash proves them. Return their number.
+
+    Without this, this store and a peer that needs its snapshot would wait for each other.
+    """
+    restored, ranges = 0, []
+    for lost in txn.lost_ranges:
+        sent = [(key, row) for namespace, key, row in part.rows if lost.has(namespace, key)]
+        # The sender may also have rows in the range that were removed long ago.
+        for chosen in (sent, *([keyed] for keyed in sent)) if lost.state_hash else ():
+            if rows.counted(NO_TOTALS, lost.namespace, chosen, 1).state_hash == lost.state_hash:
+                for key, row in chosen:
+                    stored = txn.row(lost.namespace, key)
+                    if stored is None or row_version(stored) < row_version(row):
+                        _replace(txn, rows, (lost.namespace, key), row)
+                        restored += 1
+                ranges.append(lost._replace(is_refilled=True))
+                break
+        else:
+            ranges.append(lost)
+    txn.set_lost_ranges(tuple(ranges))
+    return restored
 
 
 def _keys_between(
@@ -97,6 +124,8 @@ def _keys_written_since(txn: ReadTransaction, part: SnapshotPart) -> set[RowKey]
         and is_in_log(txn, part.position)
     )
     keys = [row_key for _, row_key in islice(txn.positions(part.position), REPAIR_POSITIONS_MAX)]
+    if any(is_lost(txn, *row_key) and txn.row(*row_key) is None for row_key in keys):
+        return None  # a lost row is newer than the part
     return set(keys) if is_comparable and len(keys) < REPAIR_POSITIONS_MAX else None
 
 

@@ -118,12 +118,15 @@ RECOUNT_DUE: Final = Recount(SYSTEM_NAMESPACE, b"", NO_TOTALS)
 class LostRange(NamedTuple):
     """The keys of a namespace from `start` on and below `end`, whose rows damage has taken [I12].
 
-    With `is_refilled`, the rows are back, but one of them is pending.
+    `state_hash` is what the lost rows of the namespace had added to its state hash. It is 0 if that
+    is unknown, or if a Purge may have removed them since. With `is_refilled`, the rows are back,
+    but one of them is pending.
     """
 
     namespace: NamespaceId
     start: bytes
     end: bytes
+    state_hash: int = 0
     is_refilled: bool = False
 
     @property

@@ -27,14 +27,20 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from kvp2p.core.data.entry import ChunkId, row_checksum_holds, row_chunks, row_version
+from kvp2p.core.data.entry import (
+    STATE_HASH_MASK,
+    ChunkId,
+    row_checksum_holds,
+    row_chunks,
+    row_version,
+)
 from kvp2p.core.errors import StoreBeyondRepair
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_ZERO, DiskId
 from kvp2p.core.limits import KEY_BYTES_MAX, LOST_RANGES_MAX
 from kvp2p.core.transaction.batches import RecountBatch
 from kvp2p.core.transaction.repair_rows import recount
 from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.core.transaction.store_port import RECOUNT_DUE, ChunkState, LostRange
+from kvp2p.core.transaction.store_port import NO_TOTALS, RECOUNT_DUE, ChunkState, LostRange
 from kvp2p.core.transaction.system_state import deleted_namespaces_with_rows, live_namespaces
 from kvp2p.store.checks.consistency import tail_before_gap
 from kvp2p.store.checks.damage_flag import damaged_transaction
@@ -198,12 +204,14 @@ def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap]) -> None:
     ranges = set(writer.lost_ranges)
     for namespace in live_namespaces(writer):
         # A gap can span namespaces. One that still matches its totals has lost nothing.
-        if namespace in before and before[namespace] == writer.totals(namespace):
+        totals = writer.totals(namespace) or NO_TOTALS
+        if before.get(namespace) == totals:
             continue
+        lost_hash = (before.get(namespace, totals).state_hash - totals.state_hash) & STATE_HASH_MASK
         for start, end in gaps:
             first, last = max(start, namespace), min(end, namespace + _AFTER_ALL[ID_BYTES:])
             if first < last:
-                ranges.add(LostRange(namespace, first[ID_BYTES:], last[ID_BYTES:]))
+                ranges.add(LostRange(namespace, first[ID_BYTES:], last[ID_BYTES:], lost_hash))
     if len(ranges) > LOST_RANGES_MAX:
         raise StoreBeyondRepair(f"rows in {len(ranges)} places; the limit is {LOST_RANGES_MAX}")
     writer.set_lost_ranges(tuple(sorted(ranges)))

@@ -6,6 +6,7 @@ what clients see. `damaged_file.py` also compares all rows before and after the 
 
 from __future__ import annotations
 
+from itertools import islice
 from random import Random
 from typing import Final
 
@@ -21,10 +22,14 @@ def flip_bits(nemesis: Nemesis, random: Random) -> None:
     store = victim.disk.store
     if nemesis.kept_down or store.file or not cluster.has_one_epoch():
         return
-    if not nemesis.may_lose_disk(victim):
+    # The only voter is no minority, and its peers may fall behind. It gets one flip at a time.
+    is_only_voter = any(
+        {voter.node for voter in ids} == {victim.node} for ids in cluster.voters_of(victim)
+    )
+    if not nemesis.may_lose_disk(victim) or (is_only_voter and store.is_damaged):
         return
     file = store.move_to_file(is_encrypted=random.random() < 0.3)
-    for flip in file.flip_some_bits(random):
+    for flip in islice(file.flip_some_bits(random), 1 if is_only_voter else None):
         victim.on_flipped(file, flip)
         nemesis.count_effect("flip_bits")
 

@@ -178,8 +178,8 @@ class Repair:
         ]
         has_lost_rows = self.shared.store.has_lost_rows
         if has_lost_rows:  # this node's hash is not compared
-            covered = [peer for peer, digest in self.shared.digests() if digest.is_covered]
-            sources = [peer for peer in covered if peer not in self.shared.removals]
+            peers = [peer for peer, digest in self.shared.digests() if digest.bootstrapped]
+            sources = [peer for peer in peers if peer not in self.shared.removals]
         wants_rows = sources and (is_outvoted or has_lost_rows)
         if self._needs_recount and not (wants_rows and self._after is not None):
             self._recount()

@@ -2,13 +2,24 @@
 
 import pytest
 
-from kvp2p.core.data.messages import ChunkPart, SnapshotRequest
+from kvp2p.core.data.messages import ChunkPart, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Condition, Delete, DeleteNamespace, Ending, Put
 from kvp2p.core.errors import RowsLost
 from kvp2p.core.machine.replication.repair import RepairState
 from kvp2p.core.transaction import row_runs
+from kvp2p.core.transaction.batches import RepairBatch
 from kvp2p.core.transaction.lost_ranges import require_not_lost
-from tests.core.harness import SETTINGS, SPACE, Node, all_rows, put, shown_value, value_at
+from tests.core.harness import (
+    SETTINGS,
+    SPACE,
+    Node,
+    all_rows,
+    answer,
+    apply,
+    put,
+    shown_value,
+    value_at,
+)
 from tests.core.lost_rows import lose_row
 from tests.core.machine.replication.test_repair import LARGE, REPAIR_MS, assert_repaired, filled
 
@@ -107,3 +118,36 @@ def test_key_stays_lost_until_its_new_large_value_has_arrived() -> None:
     a.cluster.heal()
     a.cluster.pass_ms(PATIENCE_MS)
     assert shown_value(b.store, b"plain") == LARGE[::-1]
+
+
+def pass_a_purge(node: Node) -> None:
+    node.cluster.mono_ns += 2 * SETTINGS.purge_after_ms * 1_000_000
+    node.cluster.pass_ms(2 * SETTINGS.purge_interval_ms)
+
+
+@pytest.mark.parametrize("is_deleted_meanwhile", [False, True])
+def test_peer_that_needs_a_snapshot_gives_back_a_lost_row(*, is_deleted_meanwhile: bool) -> None:
+    a, b = filled("ab")
+    a.cluster.crash(b)
+    a.commit(Delete(SPACE, b"key2"))
+    pass_a_purge(a)
+    lose(a, b"key3", knows_key=False)
+    a.cluster.pass_ms(REPAIR_MS)
+    a.commit(Delete(SPACE, b"key3" if is_deleted_meanwhile else b"key7"))
+    pass_a_purge(a)
+    a.cluster.restart(b)
+    a.cluster.pass_ms(PATIENCE_MS)
+    a.cluster.assert_equal()
+    assert not value_at(b.store, b"key2", SPACE)
+    assert bool(value_at(b.store, b"key3", SPACE)) != is_deleted_meanwhile
+
+
+def test_old_part_does_not_bring_back_a_lost_row_that_was_deleted_and_purged() -> None:
+    a, b = filled("ab")
+    (old_part,) = answer(a.store, SnapshotRequest(1, None))
+    assert isinstance(old_part, SnapshotPart)
+    a.cluster.lost = (SnapshotRequest,)
+    lose(b, b"key3", knows_key=False)
+    a.commit(Delete(SPACE, b"key3"))
+    pass_a_purge(a)
+    assert apply(b.store, RepairBatch(old_part, has_majority=False)).state.has_lost_rows
