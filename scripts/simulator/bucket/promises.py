@@ -38,6 +38,7 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
 from kvp2p.core.transaction.backlog import archive_of
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
 from scripts.simulator.archive.bucket import MemoryBucket
@@ -165,6 +166,10 @@ class BucketPromises:
             for one in namespaces
             for key, row in txn.rows(one.namespace)
             if not is_tombstone(row)
+        }
+        # A row that this store has lost is still one of the epoch.
+        rows |= {
+            at: row for at, row in epoch.rows.items() if is_lost(txn, *at) and not txn.row(*at)
         }
         is_copied = bucket_progress_of(txn, bucket).is_copied
         local = {one.namespace for one in namespaces if not (one.bucket_threshold or one.is_moving)}
