@@ -31,6 +31,7 @@ HABITS: Final = {
     "large_values": Habit({"chunked_share": 0.6}, lambda operation: operation.is_large),
     "renames": Habit({"rename_share": 0.03}, lambda operation: operation.kind == "rename"),
     "undelete": Habit({"hide_share": 0.04}, lambda operation: operation.kind == "undelete"),
+    "writes_by_title": Habit({"contend_ms": 100.0}, lambda operation: bool(operation.by_title)),
 }
 
 

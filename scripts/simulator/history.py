@@ -22,10 +22,14 @@ ABSENT_CONTENT = ""  # the content of a tombstone or an expired value
 NAMESPACES = "namespaces"  # in place of a namespace's id: the list of all namespaces
 PAUSE_MS_MAX = 6_000  # writes go on within this time [C20]
 NOTICE_MS_MAX = 3_000  # `status` knows a problem that has lasted for this time [C21]
+# The metadata of an increment begins with this. Its client cannot know the value that it stores.
+INCREMENT_MARK = b'{"increment":'
 
 
 def content_of(value: bytes, metadata: bytes | None) -> str:
     """Return 24 hex digits that identify a value with its metadata."""
+    if metadata is not None and metadata.startswith(INCREMENT_MARK):
+        value = b""  # `counters.py` checks the sums
     marked = b"\x00" if metadata is None else b"\x01" + len(metadata).to_bytes(4, "big") + metadata
     return blake2b(marked + value, digest_size=12).hexdigest()
 

@@ -25,7 +25,9 @@ from scripts.simulator.commit_ledger import CommitLedger
 from scripts.simulator.host import Host
 
 COMPARED: Final = "earlier states compared"
-_BATCHES_BETWEEN: Final = 101  # a prime, so that the turn goes round the nodes
+_BATCHES_BETWEEN: Final = (
+    101  # at least; a longer log takes more time, so it is compared less often
+)
 
 
 class PastStates:
@@ -36,6 +38,7 @@ class PastStates:
         self._ledger = ledger
         self._written: dict[Version, KeyedRow] = {}
         self._batches = 0
+        self._due_at = _BATCHES_BETWEEN
 
     def on_applied(self, host: Host, batch: Batch, *, is_damaged: bool) -> Iterator[str]:
         """Look at the store of a host that has applied a batch. Yield the violations."""
@@ -44,8 +47,9 @@ class PastStates:
                 self._written.setdefault(with_stamp(entry.position, stamp), entry.rows[index])
         self._batches += 1
         # After an inexact fork, the state of the cluster does not follow from any log.
-        if self._batches % _BATCHES_BETWEEN or is_damaged or not self._ledger.is_exact:
+        if self._batches < self._due_at or is_damaged or not self._ledger.is_exact:
             return
+        self._due_at = self._batches + max(_BATCHES_BETWEEN, len(self._written))
         with suppress(StoreCorrupt), host.disk.store.read_as_node() as txn:
             if not self._ledger.may_branch(txn.epoch.id):
                 yield from self._compare(txn)

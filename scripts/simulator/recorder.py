@@ -123,7 +123,7 @@ class Recorder:
 
     def __init__(self, schedule: Schedule, hidden_s: int = 0) -> None:
         self.history: list[Record] = []
-        self._hidden_s = hidden_s
+        self.hidden_s = hidden_s
         self.acked = 0  # number of acknowledged writes
         self.leader_clocks = LeaderClocks()
         self.watch_resets = WatchResets()
@@ -157,7 +157,7 @@ class Recorder:
         deadline_ms: int,
     ) -> None:
         """Record that a client sends a write."""
-        requested = tuple(to_requested(one, self._hidden_s) for one in operations)
+        requested = tuple(to_requested(one, self.hidden_s) for one in operations)
         now_ns = self._schedule.now_ns
         self.history.append(Invoked(now_ns, write, session, host.name, requested, deadline_ms))
 
@@ -266,7 +266,7 @@ class Recorder:
     def _on_judged(self, host: Host, event: Judged) -> None:
         group, (outcomes, entries) = event.group, event.judgement
         accepted = [
-            (version, to_requested(operation, self._hidden_s, group.wall_ms))
+            (version, to_requested(operation, self.hidden_s, group.wall_ms))
             for write, outcome in zip(group.writes, outcomes, strict=True)
             if write and outcome.ending is Ending.ACKED and outcome.version is not None
             if outcome.created or not isinstance(write[0], CreateNamespace)

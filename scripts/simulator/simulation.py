@@ -22,6 +22,7 @@ from scripts.simulator.administrator import Administrator
 from scripts.simulator.all_features import FEATURES
 from scripts.simulator.checkers import Figures, Violation, check, figures
 from scripts.simulator.checkers.watch_streams import count_watching
+from scripts.simulator.checkers.write_outcomes import check_no_alarm
 from scripts.simulator.client_habits import count_habits
 from scripts.simulator.cluster import Cluster, NotReached
 from scripts.simulator.faults.all_faults import FAULTS, SCENARIOS
@@ -240,7 +241,7 @@ class Simulation:
         cluster.reach("all have one log", CONVERGE_S_MAX, self._are_equal)
         self._reunited_ns = cluster.schedule.now_ns
         cluster.reach("every write of a feature ends", CONVERGE_S_MAX, self._are_features_idle)
-        if not self._has_failed():  # a run that has failed need not wait for this
+        if not any(check_no_alarm(cluster.history)):  # a run that has failed need not wait
             self._finish_features_and_purge()
         # This wait may time out. The checkers then find the problem in the stores.
         cluster.wait("all values have all chunks", ALL_CHUNKS_S_MAX, cluster.has_all_chunks)

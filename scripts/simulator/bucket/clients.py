@@ -55,7 +55,7 @@ class BucketClients:
         self.is_stopped = False
         self._keepers, self._random = keepers, random
         # No fault of the bucket may fail a local write.
-        self._expects_acks = len(keepers) == 1 and stage.drawn.isdisjoint(FAULTS)
+        self._expects_acks = len(keepers) == 1 and stage.drawn.isdisjoint((*FAULTS, "quotas"))
         self._cluster, self._promises = keepers[0].cluster, keepers[0].promises
         self._after = self._cluster.schedule.after
         self._numbers = count()

@@ -24,6 +24,7 @@ from scripts.simulator.planted_bugs import (
     election_bugs,
     expiry_bugs,
     forwarding_bugs,
+    judge_bugs,
     purge_bugs,
     reader_bugs,
     repair_bugs,
@@ -64,6 +65,8 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "write reported visible too early": forwarding_bugs.VisibleTooEarly,
     "relay refuses a write that it has sent": forwarding_bugs.RelayRefusesSentWrite,
     "relay pushes nothing": forwarding_bugs.RelayPushesNothing,
+    "increment forgets its counter": judge_bugs.CounterForgotten,
+    "quota checked against an old usage": judge_bugs.UsageOfLastSecond,
     # large values
     "chunk freed while referenced": chunk_bugs.ChunkFreed,
     "chunk counted twice": chunk_bugs.ChunkCountedTwice,

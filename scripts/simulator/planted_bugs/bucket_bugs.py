@@ -39,7 +39,7 @@ class _View:
         return getattr(self._txn, name)
 
 
-def _changed(txn: ReadTransaction, **changes: object) -> ReadTransaction:
+def changed_view(txn: ReadTransaction, **changes: object) -> ReadTransaction:
     return cast("ReadTransaction", _View(txn, changes))
 
 
@@ -54,7 +54,7 @@ class CutoffIgnored(Host):
             value = system_rows.encode_value(structs.replace(bucket, cutoff_ms=0))
             return encode_plain_row(value, row_version(found))
 
-        return super().judge(_changed(txn, row=row), group)
+        return super().judge(changed_view(txn, row=row), group)
 
 
 class HistoryForgotten(KeeperHost):
@@ -99,7 +99,7 @@ class HiddenNamespacesSkipped(KeeperHost):
                 if not system_rows.hides_namespace(own):
                     yield one
 
-        return _changed(txn, all_rows=all_rows)
+        return changed_view(txn, all_rows=all_rows)
 
 
 class StaleStoreScanned(KeeperHost):
@@ -109,7 +109,9 @@ class StaleStoreScanned(KeeperHost):
 
     def view(self, txn: ReadTransaction) -> ReadTransaction:
         rows = self._rows = self._rows or list(txn.all_rows())
-        return _changed(txn, all_rows=lambda at: (one for one in rows if not at or one[:2] > at))
+        return changed_view(
+            txn, all_rows=lambda at: (one for one in rows if not at or one[:2] > at)
+        )
 
 
 class InheritedObjectRemoved(KeeperHost):

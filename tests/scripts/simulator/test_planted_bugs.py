@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 from kvp2p.core.transaction.batches import Batch
-from scripts.programs.simulate.grading import GRADE_SEEDS, find, finders_of
+from scripts.programs.simulate.grading import finders_of
 from scripts.simulator import simulation as simulation_module
 from scripts.simulator.checkers import CHECKERS
-from scripts.simulator.faults.nemesis import FaultPlan
 from scripts.simulator.host import Host
+from scripts.simulator.network_links import NetworkProfile
 from scripts.simulator.planted_bugs import (
     PLANTED_ARCHIVE_BUGS,
     PLANTED_BACKUP_BUGS,
@@ -22,59 +22,105 @@ from scripts.simulator.planted_bugs import (
     PLANTED_BUGS,
     PLANTED_EDGE_BUGS,
 )
-from scripts.simulator.run_plan import draw_plan
-from scripts.simulator.seeds import Seeds
+from scripts.simulator.run_plan import RunPlan
 from scripts.simulator.simulation import Simulation
 from tests.scripts.simulator import bug_scenarios as scenarios
+from tests.scripts.simulator.bug_runs import needs, with_clients
 from tests.scripts.simulator.edge_runs import BUG_RUNS, short_run
 
 DESIGN = Path(simulation_module.__file__).parent / "planted_bugs/DESIGN.md"
 ALONE, AMONG_OTHERS = True, False
-# For each bug: the seed of a short run, the checker that must find the bug, and whether no other
-# checker does. After a change of the simulator, a seed may miss its bug. Then the test tries other
-# seeds.
-SEEDS: dict[str, tuple[int, str, bool]] = {
-    "entry shown before its commit": (195, "check_no_alarm", ALONE),
-    "conditions ignore the tail": (1, "check_serializability", AMONG_OTHERS),
-    "linearizable read without the leader": (195, "check_serializability", ALONE),
-    "two votes in one term": (44, "check_no_alarm", AMONG_OTHERS),
-    "restored disk votes twice": (77, "check_no_acknowledged_write_lost", AMONG_OTHERS),
-    "log gap ignored": (167, "check_convergence", AMONG_OTHERS),
-    "acknowledge before persist": (323, "check_sessions_go_forward", AMONG_OTHERS),
-    "position stored before its rows": (323, "check_outcomes_are_honest", AMONG_OTHERS),
-    "unbounded queue to a slow peer": (11, "check_bounds_hold", ALONE),
-    "write applied in part": (327, "check_nothing_invented", AMONG_OTHERS),
-    "condition checked against a cache": (327, "check_serializability", AMONG_OTHERS),
-    "reply with a version too low": (167, "check_serializability", AMONG_OTHERS),
-    "forwarded write retried as new": (167, "check_writes_are_applied_once", AMONG_OTHERS),
-    "write reported visible too early": (167, "check_outcomes_are_honest", AMONG_OTHERS),
-    "relay refuses a write that it has sent": (86, "check_writes_are_applied_once", AMONG_OTHERS),
-    "relay pushes nothing": (86, "check_no_alarm", AMONG_OTHERS),
-    "chunk freed while referenced": (323, "check_chunk_counts", AMONG_OTHERS),
-    "chunk counted twice": (327, "check_chunk_counts", ALONE),
-    "value shown before its chunks arrive": (196, "check_nothing_invented", AMONG_OTHERS),
-    "wait ends before the chunks arrive": (196, "check_waiting_readers_see_all", AMONG_OTHERS),
-    "ended upload keeps its chunks": (327, "check_chunk_counts", ALONE),
-    "waiting reader never woken": (167, "check_no_alarm", ALONE),
-    "waiting reader gets an old view": (167, "check_waiting_readers_see_all", ALONE),
-    "one gateway shows the previous value": (327, "check_sessions_go_forward", AMONG_OTHERS),
-    "one gateway shows a deleted value": (327, "check_no_resurrection", ALONE),
-    "cursor skips a key after a delete": (167, "check_listings_are_complete", ALONE),
-    "cursor repeats its key": (167, "check_listings_are_in_order", ALONE),
-    "watch ignores the log start": (54, "check_watchers_miss_no_write", AMONG_OTHERS),
-    "watch ignores the history": (196, "check_skips_have_a_reason", ALONE),
-    "watch ignores expiries": (124, "check_watchers_end_with_the_stored_keys", ALONE),
-    "watch reports expiries early": (190, "check_watched_expiries_are_on_time", ALONE),
-    "watch repeats its events": (327, "check_watched_versions_rise", AMONG_OTHERS),
-    "watch splits an atomic write": (327, "check_atomic_writes_are_one_group", ALONE),
-    "watch always resets": (327, "check_run_exercised_enough", ALONE),
-    "entry cut inside an atomic write": (167, "check_no_alarm", ALONE),
-    "expiry by the node's own clock": (371, "check_leader_clock_estimates", ALONE),
-    "expiry five seconds late": (340, "check_leader_clock_estimates", ALONE),
-    "expiry ignored by a gateway": (190, "check_nothing_is_shown_after_its_expiry", ALONE),
-    "value purged before it expires": (2, "check_no_acknowledged_write_lost", ALONE),
-    "tombstones never purged": (327, "check_garbage_is_collected", ALONE),
-    "snapshot removes nothing": (54, "check_convergence", AMONG_OTHERS),
+TRIES = 20
+CALM = needs("conditions", "atomic_writes")
+VOTING = needs("conditions", nodes=3, voters=3)
+CRASHES = needs("crash_leader", "atomic_writes", nodes=1, sync_ms=60.0)
+LARGE = needs("large_values")
+EXPIRY = needs("expiry", nodes=1)
+# For each bug: what it needs, the checker that must find it, and whether no other checker does.
+SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
+    "entry shown before its commit": (VOTING, "check_no_alarm", ALONE),
+    "conditions ignore the tail": (VOTING, "check_serializability", AMONG_OTHERS),
+    "linearizable read without the leader": (needs("slow"), "check_serializability", ALONE),
+    "two votes in one term": (needs("votes_are_split"), "check_no_alarm", AMONG_OTHERS),
+    "restored disk votes twice": (
+        needs("voter_forgets_its_acks"),
+        "check_no_acknowledged_write_lost",
+        AMONG_OTHERS,
+    ),
+    "log gap ignored": (needs("drop"), "check_convergence", AMONG_OTHERS),
+    "acknowledge before persist": (CRASHES, "check_sessions_go_forward", AMONG_OTHERS),
+    "position stored before its rows": (
+        needs("crash_replica", sync_ms=60.0),
+        "check_no_alarm",
+        AMONG_OTHERS,
+    ),
+    "unbounded queue to a slow peer": (
+        needs("slow", "cut", network=NetworkProfile(queue_messages_max=4)),
+        "check_bounds_hold",
+        ALONE,
+    ),
+    "write applied in part": (CALM, "check_nothing_invented", AMONG_OTHERS),
+    "condition checked against a cache": (CALM, "check_serializability", AMONG_OTHERS),
+    "reply with a version too low": (CALM, "check_serializability", AMONG_OTHERS),
+    "forwarded write retried as new": (
+        needs("reset"),
+        "check_writes_are_applied_once",
+        AMONG_OTHERS,
+    ),
+    "write reported visible too early": (needs("drop"), "check_outcomes_are_honest", AMONG_OTHERS),
+    "relay refuses a write that it has sent": (
+        needs("members_behind_relays"),
+        "check_writes_are_applied_once",
+        AMONG_OTHERS,
+    ),
+    "relay pushes nothing": (needs("members_behind_relays"), "check_no_alarm", AMONG_OTHERS),
+    "increment forgets its counter": (needs("counters"), "check_no_alarm", ALONE),
+    "quota checked against an old usage": (
+        needs("quotas", "atomic_writes"),
+        "check_no_alarm",
+        ALONE,
+    ),
+    "chunk freed while referenced": (LARGE, "check_chunk_counts", AMONG_OTHERS),
+    "chunk counted twice": (LARGE, "check_chunk_counts", ALONE),
+    "value shown before its chunks arrive": (LARGE, "check_nothing_invented", AMONG_OTHERS),
+    "wait ends before the chunks arrive": (LARGE, "check_waiting_readers_see_all", AMONG_OTHERS),
+    "ended upload keeps its chunks": (LARGE, "check_chunk_counts", ALONE),
+    "waiting reader never woken": (CALM, "check_no_alarm", ALONE),
+    "waiting reader gets an old view": (CALM, "check_waiting_readers_see_all", ALONE),
+    "one gateway shows the previous value": (
+        with_clients(needs(nodes=1), sessions=1, think_ms=20.0),
+        "check_sessions_go_forward",
+        AMONG_OTHERS,
+    ),
+    "one gateway shows a deleted value": (needs(nodes=1), "check_no_resurrection", ALONE),
+    "cursor skips a key after a delete": (CALM, "check_listings_are_complete", ALONE),
+    "cursor repeats its key": (CALM, "check_listings_are_in_order", ALONE),
+    "watch ignores the log start": (
+        needs("return_after_purge"),
+        "check_watchers_miss_no_write",
+        AMONG_OTHERS,
+    ),
+    "watch ignores the history": (CALM, "check_skips_have_a_reason", ALONE),
+    "watch ignores expiries": (EXPIRY, "check_watchers_end_with_the_stored_keys", ALONE),
+    "watch reports expiries early": (EXPIRY, "check_watched_expiries_are_on_time", ALONE),
+    "watch repeats its events": (CALM, "check_watched_versions_rise", AMONG_OTHERS),
+    "watch splits an atomic write": (CALM, "check_atomic_writes_are_one_group", ALONE),
+    "watch always resets": (needs(nodes=1), "check_run_exercised_enough", ALONE),
+    "entry cut inside an atomic write": (CALM, "check_no_alarm", ALONE),
+    "expiry by the node's own clock": (
+        with_clients(needs(drifts_ppm=(0, -20_000)), expiry_share=0.01),
+        "check_leader_clock_estimates",
+        ALONE,
+    ),
+    "expiry five seconds late": (CALM, "check_leader_clock_estimates", ALONE),
+    "expiry ignored by a gateway": (EXPIRY, "check_nothing_is_shown_after_its_expiry", ALONE),
+    "value purged before it expires": (
+        with_clients(EXPIRY, keys=60, expires_in_s_max=150),
+        "check_no_acknowledged_write_lost",
+        ALONE,
+    ),
+    "tombstones never purged": (CALM, "check_garbage_is_collected", ALONE),
+    "snapshot removes nothing": (needs("return_after_purge"), "check_no_alarm", AMONG_OTHERS),
 }
 # The same for bugs that few seeds find.
 SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
@@ -184,22 +230,19 @@ def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
 @pytest.mark.parametrize("name", SEEDS)
 @pytest.mark.long
 def test_planted_bug_is_found(name: str, record_property: Callable[[str, object], None]) -> None:
-    seed, checker, is_alone = SEEDS[name]
-    seeds = iter((seed, *range(GRADE_SEEDS)))
-    found = find(name, seeds)
-    while found.seeds and not is_found(found.finders, checker, is_alone=is_alone):
-        found = find(name, seeds)
-    assert found.seeds, f"no seed finds the bug {name!r} by {checker}"
-    record_property(
-        "planted bug", f"{name}: found by seed {found.seed}, by {', '.join(found.finders)}"
-    )
+    plan, checker, is_alone = SEEDS[name]
+    for seed in range(TRIES):
+        finders = finders_of(Simulation(seed, plan=plan, host_type=PLANTED_BUGS[name]).run())
+        if is_found(finders, checker, is_alone=is_alone):
+            record_property("planted bug", f"{name}: found by seed {seed}, by {', '.join(finders)}")
+            assert is_good_without_a_bug(seed, plan)
+            return
+    pytest.fail(f"none of {TRIES} seeds finds the bug {name!r} by {checker}")
 
 
-@pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.parametrize("seed", sorted({seed for seed, _, _ in SEEDS.values()}))
-def test_seed_shows_no_violation_without_its_bugs(seed: int) -> None:
-    assert Simulation(seed).run().violations == ()
+@cache
+def is_good_without_a_bug(seed: int, plan: RunPlan) -> bool:
+    return Simulation(seed, plan=plan).run().is_good
 
 
 @pytest.mark.slow
@@ -232,7 +275,7 @@ def test_only_the_coverage_check_finds_a_fault_without_effect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(simulation_module, "SAFETY_S_MAX", 20.0)
-    plan = replace(draw_plan(Seeds(2)), faults=(FaultPlan("disk_full", 3.0),), safety_s=10.0)
+    plan = needs("disk_full", nodes=1)
     assert finders_of(Simulation(2, plan=plan, host_type=NeverFull).run()) == (
         "check_run_exercised_enough",
     )

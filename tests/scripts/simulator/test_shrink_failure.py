@@ -1,6 +1,7 @@
 """What `scripts/simulate --shrink` prints, and how its command runs the small part again."""
 
 import re
+from itertools import islice
 
 import pytest
 
@@ -16,9 +17,9 @@ from scripts.programs.simulate.shrink_failure import (
 from scripts.simulator.history import Alarm
 from scripts.simulator.shrinking import failed_claim
 from scripts.simulator.simulation import Part
+from tests.scripts.simulator.bug_runs import short_seeds
 
 BUG = "write reported visible too early"
-SEED = 9  # with this seed, the first half second already shows the bug
 
 
 def test_part_of_a_run_can_be_written_and_read() -> None:
@@ -55,14 +56,17 @@ def test_routine_events_are_left_out() -> None:
 def test_shrunk_run_fits_on_a_screen_and_fails_again(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    shrink(run_seed(SEED, BUG, part=read_part("0.5")), BUG)
+    reports = (run_seed(seed, BUG, part=read_part("0.5")) for seed in islice(short_seeds(3), 30))
+    report = next(report for report in reports if failed_claim(report) == "I3")
+    seed = report.seed
+    shrink(report, BUG)
     output = capsys.readouterr().out
-    assert output.startswith(f"seed {SEED} violates I3 (commit ")
+    assert output.startswith(f"seed {seed} violates I3 (commit ")
     assert "the run itself asks n" in output
     assert len(output.splitlines()) <= 2 * LINES_SHOWN_MAX + 6
     command = re.fullmatch(
-        rf"reproduce: scripts/simulate --seed {SEED} --planted '{BUG}' --part (\S+) --trace",
+        rf"reproduce: scripts/simulate --seed {seed} --planted '{BUG}' --part (\S+) --trace",
         output.splitlines()[-1],
     )
     assert command is not None
-    assert failed_claim(run_seed(SEED, BUG, part=read_part(command[1]))) == "I3"
+    assert failed_claim(run_seed(seed, BUG, part=read_part(command[1]))) == "I3"

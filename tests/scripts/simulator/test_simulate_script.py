@@ -11,12 +11,17 @@ import pytest
 from scripts.programs import ROOT
 from scripts.programs.simulate import run_weeks
 from scripts.programs.simulate.main import main
+from scripts.simulator.all_features import FEATURES
 from scripts.simulator.checkers import Violation, check
 from scripts.simulator.history import from_line
 from scripts.simulator.long_simulation import LongReport
+from scripts.simulator.run_plan import draw_plan
+from scripts.simulator.seeds import Seeds
+from tests.scripts.simulator.bug_runs import short_seeds
 
 pytestmark = pytest.mark.slow
-BUG = "write reported visible too early"
+BUG = "watch repeats its events"  # every run shows it
+SEED = next(short_seeds(nodes=1))
 
 
 class Program:
@@ -45,21 +50,21 @@ def simulate(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 
 def test_good_seed_ends_with_totals_and_status_0(simulate: Program, tmp_path: Path) -> None:
     file = tmp_path / "history"
-    status, output = simulate("--seeds", "2..2", "--history", str(file))
+    status, output = simulate("--seeds", f"{SEED}..{SEED}", "--history", str(file))
     assert status == 0, output
-    assert "1 (2 to 2), 0 with violations" in output
+    assert f"1 ({SEED} to {SEED}), 0 with violations" in output
     assert "cluster-hours" in output
     assert check([from_line(line) for line in file.read_text().splitlines()]) == []
 
 
 @pytest.mark.long
 def test_violation_ends_with_its_seed_its_claim_and_status_1(simulate: Program) -> None:
-    status, output = simulate("--seed", "0", "--planted", BUG)
+    status, output = simulate("--seed", str(SEED), "--planted", BUG)
     assert status == 1, output
-    assert "seed 0 violates " in output
+    assert f"seed {SEED} violates " in output
     assert "(commit " in output
     assert "the last events:" in output
-    assert f"reproduce: scripts/simulate --seed 0 --planted '{BUG}' --trace" in output
+    assert f"reproduce: scripts/simulate --seed {SEED} --planted '{BUG}' --trace" in output
 
 
 @pytest.mark.long
@@ -80,24 +85,29 @@ def test_trace_has_a_line_for_every_event_and_ends_in_silence_without_a_reader()
 
 @pytest.mark.long
 def test_minutes_begin_with_the_first_seed(simulate: Program) -> None:
-    assert "(2 to 2)" in simulate("--minutes", "0.001", "--first", "2", "--jobs", "1")[1]
+    assert (
+        f"({SEED} to {SEED})"
+        in simulate("--minutes", "0.001", "--first", str(SEED), "--jobs", "1")[1]
+    )
 
 
 @pytest.mark.long
 def test_processes_share_seeds_and_report_them_in_order(simulate: Program) -> None:
-    status, output = simulate("--seeds", "0..2", "--jobs", "2", "--planted", BUG)
+    status, output = simulate("--seeds", f"{SEED}..{SEED + 1}", "--jobs", "2", "--planted", BUG)
     assert status == 1, output
-    failed = [line.split()[1] for line in output.splitlines() if " violates " in line]
+    failed = [int(line.split()[1]) for line in output.splitlines() if " violates " in line]
     assert failed
     assert failed == sorted(failed)
-    assert "3 (0 to 2)" in output
+    assert f"2 ({SEED} to {SEED + 1})" in output
+    assert " never met" in output
 
 
 @pytest.mark.long
 def test_seed_gives_the_same_run_with_different_hash_seeds(simulate: Program) -> None:
-    status, output = simulate("--seed", "3", "--twice")
+    seed = next(seed for seed in range(10_000) if draw_plan(Seeds(seed)).names.issuperset(FEATURES))
+    status, output = simulate("--seed", str(seed), "--twice")
     assert status == 0, output
-    assert "seed 3: the same twice, " in output
+    assert f"seed {seed}: the same twice, " in output
     assert output.endswith("0 differ\n")
 
 
