@@ -83,8 +83,11 @@ def _is_majority(nodes: AbstractSet[str], voters: Sequence[str]) -> bool:
 
 
 def _has_new_fault(before: Health, health: Health) -> bool:
-    """Return whether a fault has struck a voter, or a link between two voters."""
-    voters = set[str]().union(*before.voters, *health.voters)
+    """Return whether a fault has struck a voter, or a link between two voters.
+
+    A voter that was far behind has not helped with the writes, so its faults excuse nothing.
+    """
+    voters = set[str]().union(*before.voters, *health.voters) - set(before.far_behind)
     nodes = ({*health.down} - {*before.down}) | ({*health.troubled} - {*before.troubled})
     links = {*health.cut_links} - {*before.cut_links}
     links |= {*health.poor_links} - {*before.poor_links}

@@ -426,3 +426,19 @@ async def test_node_that_lags_cannot_write_with_a_revoked_token(cluster: Cluster
             nursery.start_soon(assert_refused, "PUT", "/v1/revoked/k")
             nursery.start_soon(assert_refused, "POST", tokens)
             nursery.start_soon(assert_not_listed)
+
+
+async def test_writes_go_on_while_future_voters_fetch_a_large_value(cluster: Cluster) -> None:
+    async with clients(cluster, "growing") as nodes:
+        await in_thread(cluster.choose_voters, "n1")
+        for name in ("n2", "n3"):
+            await in_thread(cluster.set_link, "n1", name, rate_kbps=4_000)
+        await until_acked(nodes["n1"], "growing", "large", os.urandom(24 * MIB))
+        await in_thread(cluster.kvp2p, "leader", "voters", "3")
+        await until(lambda: len({cluster.status_of(name)["position"] for name in nodes}) == 1)
+        for _ in range(2):
+            await trio.sleep(2.5)  # digests now show the leader's position; no change must follow
+            assert isinstance(await nodes["n1"].put("growing", "small", b""), Acked)
+            voters = cluster.status_of("n1")["voters"]
+            assert len(voters) == 1 or not cluster.status_of("n2")["pending_values"]
+        await mend(cluster)
