@@ -63,6 +63,7 @@ from kvp2p.core.limits import (
     WRITE_CHUNK_PULLS_MAX,
     WRITE_QUEUE_MAX,
 )
+from kvp2p.core.machine.replication.leader_appends import OVERDUE_HEARTBEATS
 from kvp2p.core.machine.shared_state import Timer
 
 _CHUNKS_KEPT_MAX: Final = (
@@ -104,6 +105,7 @@ LIMITS: Final[dict[str, int]] = {
     "Follower._early": _TAIL_MAX,
     "Election._votes": PEERS_MAX + 1,
     "Replication.progress": ROSTER_ROWS_MAX,
+    "Replication.recent_lasts": OVERDUE_HEARTBEATS,
     "Replication._sent_early": TAIL_ENTRIES_MAX,
     "Replication._unpushed": _TAIL_MAX,
     "WriteQueue._queue": WRITE_QUEUE_MAX,

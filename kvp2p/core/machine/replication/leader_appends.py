@@ -39,7 +39,7 @@ from kvp2p.core.machine.shared_state import MS, SharedState, Timer
 
 _STREAM_MS: Final = 50  # commits that are closer than this are a stream; guess
 _COMMIT_NOTICE_MS: Final = 10  # the commits of a stream are announced this often; guess
-_OVERDUE_HEARTBEATS: Final = 6  # about one election timeout
+OVERDUE_HEARTBEATS: Final = 6  # about one election timeout
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ class Replication:
         # Entries that non-voters get once this node has applied them.
         self._unpushed = deque(log.tail.entries)
         # the end of the log at each of the last heartbeats
-        self.recent_lasts = deque([shared.position], maxlen=_OVERDUE_HEARTBEATS)
+        self.recent_lasts = deque([shared.position], maxlen=OVERDUE_HEARTBEATS)
 
     @property
     def is_healthy(self) -> bool:
