@@ -10,7 +10,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -44,9 +44,11 @@ def encrypt_with_a_new_key(store: LmdbStore) -> None:
 
 
 class DamagedFile:
-    """A real store with the same tables as `intact`."""
+    """A real store with the same tables as `intact`. `alarm` gets each wrong answer."""
 
-    def __init__(self, intact: StoreReadTransaction, *, is_encrypted: bool) -> None:
+    def __init__(
+        self, intact: StoreReadTransaction, alarm: Callable[[str], None], *, is_encrypted: bool
+    ) -> None:
         directory = Path(
             tempfile.mkdtemp(prefix="kvp2p-", dir=_MEMORY if _MEMORY.is_dir() else None)
         )
@@ -54,7 +56,7 @@ class DamagedFile:
             directory / "store", intact.identity, bootstrapped=True, map_bytes=_MAP_BYTES
         )
         self.remove = weakref.finalize(self, _remove, self.store)
-        self._is_scrubbed = False
+        self._alarm, self._is_scrubbed = alarm, False
         if is_encrypted:
             encrypt_with_a_new_key(self.store)
         with self.store.environment.handle.begin(write=True) as transaction:
@@ -107,10 +109,9 @@ class DamagedFile:
         with self.store.read() as txn:
             for namespace, key, row in intact.all_rows():
                 with suppress(StoreCorrupt):
-                    is_right = txn.row(namespace, key) == row or is_namespace_deleted(
-                        intact, namespace
-                    )
-                    assert is_right, f"damage has changed or hidden the row of {key[:24]!r} [I12]"
+                    found = txn.row(namespace, key)
+                    if found != row and not is_namespace_deleted(intact, namespace):
+                        self._alarm(f"reads the damaged row of {key[:24]!r} without an error")
 
 
 def _remove(store: LmdbStore) -> None:

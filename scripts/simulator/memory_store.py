@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
 from kvp2p.core.errors import LocalProtocolError
@@ -259,10 +259,11 @@ class MemoryStore:
                     tables[name].apply(changed)
             self._tables = tables
 
-    def move_to_file(self, *, is_encrypted: bool) -> DamagedFile:
+    def move_to_file(self, alarm: Callable[[str], None], *, is_encrypted: bool) -> DamagedFile:
         """Let the node work on a real file, in which bits can flip."""
         with self.read() as txn:
-            self.file, self.has_had_damage = DamagedFile(txn, is_encrypted=is_encrypted), True
+            self.file = DamagedFile(txn, alarm, is_encrypted=is_encrypted)
+        self.has_had_damage = True
         self.file.store.history_bytes_max = self.history_bytes_max
         self.file.store.backlog_bytes_max = self.backlog_bytes_max
         return self.file

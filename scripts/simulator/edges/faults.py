@@ -29,6 +29,7 @@ from kvp2p.core.edges.connection import NEVER
 from kvp2p.core.edges.events import MemberClock, PublisherEffect, PublisherEvent
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
+from scripts.simulator.commit_ledger import Problem
 from scripts.simulator.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
 from scripts.simulator.edges.inspector import Inspector
 from scripts.simulator.edges.lies import LIES, Liar, Loot
@@ -249,7 +250,10 @@ def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     store, random, schedule = edge.store, nemesis.random, nemesis.cluster.schedule
     if store.file is not None:
         return
-    file = store.move_to_file(is_encrypted=random.random() < 0.3)
+    file = store.move_to_file(
+        lambda text: nemesis.inspector.alarm(edge.name, [Problem("I12", text)]),
+        is_encrypted=random.random() < 0.3,
+    )
     for flip in file.flip_some_bits(random):
         edge.note(f"flipped: {flip}")
 

@@ -6,6 +6,7 @@ what clients see. `damaged_file.py` also compares all rows before and after the 
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from random import Random
 from typing import Final
@@ -28,7 +29,8 @@ def flip_bits(nemesis: Nemesis, random: Random) -> None:
     )
     if not nemesis.may_lose_disk(victim) or (is_only_voter and store.is_damaged):
         return
-    file = store.move_to_file(is_encrypted=random.random() < 0.3)
+    alarm = partial(cluster.recorder.alarm, victim, "I12")
+    file = store.move_to_file(alarm, is_encrypted=random.random() < 0.3)
     for flip in islice(file.flip_some_bits(random), 1 if is_only_voter else None):
         victim.on_flipped(file, flip)
         nemesis.count_effect("flip_bits")

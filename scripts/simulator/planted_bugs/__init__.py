@@ -19,6 +19,7 @@ from scripts.simulator.planted_bugs import (
     chunk_bugs,
     commit_bugs,
     condition_bugs,
+    damage_bugs,
     disk_bugs,
     edge_bugs,
     election_bugs,
@@ -101,6 +102,8 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "snapshot leaves the log start behind": host_with_rules(purge_bugs.LogStartLeftBySnapshot()),
     "snapshot ends at its last position": host_with_rules(purge_bugs.SnapshotEndsAtLastPosition()),
     # repair
+    "version without a checksum": damage_bugs.VersionIsNotChecked,
+    "value checked only by a scrub": damage_bugs.OnlyScrubChecksValues,
     "repair keeps a greater version": host_with_rules(repair_bugs.RepairJoins()),
     "repair from a peer without a majority": repair_bugs.OnePeerIsAMajority,
 }

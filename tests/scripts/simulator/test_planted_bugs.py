@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from kvp2p.core.transaction.batches import Batch
 from scripts.programs.simulate.grading import finders_of
 from scripts.simulator import simulation as simulation_module
 from scripts.simulator.checkers import CHECKERS
+from scripts.simulator.faults.nemesis import FaultPlan
 from scripts.simulator.host import Host
 from scripts.simulator.network_links import NetworkProfile
 from scripts.simulator.planted_bugs import (
@@ -36,6 +38,7 @@ VOTING = needs("conditions", nodes=3, voters=3)
 CRASHES = needs("crash_leader", "atomic_writes", nodes=1, sync_ms=60.0)
 LARGE = needs("large_values")
 EXPIRY = needs("expiry", nodes=1)
+FLIPS = replace(VOTING, faults=(FaultPlan("flip_bits", 0.3),))
 # For each bug: what it needs, the checker that must find it, and whether no other checker does.
 SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     "entry shown before its commit": (VOTING, "check_no_alarm", ALONE),
@@ -121,6 +124,8 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     ),
     "tombstones never purged": (CALM, "check_garbage_is_collected", ALONE),
     "snapshot removes nothing": (needs("return_after_purge"), "check_no_alarm", AMONG_OTHERS),
+    "version without a checksum": (FLIPS, "check_no_alarm", AMONG_OTHERS),
+    "value checked only by a scrub": (FLIPS, "check_no_alarm", AMONG_OTHERS),
 }
 # The same for bugs that few seeds find.
 SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
