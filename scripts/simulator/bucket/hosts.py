@@ -115,8 +115,9 @@ class KeeperHost:
         is_busy = False
         if host.is_alive and not host.is_paused and not is_down:
             self.machine = self.machine or self.new_machine()
-            self._handle(self.machine, KeeperTick())
-            is_busy = self.machine is not None and self.machine.is_busy
+            machine = self.machine  # damage may end it
+            self._handle(machine, KeeperTick())
+            is_busy = machine.is_busy
         idle_s = TICK_SECONDS if host is self.cluster.recorder.last_leader else IDLE_TICK_S
         self._after((10 * BUSY_SECONDS if is_busy else idle_s) * SECOND, self._tick)
 
