@@ -56,8 +56,6 @@ WRITTEN, READ, UNAVAILABLE = "values written", "values read", "reads with 503"
 REMOVED, FINAL_OBJECTS = "objects removed by sweeps", "objects in use at the end"
 BUCKET_FIGURES: Final = (WRITTEN, READ, UNAVAILABLE, REMOVED, FINAL_OBJECTS)
 CACHE_BYTES: Final = 3 * CHUNK_BYTES  # a fifth of the values, and less than the largest
-# The history holds objects, too. With a short one, sweeps remove the first objects after 4 minutes.
-BUCKET_SETTINGS: Final = {"store.cache_bytes_max": CACHE_BYTES, "replica.log_age_ms": 30_000}
 KEYS: Final = tuple(f"object/{number}" for number in range(24))
 WRITERS, READERS = 3, 4
 _SIZES: Final = (100, 2_000, 2_000, 30_000, 30_000, CHUNK_BYTES, 300_000, CACHE_BYTES + 1)

@@ -12,6 +12,8 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
+from scripts.simulator.checkers.availability import healthy_majority
+
 from scripts.programs.chaos.bucket_clients import BUCKET_FIGURES
 from scripts.programs.chaos.fault_injection import NO_EFFECT, RECOVERED
 from scripts.programs.chaos.fault_plan import ALL_KINDS
@@ -29,12 +31,14 @@ from scripts.simulator.history import (
     Ended,
     Expected,
     FaultEffect,
+    Health,
     Invoked,
     LinearizableRead,
     Listing,
     Measured,
     Read,
     Record,
+    StatusShown,
     StoreState,
     WatchOpened,
 )
@@ -78,6 +82,7 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "equal_after_s": next(iter(_seconds(measured, EQUAL_AFTER)), None),
         "rows_compared": sum(len(one.rows) for one in history if isinstance(one, StoreState)),
         "edges": _describe_edges(history, measured),
+        "availability": _describe_availability(history),
         "archive": {one.what: one.value for one in measured if one.what in ARCHIVE_FIGURES},
         "bucket": {one.what: one.value for one in measured if one.what in BUCKET_FIGURES},
         "violations": [str(violation) for violation in violations],
@@ -101,6 +106,20 @@ def _describe_edges(history: Sequence[Record], measured: Sequence[Measured]) -> 
         "rows compared": sum(rows.values()),
     }
     return counts if rows else {}
+
+
+def _describe_availability(history: Sequence[Record]) -> dict[str, int]:
+    """Return how much the checkers of C20 and C21 had to judge."""
+    looks = [record for record in history if isinstance(record, Health)]
+    shown = [record for record in history if isinstance(record, StatusShown)]
+    counts = {
+        "looks": len(looks),
+        "with a healthy majority": sum(bool(healthy_majority(health)) for health in looks),
+        "runs of status": len(shown),
+        "with exit code 0": sum(status.is_well for status in shown),
+        "promising to survive a loss": sum(status.survives > 0 for status in shown),
+    }
+    return counts if looks else {}
 
 
 def show_counts(journal: Journal) -> str:
@@ -162,8 +181,11 @@ def print_table(document: Mapping[str, Any]) -> None:
         ("linearizable reads", document["linearizable_reads"]),
         *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
         *([("at edges", _show(document["edges"]))] if document["edges"] else []),
-        *([("archive", _show(document["archive"]))] if document["archive"] else []),
-        *([("bucket", _show(document["bucket"]))] if document["bucket"] else []),
+        *(
+            (name, _show(document[name]))
+            for name in ("archive", "bucket", "availability")
+            if document[name]
+        ),
         *load_lines(document.get("load")),
         ("faults with an effect", _show(document["faults"])),
         ("without an effect", _show(document["without_effect"])),

@@ -13,7 +13,7 @@ from typing import Any
 import trio
 
 from kvp2p.client import RequestFailed
-from scripts.programs.chaos.bucket_clients import BUCKET_SETTINGS, BucketClients
+from scripts.programs.chaos.bucket_clients import CACHE_BYTES, BucketClients
 from scripts.programs.chaos.chaos_report import describe, show_counts
 from scripts.programs.chaos.client_sessions import CLIENT, Probes, Session
 from scripts.programs.chaos.contending_sessions import ContendingSession
@@ -21,6 +21,7 @@ from scripts.programs.chaos.fault_injection import inject_faults
 from scripts.programs.chaos.fault_plan import CLOCK_KINDS, STORE_KINDS, last_partition, plan
 from scripts.programs.chaos.final_reads import read_everything
 from scripts.programs.chaos.final_state import compare_edges, wait_for_final_state
+from scripts.programs.chaos.health_monitor import HealthMonitor
 from scripts.programs.chaos.impossible_faults import find_impossible_faults
 from scripts.programs.chaos.journal import Journal, journal_at
 from scripts.programs.chaos.lost_machines import (
@@ -84,16 +85,26 @@ async def run(
     return {**figures, "obstacles": impossible}
 
 
+def _settings_of(preset: Preset, directory: Path) -> dict[str, object]:
+    settings: dict[str, object] = {
+        "replica.purge_after_ms": preset.purge_after_ms,
+        "replica.purge_interval_ms": preset.purge_after_ms // 5,
+    }
+    if preset.has_bucket:
+        settings["store.cache_bytes_max"] = CACHE_BYTES
+    if preset.has_bucket and "undo" not in preset.kinds:
+        # The history holds objects, too. With a short one, sweeps remove the first after 4 minutes.
+        settings["replica.log_age_ms"] = 30_000
+    if preset.is_encrypted:
+        settings["master_key"] = master_key(directory)
+    return settings
+
+
 async def _run(
     preset: Preset, seed: int, directory: Path, store: SeaweedFs | None, fired_min: int
 ) -> dict[str, Any]:
     kinds = preset.kinds
-    settings = {
-        "replica.purge_after_ms": preset.purge_after_ms,
-        "replica.purge_interval_ms": preset.purge_after_ms // 5,
-        **(BUCKET_SETTINGS if preset.has_bucket else {}),
-        **({"master_key": master_key(directory)} if preset.is_encrypted else {}),
-    }
+    settings = _settings_of(preset, directory)
     start = partial(
         start_cluster, directory, preset.nodes, gateways=2, has_faults=True, settings=settings
     )
@@ -171,7 +182,7 @@ async def _run(
                     )
                     for number in range(WATCHERS)
                 ]
-                await _run_sessions(target, make_session, watchers, inject, finish)
+                await _run_sessions(target, make_session, probes, watchers, inject, finish)
             await read_everything(journal, state, clients, namespace)
         if preset.has_archive:
             shown.begin(lambda: "losing all machines, and restoring the cluster")
@@ -183,6 +194,7 @@ async def _run(
 async def _run_sessions(
     target: TargetCluster,
     make_session: MakeSession,
+    probes: Probes,
     watchers: Sequence[WatchingClient],
     inject: Callable[[], Awaitable[None]],
     finish: Callable[[], Awaitable[int]],
@@ -203,6 +215,7 @@ async def _run_sessions(
         async with trio.open_nursery() as nursery:
             for session in sessions:
                 nursery.start_soon(session.run, ended)
+            nursery.start_soon(HealthMonitor(target, probes).run, ended)
             await inject()
             ended.set()
         since_ns = await finish()

@@ -428,6 +428,13 @@ class Probes:
     def __init__(self, sessions: Mapping[str, Session]) -> None:
         self._sessions = {name: (session, trio.Lock()) for name, session in sessions.items()}
 
+    async def write_once(self, node: str) -> None:
+        """Try one write through a node, unless one is under way."""
+        session, lock = self._sessions[node]
+        if not lock.locked():
+            async with lock:
+                await session.put(f"probe/{node}")
+
     async def write_through(self, node: str) -> None:
         """Write through a node until a write is acknowledged."""
         session, lock = self._sessions[node]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import Final
 
 import trio
@@ -39,10 +39,12 @@ async def far_clock(target: TargetCluster, strike: Strike) -> Effect:
 
 async def blackout(target: TargetCluster, strike: Strike) -> Effect:
     """Kill all members. The leader, whose log is the longest, returns first, and is days ahead."""
-    async with _destroying_nothing(target, strike), AsyncExitStack() as stack:
-        for lock in (*target.names, "far_clock"):
-            await stack.enter_async_context(target.locks[lock])
-        await stack.enter_async_context(target.outage(strike))
+    async with (
+        _destroying_nothing(target, strike),
+        _all_members_locked(target),
+        target.locks["far_clock"],
+        target.outage(strike),
+    ):
         leader, _ = await target.leader()
         others = [name for name in strike.nodes if name != leader]
         for name in (*others, leader):
@@ -52,6 +54,25 @@ async def blackout(target: TargetCluster, strike: Strike) -> Effect:
                 nursery.start_soon(target.start, name)
                 await trio.sleep(strike.hold_s)
         return Effect(f"{leader} returned {strike.amount} ms ahead", trio.current_time())
+
+
+@asynccontextmanager
+async def _all_members_locked(target: TargetCluster) -> AsyncIterator[None]:
+    """Wait for all locks at once. One after the other, each would have a new queue of faults."""
+    locked = {name: trio.Event() for name in target.names}
+
+    async def keep_locked(name: str) -> None:
+        async with target.locks[name]:
+            locked[name].set()
+            await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        for name in locked:
+            nursery.start_soon(keep_locked, name)
+        for event in locked.values():
+            await event.wait()
+        yield
+        nursery.cancel_scope.cancel()
 
 
 async def _hold(target: TargetCluster, strike: Strike) -> Effect:

@@ -17,7 +17,7 @@ from scripts.programs.chaos.fault_plan import Strike
 from scripts.programs.chaos.member_faults import retry
 from scripts.programs.chaos.network_faults import hold
 from scripts.programs.chaos.target_cluster import (
-    NAMESPACE,
+    PATTERNS,
     POLL_SECONDS,
     SITE,
     Effect,
@@ -58,7 +58,7 @@ async def cut_site(target: TargetCluster, strike: Strike) -> Effect:
 
 async def lie(target: TargetCluster, strike: Strike) -> Effect:
     """Let a lying relay join the site. The kind of the fault is the name of its lie."""
-    name = await retry(partial(join_edge, target.directory, [NAMESPACE], SITE))
+    name = await retry(partial(join_edge, target.directory, PATTERNS, SITE))
     await in_thread(ensure_proxy, target.directory)
     program = (sys.executable, "-P", "-m", "scripts.programs.chaos.lying_relay")
     with (target.directory / f"{name}.log").open("wb") as log:

@@ -60,7 +60,7 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
     "full_disk": (process_faults.full_disk, "node"),
     "clock": (clock_faults.clock, "node"),
     "far_clock": (clock_faults.far_clock, "node"),
-    "blackout": (clock_faults.blackout, ""),
+    "blackout": (clock_faults.blackout, "blackout"),
     "cut": (network_faults.cut, "cut"),
     "cut_one_way": (network_faults.cut_one_way, "cut"),
     "slow": (network_faults.slow, "slow"),

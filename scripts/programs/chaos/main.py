@@ -8,7 +8,8 @@ All nodes must become equal, and the checkers of the simulator judge the whole h
 kvp2p/docs/guarantees.md). DIR/history.jsonl keeps the history; --check judges it again.
 
 Commands run among the faults, each with its own check: counters, quotas, renames, undelete, undo,
-backups, new keys for a disk, and changes of the voters.
+backups, new keys for a disk, and changes of the voters. Writes must go on while a majority of the
+voters is healthy, and `kvp2p status` must tell the truth.
 
 By default, a run has rounds of 2.5 minutes. Each starts a new cluster, and draws a subset of all
 features, faults and commands. The last round has all of them, and at least a quarter of the time.

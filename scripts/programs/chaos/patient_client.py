@@ -4,7 +4,7 @@ The checkers of the history do not know its writes. So its caller checks the ans
 namespaces are deleted forever before the stores are read.
 
 Keeps true: a write is sent again only when the earlier attempt can no longer be applied. All reads
-are linearizable. In a run with edges or a bucket, the namespaces use these too.
+are linearizable. Requests also go to edges, and half of the namespaces use the bucket of a run.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class PatientClient:
         """Create a namespace for the block, and yield its id. Its title is `title` + `suffix`."""
         namespace = (await self.insist("PUT", f"/v1/{self.title}{suffix}")).document["id"]
         path = f"/admin/v1/namespaces/{namespace}"
-        if self._target.objects is not None:
+        if self._target.objects is not None and self.random.random() < 0.5:
             admin = PatientClient(self._target, self._strike)
             await admin.insist("PUT", f"{path}/storage", {"storage": "bucket"})
         try:

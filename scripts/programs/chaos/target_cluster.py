@@ -9,6 +9,7 @@ meanwhile.
 
 from __future__ import annotations
 
+import math
 import signal
 import time
 from collections import defaultdict
@@ -32,6 +33,7 @@ from scripts.simulator.history import Measured
 NAMESPACE = "chaos"  # of the sessions
 OBJECTS = "objects"  # the namespace whose values are in the bucket
 OWN_PREFIX = "own-"  # of the titles of namespaces that one command creates and deletes
+PATTERNS = (NAMESPACE, OBJECTS, f"{OWN_PREFIX}*")  # edges relay only to those with equal patterns
 SITE = "shop"
 POLL_SECONDS = 0.05
 # How long a node may take to become ready, and the nodes to have a leader. This is long, because a
@@ -63,7 +65,7 @@ class Effect(NamedTuple):
 class Outage(NamedTuple):
     """A fault. At `ended_at` it was repaired, and the nodes that it had restarted were ready.
 
-    `leader` is the node that led when the fault began.
+    `leader` is the node that led when the fault began. Until the repair, `ended_at` is infinite.
     """
 
     kind: str
@@ -94,13 +96,12 @@ class TargetCluster:
         self.clock_ahead_ms = 0  # the clock of a leader was ahead by at most this
         self.outages: list[Outage] = []
         # A lock for each node, and for each kind of fault that happens once at a time. A fault
-        # takes several in this order: nodes as in `names`, "join", "disk", "far_clock".
+        # takes several in this order: nodes, "join", "disk", "far_clock".
         self.locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 
     async def add_edges(self, count: int) -> None:
         """Start a site of writable edges."""
-        titles = [NAMESPACE, OBJECTS, f"{OWN_PREFIX}*"]
-        add = partial(add_edges, self.directory, count, titles, site=SITE, is_writable=True)
+        add = partial(add_edges, self.directory, count, PATTERNS, site=SITE, is_writable=True)
         self.edges = tuple(edge.name for edge in await in_thread(add))
 
     def node(self, name: str) -> Node:
@@ -145,12 +146,13 @@ class TargetCluster:
         if strike.kind in {"kill", "lose", "pause"} and leader in strike.nodes:
             now_ns = self.journal.now_ns()
             self.journal.add(Measured(now_ns, leader, LEADER_LOST, status["term"], 0))
-        began_at = trio.current_time()
+        outage = Outage(strike.kind, strike.nodes, trio.current_time(), math.inf, leader)
+        index = len(self.outages)
+        self.outages.append(outage)
         try:
             yield
         finally:
-            ended_at = trio.current_time()
-            self.outages.append(Outage(strike.kind, strike.nodes, began_at, ended_at, leader))
+            self.outages[index] = outage._replace(ended_at=trio.current_time())
 
     @asynccontextmanager
     async def losing_a_disk(self, strike: Strike) -> AsyncIterator[None]:

@@ -69,6 +69,7 @@ async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_re
     assert document["violations"] == []
     assert document["faults"] == dict.fromkeys(kinds, 1)
     assert document["rows_compared"] > 0
+    assert document["availability"]["looks"] > 0
     assert document["watching"]["finished"] == WATCHERS
     assert document["watching"]["resumes at another node"] > 0
 
