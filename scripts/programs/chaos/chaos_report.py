@@ -12,8 +12,6 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from scripts.simulator.checkers.availability import healthy_majority
-
 from scripts.programs.chaos.bucket_clients import BUCKET_FIGURES
 from scripts.programs.chaos.fault_injection import NO_EFFECT, RECOVERED
 from scripts.programs.chaos.fault_plan import ALL_KINDS
@@ -26,6 +24,7 @@ from scripts.programs.chaos.target_cluster import LEADER_LOST
 from scripts.programs.cluster_trial import print_lines
 from scripts.simulator.checkers import Violation
 from scripts.simulator.checkers.acknowledged_writes import term_of
+from scripts.simulator.checkers.availability import healthy_majority
 from scripts.simulator.checkers.watch_streams import count_watching, describe_watching
 from scripts.simulator.history import (
     Ended,

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 import msgspec
 import trio
-from scripts.simulator.monitor import status_shown
 
 from kvp2p.client.admin_documents import MemberReport
 from kvp2p.client.steps import Response
@@ -29,6 +28,7 @@ from scripts.programs.chaos.target_cluster import Outage, TargetCluster, in_thre
 from scripts.programs.cluster.archive import call_kvp2p
 from scripts.programs.cluster.state_file import read_state
 from scripts.simulator.history import NOTICE_MS_MAX, Ended, Health
+from scripts.simulator.monitor import status_shown
 
 _LOOK_SECONDS: Final = 0.7  # between two looks, and for each answer. Guess
 _STATUS_SECONDS: Final = 3.0  # between two commands. Each starts a Python

@@ -99,7 +99,7 @@ async def test_cluster_is_restored_with_its_edge_after_all_machines_are_lost(
 async def test_commands_keep_their_promises_with_encrypted_stores_and_a_bucket(
     directory: Path,
 ) -> None:
-    names = ("count", "quota", "undelete", "backup", "encrypt", "far_clock")
+    names = ("count", "quota", "rename", "undelete", "backup", "encrypt", "far_clock")
     kinds = {name: KINDS[name]._replace(hold_s=(1.0, 1.0)) for name in names}
     preset = replace(SMALL, kinds=kinds, has_bucket=True, is_encrypted=True)
     document = await run(preset, 1, directory)

@@ -3,10 +3,10 @@
 from typing import Any
 
 import pytest
-from scripts.simulator.checkers.availability import healthy_majority
 
 from scripts.programs.chaos.health_monitor import health_of
 from scripts.programs.chaos.target_cluster import Outage
+from scripts.simulator.checkers.availability import healthy_majority
 
 IDS = {"n1": "01", "n2": "02", "n3": "03"}
 STATUS = {
