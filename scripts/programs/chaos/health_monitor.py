@@ -20,6 +20,7 @@ import msgspec
 import trio
 
 from kvp2p.client.admin_documents import MemberReport
+from kvp2p.client.status.members import Answer
 from kvp2p.client.steps import Response
 from scripts.programs.chaos.client_sessions import Probes
 from scripts.programs.chaos.contending_sessions import ask_api
@@ -86,6 +87,11 @@ def health_of(
     )
 
 
+def report_of(member: Mapping[str, Any]) -> MemberReport:
+    """Return the report of a member in the output of `kvp2p status --json`."""
+    return msgspec.convert(member, Answer if member.get("status") else MemberReport)
+
+
 class HealthMonitor:
     """Looks at a cluster, and runs `kvp2p status`, again and again."""
 
@@ -142,7 +148,7 @@ class HealthMonitor:
             done = await in_thread(call_kvp2p, self._target.directory, "status")
             if members := json.loads(done.stdout or "{}").get("members"):
                 self._record_health()  # a node may have returned since the last look
-                shown = status_shown(journal.now_ns(), msgspec.convert(members, list[MemberReport]))
+                shown = status_shown(journal.now_ns(), list(map(report_of, members)))
                 # The answers of the nodes may be as old as the command.
                 notice_ms = NOTICE_MS_MAX + (shown.at_ns - began_ns) // 1_000_000
                 journal.add(replace(shown, is_well=done.returncode == 0, notice_ms_max=notice_ms))

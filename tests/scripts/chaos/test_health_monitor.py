@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
-from scripts.programs.chaos.health_monitor import health_of
+from scripts.programs.chaos.health_monitor import health_of, report_of
 from scripts.programs.chaos.target_cluster import Outage
 from scripts.simulator.checkers.availability import healthy_majority
+from scripts.simulator.monitor import status_shown
 
 IDS = {"n1": "01", "n2": "02", "n3": "03"}
 STATUS = {
@@ -17,6 +18,20 @@ STATUS = {
     "restored": False,
     "pending_values": 0,
 }
+
+
+def test_promise_of_status_is_found_in_its_json() -> None:
+    leader = {"name": "n1", "node_id": "01"}
+    status = {
+        **STATUS,
+        **leader,
+        "members": [{"name": name, "node_id": node, "linked": True} for name, node in IDS.items()],
+        "leader": True,
+        "leader_node_id": "01",
+        "takes_writes": True,
+        "spare_voters": 1,
+    }
+    assert status_shown(1, [report_of({**leader, "status": status})]).survives == 1
 
 
 def has_majority_without_n3(outages: list[Outage], at_n2: dict[str, Any]) -> bool:
