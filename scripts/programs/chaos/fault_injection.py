@@ -17,6 +17,7 @@ from kvp2p.core.errors import KvError
 from scripts.programs.chaos import (
     bucket_faults,
     clock_faults,
+    damage_faults,
     edge_faults,
     member_faults,
     namespace_commands,
@@ -58,6 +59,7 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
     "move": (member_faults.move, ""),
     "join": (member_faults.join, "join"),
     "full_disk": (process_faults.full_disk, "node"),
+    "flip": (damage_faults.flip, "node"),
     "clock": (clock_faults.clock, "node"),
     "far_clock": (clock_faults.far_clock, "node"),
     "blackout": (clock_faults.blackout, "blackout"),
@@ -90,7 +92,7 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
 # All nodes must answer while members or the leader change. When a node loses its disk, the function
 # of the fault records the outage, because it first waits until no other disk is lost. A
 # blackout also waits.
-_RECORDS_NO_OUTAGE: Final = frozenset({"move", "join", "lose", "restore", "blackout"})
+_RECORDS_NO_OUTAGE: Final = frozenset({"move", "join", "lose", "restore", "flip", "blackout"})
 
 
 async def inject_faults(

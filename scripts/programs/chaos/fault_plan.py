@@ -105,6 +105,7 @@ KINDS: Final[dict[str, Kind]] = {
     "move": Kind(45, (0.0, 0.0), no_node),
     "join": Kind(75, (0.0, 5.0), no_node),
     "full_disk": Kind(50, (2.0, 6.0), any_node),
+    "flip": Kind(60, (0.0, 8.0), leader_or_any),
     "clock": Kind(45, (2.0, 12.0), any_node, (-10 * _MINUTE_MS, 10 * _MINUTE_MS)),
     "far_clock": Kind(75, (2.0, 12.0), leader_or_any, (-2 * _DAY_MS, 2 * _DAY_MS)),
     "blackout": Kind(150, (1.0, 4.0), _all_nodes, (_DAY_MS, 2 * _DAY_MS)),

@@ -1,9 +1,9 @@
 """Break a cluster of real processes while clients use it, and judge what the clients saw.
 
 Faults strike one after the other and at the same time: processes are killed and paused, links are
-cut, slowed and reset, disks fill up, clocks are wrong, machines are lost for good, also that of the
-leader. Meanwhile the leadership moves, and members come and go. Clients also use a site of
-edges. These are killed, paused and cut off, and liars join them. Then everything is repaired.
+cut, slowed and reset, disks fill up, bits flip, clocks are wrong, machines are lost for good, also
+that of the leader. Meanwhile the leadership moves, and members come and go. Clients also use a site
+of edges. These are killed, paused and cut off, and liars join them. Then everything is repaired.
 All nodes must become equal, and the checkers of the simulator judge the whole history (see
 kvp2p/docs/guarantees.md). DIR/history.jsonl keeps the history; --check judges it again.
 

@@ -39,10 +39,15 @@ async def lose(target: TargetCluster, strike: Strike) -> Effect:
         await in_thread(signal_node, target.node(name), signal.SIGKILL)
         await trio.sleep(strike.hold_s)
         mending_at = trio.current_time()
-        await retry(partial(replace_node, target.directory, name))
-        target.journal.disks[name] += 1
-        await target.start(name, strike.amount)
+        await replace_member(target, name, strike.amount)
     return Effect(f"replaced after {strike.hold_s:.1f} s", mending_at)
+
+
+async def replace_member(target: TargetCluster, name: str, killed_again_ms: int = 0) -> None:
+    """Remove a stopped member, and start an empty one with its name."""
+    await retry(partial(replace_node, target.directory, name))
+    target.journal.disks[name] += 1
+    await target.start(name, killed_again_ms)
 
 
 async def move(target: TargetCluster, _: Strike) -> Effect:
