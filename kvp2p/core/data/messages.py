@@ -93,7 +93,7 @@ class Ack:
     position    the last position on its disk up to which it has all chunks, or VERSION_ZERO
     round       the latest round that it has received
     has_room    False if only the reserve of its disk is left
-    has_gap     an Append was lost, so the leader must send its tail again
+    has_gap     an Append was lost, so the leader must send its tail again, after `position`
     """
 
     term: int

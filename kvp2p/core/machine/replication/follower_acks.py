@@ -19,7 +19,7 @@ from collections import deque
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Ack, Append, Heartbeat
 from kvp2p.core.data.operations import Outcome
-from kvp2p.core.ids import VERSION_ZERO, NodeId, is_same_term
+from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, is_same_term, version_term
 from kvp2p.core.limits import FOLLOWER_TAIL_FACTOR, TAIL_BYTES_MAX, TAIL_ENTRIES_MAX
 from kvp2p.core.machine.large_values.staging import Staging, Stagings
 from kvp2p.core.machine.replication.log import Log, chunks_of_entry, stores_no_value
@@ -48,12 +48,15 @@ class Follower:
         # may be from another peer, while the leader has these entries only in its tail.
         self._commit = VERSION_ZERO
         self._acked: Ack | None = None
+        # the last entry that this leader has sent, if the log had it already
+        self._repeated: Version | None = None
 
     def reset(self) -> None:
         """Forget the leader, because the term or the epoch has changed."""
         while self._early:
             self._pop()
         self._source, self._round, self._commit, self._acked = None, 0, VERSION_ZERO, None
+        self._repeated = None
 
     def on_heartbeat(self, leader: NodeId, heartbeat: Heartbeat) -> None:
         """Apply what is committed, and answer a new round."""
@@ -65,6 +68,8 @@ class Follower:
         """Take an entry or answer a probe. Return whether committed entries are missing."""
         self._hear(leader, append)
         if append.entry.after != append.entry.position:
+            position = append.entry.position
+            self._repeated = position if self.log.tail.has(position) else None
             self.receive(leader, append.entry)
         needed = self._early[0].after if self._early else append.entry.after
         if needed <= self.log.applying or self.log.tail.has(needed):
@@ -169,8 +174,12 @@ class Follower:
         shared = self.shared
         if not self._round or shared.leader is None or shared.leader not in shared.peers:
             return
-        has_room = not shared.disk_full_reason
-        ack = Ack(shared.term, shared.disk, shared.ackable, self._round, has_room, has_gap)
+        has_room, position = not shared.disk_full_reason, shared.ackable
+        if has_gap and self._repeated is not None and version_term(position) < shared.term:
+            # The leader may not know the end of this tail. It would then begin with the same
+            # entries each time, and a full link would drop the others.
+            position = min(position, self._repeated)
+        ack = Ack(shared.term, shared.disk, position, self._round, has_room, has_gap)
         if ack != self._acked:
             self._acked = ack
             shared.send(shared.leader, ack)

@@ -463,3 +463,14 @@ def test_stream_takes_one_ack_for_each_entry_and_announces_a_commit_every_10_ms(
         cluster.pass_ms(1)
     assert len(b.sent_to("a", Ack)) in (30, 31)  # a heartbeat may be due
     assert len({append.commit for append in a.sent_to("b", Append)}) in (3, 4)
+
+
+def test_voter_whose_tail_went_another_way_reports_how_far_the_logs_agree() -> None:
+    b = played_voter()
+    common = log_entry(b.position, 1, term=2)
+    b.receive("a", append(common))
+    b.receive("a", append(log_entry(common.position, 2, term=2)))
+    b.receive("c", append(common, 3))  # a full link drops the entries that follow
+    b.receive("c", append(LogEntry(version(9, 3), version(9, 3)), 3))
+    ack = b.sent_to("c", Ack)[-1]
+    assert (ack.position, ack.has_gap) == (common.position, True)
