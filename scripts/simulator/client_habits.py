@@ -25,7 +25,7 @@ HABITS: Final = {
     "atomic_writes": Habit({"bulk_share": 0.3}, lambda operation: operation.is_atomic),
     "conditions": Habit({"conditional_share": 0.3}, lambda operation: bool(operation.condition)),
     "expiry": Habit(
-        {"expiry_share": 0.6, "expires_in_s_max": 75},
+        {"expiry_share": 0.6, "expires_in_s_max": 15},
         lambda operation: operation.kind == "put" and operation.expires_in_s > 0,
     ),
     "large_values": Habit({"chunked_share": 0.6}, lambda operation: operation.is_large),

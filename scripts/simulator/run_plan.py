@@ -267,8 +267,8 @@ def _draw_workload(random: Random) -> WorkloadPlan:
         chunked_share=random.choice((0.0, 0.2, 0.6)),
         hurried_share=random.choice((0.0, 0.3)),
         bulk_share=random.choice((0.05, 0.3)),
-        # With 75 s, all values have expired at the end of a run. With 245 s, only some have.
-        expires_in_s_max=random.choice((75, 245)),
+        # With 245 s, only some values have expired at the end of a run.
+        expires_in_s_max=random.choice((15, 15, 245)),
         contend_ms=random.choice((0.0, 40.0, 100.0)),
         tired_after=random.choice((250, 250, 600)),
     )

@@ -49,9 +49,7 @@ PROBE_S_MAX = 30.0
 # thousand chunks, each with a round trip of 80 ms.
 ALL_CHUNKS_S_MAX = 180.0
 PURGE_S_MAX = 180.0
-# How long a run waits for its values to expire. In half of the runs all values have expired by
-# then.
-EXPIRY_S = 80.0
+EXPIRY_S = 20.0  # how long a run waits for its values to expire; in most runs all do
 
 
 @dataclass(frozen=True, slots=True)

@@ -395,11 +395,10 @@ class _Session:
         if random.random() < plan.delete_share:
             return Delete(namespace, key, condition, version)
         metadata = b'{"by":%d}' % self.number if random.random() < 0.3 else None
-        expires_in_s = (
-            random.randint(60, plan.expires_in_s_max) if random.random() < plan.expiry_share else 0
-        )
-        if 60 <= expires_in_s < 64:  # some values expire while they are on their way
-            expires_in_s -= 59
+        expires_in_s = 0
+        if random.random() < plan.expiry_share:
+            is_brief = random.random() < 0.2  # some values expire while they are on their way
+            expires_in_s = random.randint(1, 4 if is_brief else plan.expires_in_s_max)
         put = Put(namespace, key, self._value(), metadata, 0, condition, version, expires_in_s)
         if self._large.random() < plan.chunked_share:
             put = put._replace(value=self._large_value(put.value), is_chunked=True)

@@ -32,8 +32,11 @@ class _View:
     """A transaction with some other attributes."""
 
     def __init__(self, txn: ReadTransaction, changes: dict[str, object]) -> None:
-        self._txn = txn
+        self._txn, self._changes = txn, changes
         vars(self).update(changes)
+
+    def ignoring_losses(self) -> _View:
+        return _View(self._txn.ignoring_losses(), self._changes)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._txn, name)

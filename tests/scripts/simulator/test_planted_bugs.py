@@ -111,7 +111,7 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     "watch always resets": (needs(nodes=1), "check_run_exercised_enough", ALONE),
     "entry cut inside an atomic write": (CALM, "check_no_alarm", ALONE),
     "expiry by the node's own clock": (
-        with_clients(needs(drifts_ppm=(0, -20_000)), expiry_share=0.01),
+        with_clients(needs(drifts_ppm=(0, -50_000)), expiry_share=0.01),
         "check_leader_clock_estimates",
         ALONE,
     ),

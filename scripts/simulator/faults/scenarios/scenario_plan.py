@@ -58,7 +58,7 @@ def adapt_plan(
     )
     cluster = replace(
         cluster,
-        nodes=NODES,
+        nodes=3 if name in WITH_ONE_VOTER else NODES,
         voters=1 if name in WITH_ONE_VOTER else VOTERS,
         are_named=name != "successor_dies",
         joining=0,
