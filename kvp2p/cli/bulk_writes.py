@@ -38,9 +38,9 @@ KEYS_SHOWN_MAX: Final = 10  # before a command asks
 # example when there is no leader. With several nodes, it allows more unknown outcomes: when a node
 # fails, all writes in flight are unknown, but the next node can store the remaining keys.
 FAILURES_MAX: Final = 10
-# The limit for the total size of the values that a command has in flight. A guess: two values of
-# the greatest allowed size fit.
-UNDERWAY_BYTES_MAX: Final = 64 * 1024 * 1024
+# The limit for the total size of the values that a command has in flight. A guess. Buffers make
+# them take about three times as much memory.
+UNDERWAY_BYTES_MAX: Final = 16 * 1024 * 1024
 _HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
 
 
