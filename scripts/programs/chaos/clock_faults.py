@@ -101,7 +101,7 @@ async def _destroying_nothing(target: TargetCluster, strike: Strike) -> AsyncIte
     async with client.namespace() as namespace:
         values = await client.fill(namespace, ((b"KV-Expires-In", b"%d" % _LIFETIME_S),))
         yield
-        await client.expect("C7", namespace, values)
+        await client.expect("C22", namespace, values)
         version = (await client.insist("PUT", f"/v1/{namespace}/later")).document["version"]
     if (ahead_s := (stamp_of(version) >> 16) / 1_000 - time.time()) > _LIFETIME_S:
-        client.alarm("C7", f"after one wrong clock, versions are {ahead_s:.0f} s ahead")
+        client.alarm("C22", f"after one wrong clock, versions are {ahead_s:.0f} s ahead")
