@@ -28,6 +28,7 @@ from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.edge_links import EdgeLinks, LinkEvent
+from kvp2p.server.cache.slice_server import SliceServer
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, NodeConfig, load_config
 from kvp2p.server.node.certificates import OwnCertificate
 from kvp2p.server.node.edge_driver import EdgeDriver
@@ -157,6 +158,8 @@ async def _serve(directory: Path, lie: Lie) -> None:
         driver = EdgeDriver(store, config, WallClock(None))
         async with trio.open_nursery() as nursery:
             driver.links = links = LyingLinks(nursery, driver, config, lie)
+            # No process fills its cache, so it refuses all values of the bucket.
+            driver.slices = SliceServer(nursery, str(directory), links.perform)
             await nursery.start(driver.run)
             listen = partial(trio.serve_tcp, links.accept, config.mesh_port, host=config.host)
             await nursery.start(listen)

@@ -78,7 +78,7 @@ async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_re
 async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(directory: Path) -> None:
     names = ("kill_edge", "cut_site", "forge")
     kinds = {name: EDGE_KINDS[name]._replace(hold_s=(1.0, 1.0), amount=(0, 0)) for name in names}
-    document = await run(replace(SMALL, kinds=kinds, edges=2), 1, directory)
+    document = await run(replace(SMALL, kinds=kinds, edges=2, has_bucket=True), 1, directory)
     assert document["violations"] == []
     assert document["faults"] == dict.fromkeys(kinds, 1)
     assert min(document["edges"].values()) > 0
