@@ -120,7 +120,7 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     "value purged before it expires": (
         with_clients(EXPIRY, keys=60, expires_in_s_max=150),
         "check_no_acknowledged_write_lost",
-        ALONE,
+        AMONG_OTHERS,
     ),
     "tombstones never purged": (CALM, "check_garbage_is_collected", ALONE),
     "snapshot removes nothing": (needs("return_after_purge"), "check_no_alarm", AMONG_OTHERS),
