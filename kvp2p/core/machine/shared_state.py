@@ -331,11 +331,16 @@ class SharedState:
             if (skew_ms := peer.skew_ms(self.now)) is not None:
                 walls_ms[node] = self.now.wall_ms + skew_ms
         groups = [[voter.node for voter in voters] for voters in self.voters.sets]
+        past_ms = 0 if self.clock.is_known else self._stored_ms
         if self.decides_alone:
             if len(walls_ms) == 1:
                 return None
-            groups.append(list(walls_ms))  # only non-voters can show that its clock is wrong
-        return majority_time_ms(groups, walls_ms, 0 if self.clock.is_known else self._stored_ms)
+            # Only non-voters can show that its clock is wrong. One from the past shows nothing.
+            is_in_past = self.now.wall_ms < past_ms
+            groups.append(
+                [node for node, wall_ms in walls_ms.items() if wall_ms >= past_ms or is_in_past]
+            )
+        return majority_time_ms(groups, walls_ms, past_ms)
 
     def peers_skew_ms(self) -> int | None:
         """Return the median of the peers' wall clocks minus this node's, or None without peers.

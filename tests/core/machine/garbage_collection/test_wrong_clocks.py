@@ -141,3 +141,15 @@ def test_ages_count_anew_if_stamps_may_have_fallen(later: Version) -> None:
     assert ages.old_below(version(150), Now(1_000 * MS, 0), 0) == 101
     assert ages.old_below(later, Now(2_000 * MS, 0), 0) == 0
     assert ages.old_below(later, Now(2_000 * MS, 0), 1_007) == first_stamp_at(7)
+
+
+def test_non_voter_that_boots_in_the_past_shortens_no_lifetime() -> None:
+    cluster = Cluster()
+    a, b = cluster.add_voters("a", "b", settings=QUICK)
+    a.commit(put(b"any"))
+    cluster.pass_ms(3_000)
+    restart_all(cluster, {a: 2 * DAY_MS, b: -1_000 * DAY_MS})  # the stop has lasted two days
+    a.commit(FOR_A_DAY)
+    b.wall_offset_ms = 2 * DAY_MS
+    cluster.pass_ms(15_000)
+    assert value_at(a.store, b"day") is not None
