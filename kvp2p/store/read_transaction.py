@@ -175,11 +175,16 @@ class StoreReadTransaction:
         return self.tables.get(layout.LONG_KEYS, layout.long_key(full_key))
 
     def rows(
-        self, namespace: NamespaceId, start: bytes = b"", after: bytes | None = None
+        self,
+        namespace: NamespaceId,
+        start: bytes = b"",
+        after: bytes | None = None,
+        prefix: bytes = b"",
     ) -> Iterator[tuple[bytes, bytes]]:
         first = namespace + (start if after is None else after)
-        for full_key, row in self._scan(namespace, first, after=after is not None):
-            if full_key[:ID_BYTES] != namespace:
+        full_prefix = namespace + prefix
+        for full_key, row in self._scan(full_prefix, first, after=after is not None):
+            if not full_key.startswith(full_prefix):
                 return
             yield full_key[ID_BYTES:], row
 
@@ -188,13 +193,12 @@ class StoreReadTransaction:
         for full_key, row in self._scan(b"", first, after=after is not None):
             yield NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:], row
 
-    def _scan(
-        self, namespace: bytes, first: bytes, *, after: bool
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """Scan the rows up to the next lost range of a namespace. b"" stands for all namespaces."""
+    def _scan(self, prefix: bytes, first: bytes, *, after: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Scan the rows up to the next lost range that has full keys with the prefix."""
         rows, least = scan_rows(self.tables, first, after=after), first + b"\0" * after
         for lost in self._unreadable_ranges():
-            if lost.namespace.startswith(namespace) and lost.namespace + lost.end > least:
+            start = max(least, lost.namespace + lost.start)
+            if start.startswith(prefix) and start < lost.namespace + lost.end:
                 return _rows_before(lost, rows)
         return rows
 

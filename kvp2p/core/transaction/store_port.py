@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 from operator import add, sub
 from typing import Final, NamedTuple, Protocol
 
@@ -263,9 +262,16 @@ class ReadTransaction(Protocol):
         """Return a copy of the row of a key, which may be a tombstone. None if there is no row."""
 
     def rows(
-        self, namespace: NamespaceId, start: bytes = b"", after: bytes | None = None
+        self,
+        namespace: NamespaceId,
+        start: bytes = b"",
+        after: bytes | None = None,
+        prefix: bytes = b"",
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over (key, row) of a namespace in byte order, from `start` or after `after`."""
+        """Iterate over (key, row) of a namespace in byte order, from `start` or after `after`.
+
+        The iteration ends at the first key without the `prefix`.
+        """
 
     def all_rows(self, after: RowKey | None = None) -> Iterator[KeyedRow]:
         """Iterate over all rows after `after`, ordered by (namespace, key)."""
@@ -489,5 +495,4 @@ def system_rows_under(txn: ReadTransaction, prefix: bytes) -> Iterator[tuple[byt
 
     Tombstones are included.
     """
-    rows = txn.rows(SYSTEM_NAMESPACE, start=prefix)
-    return takewhile(lambda keyed: keyed[0].startswith(prefix), rows)
+    return txn.rows(SYSTEM_NAMESPACE, start=prefix, prefix=prefix)

@@ -173,7 +173,9 @@ def _known_keys(
     purged = takewhile(lambda full_key: full_key.startswith(namespace), full_keys)
     # Of two items with the same key, the one with the stored row comes first.
     rows = heapq.merge(
-        txn.rows(namespace, first), ((one[ID_BYTES:], None) for one in purged), key=itemgetter(0)
+        txn.rows(namespace, first, prefix=prefix),
+        ((one[ID_BYTES:], None) for one in purged),
+        key=itemgetter(0),
     )
     for key, ((_, stored), *_) in groupby(rows, itemgetter(0)):
         if not key.startswith(prefix):

@@ -148,9 +148,7 @@ def page_of(
     last_read = last_listed = b""
     rows_left = LIST_ROWS_SCANNED_MAX
     while True:
-        for key, row in transaction.rows(namespace, prefix, after):
-            if not key.startswith(prefix):
-                return page(None)
+        for key, row in transaction.rows(namespace, start=prefix, after=after, prefix=prefix):
             if not rows_left:
                 return page(last_read)
             rows_left -= 1
@@ -191,9 +189,7 @@ def flag_rows(
     """Return the rows of all flags with one of the prefixes. Raises RequestError if too many."""
     found, count, size = {}, 0, 0
     for prefix in prefixes:
-        for key, row in transaction.rows(namespace, prefix):
-            if not key.startswith(prefix):
-                break
+        for key, row in transaction.rows(namespace, start=prefix, prefix=prefix):
             count, size = count + 1, size + len(key) + len(row)
             if count > FLAGS_MAX or size > FLAGS_BYTES_MAX:
                 raise RequestError(

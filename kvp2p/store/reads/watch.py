@@ -158,10 +158,8 @@ class Watch:
     ) -> Iterator[EventGroup]:
         """Yield the next keys that have not changed since the position of the reader."""
         bytes_left = WATCH_STEP_BYTES_MAX
-        rows = txn.rows(self.namespace, self.prefix, self._listed_upto or None)
+        rows = txn.rows(self.namespace, self.prefix, self._listed_upto or None, prefix=self.prefix)
         for count, (key, row) in enumerate(rows):
-            if not key.startswith(self.prefix):
-                break
             if count == self._step_rows or bytes_left <= 0:
                 self.progress = StopReason.MORE
                 return

@@ -158,7 +158,9 @@ def test_lost_row_is_an_error_until_its_key_is_written(
             replica.list(SPACE)
         with pytest.raises(RowsLost):
             next(replica.watch(SPACE, skip_existing=True))
-        assert next(replica.watch(SPACE, "f")).key == "f"
+        for prefix in "bf":
+            assert next(replica.watch(SPACE, prefix)).key == prefix
+            assert len(replica.list(SPACE, prefix).keys) == 1
         write(store, operation)
         assert replica.get(SPACE, "d") == getattr(operation, "value", None)
         assert replica.list(SPACE).keys[-1].key == b"f"
