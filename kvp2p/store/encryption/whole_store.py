@@ -150,6 +150,7 @@ def encrypt_new_store(store: LmdbStore, master: MasterKey) -> None:
     """Encrypt a store that has no values yet."""
     begin(store, [master])
     with store.write() as writer:
+        writer.set_lost_ranges(())  # the one secret value that a new store has
         _keep_current_data_key(writer.tables)
         writer.tables.delete(META, _RECORD_NAME)
 

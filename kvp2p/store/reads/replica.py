@@ -23,6 +23,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -54,7 +55,7 @@ from kvp2p.core.data.system_rows import (
     decode_namespace,
     shows_namespace,
 )
-from kvp2p.core.errors import RequestError, StoreError, ValueUnavailable
+from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MIN,
@@ -92,7 +93,7 @@ from kvp2p.store.tables.layout import (
     split_key,
 )
 from kvp2p.store.tables.meta import cached_field
-from kvp2p.store.tables.records import intact_value, with_checksums
+from kvp2p.store.tables.records import intact_value
 
 T = TypeVar("T")
 
@@ -106,7 +107,6 @@ _PLAIN_HEAD_END = PLAIN_HEAD[:-1] + b"\x01"
 # more, the caller must ask the node.
 _PENDING_ROWS_READ_MAX = 16
 _VALUE = int(Kind.VALUE)
-_NOTHING_LOST = with_checksums(META, meta.LOST_RANGES.name, meta.LOST_RANGES.encode(()))
 
 
 class StoredValue(NamedTuple):
@@ -294,6 +294,7 @@ class Replica:
         # Rows below this bound are plain. It is b"" as soon as the whole store is encrypted: then a
         # row that looks like a plain one is damaged.
         self.plain_rows_end = ENCRYPTED_START
+        self._nothing_lost = b""  # a stored record that lists no lost ranges
         self._whole_transaction = -1  # the last one that is known to have no lost ranges
         self.checked_transaction = -1  # the last one that `follow_commit` has read
         self._known = _Known(-1, 0, b"", KnownNamespaces((), {}, {}))
@@ -581,7 +582,12 @@ class Replica:
         """Check whether the store is encrypted, and has lost rows. Call this after each commit."""
         if self.plain_rows_end and not self.store.plain_rows_end(transaction):
             self.plain_rows_end = b""
-        if transaction.get(meta.LOST_RANGES.name, None, self.tables[META]) == _NOTHING_LOST:
+        stored = transaction.get(meta.LOST_RANGES.name, None, self.tables[META])
+        if stored and stored != self._nothing_lost:
+            with suppress(StoreCorrupt):  # each read of a row will raise it
+                reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+                self._nothing_lost = b"" if reader.lost_ranges else stored
+        if stored == self._nothing_lost:
             self._whole_transaction = transaction.id()
         self.checked_transaction = transaction.id()
 

@@ -186,12 +186,15 @@ PURGED: Final[Field[Purged]] = Field(
     Purged(),
 )
 REJOIN_FORK: Final = _version_field(b"rejoin_fork")
-# An encrypted store hides its totals, and so this part of them too.
+# An encrypted store hides its totals, and so these two parts of them too.
 RECOUNT: Final[Field[Recount | None]] = Field(
     SECRET_PREFIX + b"recount", _encode_recount, _decode_recount, None
 )
 LOST_RANGES: Final[Field[tuple[LostRange, ...]]] = Field(
-    b"lost_ranges", msgspec.json.encode, msgspec.json.Decoder(tuple[LostRange, ...]).decode, ()
+    SECRET_PREFIX + b"lost_ranges",
+    msgspec.json.encode,
+    msgspec.json.Decoder(tuple[LostRange, ...]).decode,
+    (),
 )
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     b"history", _encode_history, _decode_history, HistoryTotals()
