@@ -16,7 +16,7 @@ from kvp2p.core.machine.election.voter_changes import VoterChanges
 from kvp2p.core.machine.membership.peer_selection import Membership
 from kvp2p.core.machine.replication.leader_appends import Replication
 from kvp2p.core.machine.replication.log import Log
-from kvp2p.core.machine.shared_state import SharedState, Timer
+from kvp2p.core.machine.shared_state import MS, SharedState, Timer
 from kvp2p.core.machine.writes.write_queue import WriteQueue
 
 
@@ -30,6 +30,10 @@ class Leader:
         self.changes = VoterChanges(shared, members, self.writes)
         self.successor: NodeId | None = None  # set during a handover
         self._served = False  # what the last digest has said
+        # A node with a full disk is elected when no other can lead. If it handed over at once,
+        # clients would get no time for deletes.
+        pause_ms = 2 * shared.settings.election_timeout_ms if shared.disk_full_reason else 0
+        self._hands_over_from_ns = shared.now.uptime_ns + pause_ms * MS
 
     def start(self, *, undoes_change: bool) -> None:
         """Add the first entry of the term. With `undoes_change`, become the only voter again."""
@@ -101,7 +105,7 @@ class Leader:
         """
         shared = self.shared
         if shared.disk_full_reason and self.replication.progress[successor].has_room:
-            return True
+            return shared.now.uptime_ns >= self._hands_over_from_ns
         return not shared.is_voter or shared.me.node in shared.removals
 
     @property
