@@ -288,6 +288,8 @@ def list_keys(
       kvp2p list settings --long
     """
     listed: list[KeyInfo] = []
+    if everything:
+        namespace = session.namespace_id(namespace, linearizable=linearizable)
     with session.client() as client:
         while True:
             page = client.list_page(
