@@ -367,6 +367,8 @@ RECOUNT_ROWS_MAX: Final = 2_048
 RECOUNT_BYTES_MAX: Final = 2 * 1024 * 1024
 # Each read checks all lost ranges. A disk with more of them must be replaced. Guess.
 LOST_RANGES_MAX: Final = 1_024
+# A leader that has lost rows keeps garbage longer by this time, for a peer to return. Guess.
+LOST_ROWS_WAIT_SECONDS: Final = 86_400
 DAMAGED_CHUNKS_MAX: Final = 1_024  # that one recount lists; guess
 
 # --- Epochs

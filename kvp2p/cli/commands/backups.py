@@ -54,12 +54,18 @@ _POLL_SECONDS: Final = 0.1
 _REPLACE: Final = (
     "Restore a backup or, if other nodes have the data, replace this node by a new one"
 )
-_ALONE: Final = "Write or delete each key whose row or value is lost, or restore a backup"
+_ALONE: Final = (
+    "Write or delete each key whose row or value is lost. If the key is unknown, restore a backup, "
+    "or use `kvp2p namespace delete --forever`"
+)
 _NOT_RUNNING: Final = (
     "the node does not run, or this user cannot reach it. If other nodes have the data, start the "
     "node and run this command again as its user. Restore a backup otherwise"
 )
-_WAITING: Final = "no majority of the members has equal and intact data. The node keeps trying"
+_WAITING: Final = (
+    "no majority of the members has equal and intact data. The node keeps trying. If all members "
+    f"run, none has the data. {_ALONE}"
+)
 _EDGE_WAITING: Final = "the edge gets no data from its cluster. It keeps trying"
 
 DataDirectory = Annotated[
@@ -412,7 +418,7 @@ def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) 
         with contextlib.chdir(directory):
             rows, problem = trio.run(_wait_for_repair) if is_running else (0, _NOT_RUNNING)
         if not (left := _check(arguments, prints=False)[1]["damaged"]):
-            problem = "" if _ALONE in problem else problem  # a salvage needs no other member
+            problem = "" if "no other member" in problem else problem  # a salvage needs none
         elif not problem:
             problem = f"damage is left in {counted(left, 'place')}. {_REPLACE}"
     message = (

@@ -251,7 +251,7 @@ def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
         yield (
             f"{name} cannot repair its store, because no majority of the members has equal and "
             "intact data. Start the missing members. If none is missing, run `kvp2p scrub` on all, "
-            "and write the lost keys again, or replace the damaged node."
+            "and follow its advice for the damaged node."
         )
     if node_status.repaired_rows and "repaired" in node_status.logged_problems:
         rows = counted(node_status.repaired_rows, "damaged row")

@@ -27,9 +27,12 @@ from kvp2p.core.ids import (
     VERSION_BYTES,
     VERSION_ZERO,
     NamespaceId,
+    Stamp,
     Version,
+    first_stamp_at,
     version_stamp,
 )
+from kvp2p.core.limits import LOST_ROWS_WAIT_SECONDS
 from kvp2p.core.transaction.batches import LogTrim, PurgeLimits
 from kvp2p.core.transaction.lost_ranges import forget_lost_hashes
 from kvp2p.core.transaction.row_join import RowJoiner
@@ -54,7 +57,13 @@ def purge_at(row_key: RowKey) -> Purge | None:
 def plan_purge(txn: ReadTransaction, limits: PurgeLimits) -> Purge | None:
     """Return a Purge of the oldest garbage, or None if nothing is old enough."""
     if any(lost.state_hash for lost in txn.lost_ranges) and len(txn.members) > 1:
-        return None  # after a Purge, a member that is behind could not give back the lost rows
+        # After a Purge, a member that is behind could not give back the lost rows.
+        limits = limits._replace(
+            deleted_before=Stamp(
+                limits.deleted_before - first_stamp_at(1_000 * LOST_ROWS_WAIT_SECONDS)
+            ),
+            expired_by_s=max(0, limits.expired_by_s - LOST_ROWS_WAIT_SECONDS),
+        )
     tombstones = (version for version, _ in islice(txn.tombstones_by_version(), limits.rows_max))
     versions = list(takewhile(lambda one: version_stamp(one) < limits.deleted_before, tombstones))
     if len(versions) == limits.rows_max:

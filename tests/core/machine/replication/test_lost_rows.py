@@ -5,6 +5,7 @@ import pytest
 from kvp2p.core.data.messages import ChunkPart, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Condition, Delete, DeleteNamespace, Ending, Put
 from kvp2p.core.errors import RowsLost
+from kvp2p.core.limits import LOST_ROWS_WAIT_SECONDS
 from kvp2p.core.machine.replication.repair import RepairState
 from kvp2p.core.transaction import row_runs
 from kvp2p.core.transaction.batches import RepairBatch
@@ -151,3 +152,13 @@ def test_old_part_does_not_bring_back_a_lost_row_that_was_deleted_and_purged() -
     a.commit(Delete(SPACE, b"key3"))
     pass_a_purge(a)
     assert apply(b.store, RepairBatch(old_part, has_majority=False)).state.has_lost_rows
+
+
+def test_purges_go_on_if_no_peer_returns() -> None:
+    a, b = filled("ab")
+    a.cluster.crash(b)
+    lose(a, b"key3")
+    a.cluster.pass_ms(REPAIR_MS)
+    a.cluster.mono_ns += LOST_ROWS_WAIT_SECONDS * 1_000_000_000
+    pass_a_purge(a)
+    assert a.machine.shared.store.garbage.tombstones == 0
