@@ -50,7 +50,8 @@ class PastStates:
         if self._batches < self._due_at or is_damaged or not self._ledger.is_exact:
             return
         self._due_at = self._batches + max(_BATCHES_BETWEEN, len(self._written))
-        with suppress(StoreCorrupt), host.disk.store.read_as_node() as txn:
+        errors = (StoreCorrupt,) if host.disk.store.is_damaged else ()
+        with suppress(*errors), host.disk.store.read_as_node() as txn:
             if not self._ledger.may_branch(txn.epoch.id):
                 yield from self._compare(txn)
 

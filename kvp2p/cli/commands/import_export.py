@@ -57,7 +57,6 @@ from kvp2p.cli.session import (
 from kvp2p.cli.spool import open_spool
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
-from kvp2p.core.data.entry import row_checksum_holds
 from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
@@ -336,7 +335,7 @@ def _download(
 
     with replica.view() as view:
         row = shown_row(view.transaction, namespace, key.encode())
-        if row is None or not needs_cache(view.transaction, row) or not row_checksum_holds(row):
+        if row is None or not needs_cache(view.transaction, row):
             return None
     if replica.is_edge:
         message = f"this backup is from an edge, which only caches the value of {shown(key)}"

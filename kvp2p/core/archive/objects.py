@@ -59,7 +59,7 @@ RANDOM_BYTES: Final = 8
 _EPOCH_FOLDER: Final = re.compile(r"([0-9a-f]{32})-([0-9a-f]{8})/")
 _NAME: Final = re.compile(r".*/([0-9a-f]{40})-([0-9a-f]{40})-[0-9a-f]{16}")
 _HOUR_MS: Final = 3_600_000
-_DAMAGED: Final = "the store has a damaged row or chunk; run `kvp2p scrub`"
+_DAMAGED: Final = "the store has a damaged chunk; run `kvp2p scrub`"
 
 
 class Segment(Struct, array_like=True):

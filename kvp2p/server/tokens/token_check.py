@@ -82,7 +82,7 @@ class TokenChecker:
         self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
         self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
         self.with_flags: set[NamespaceId] = set()  # valid after a namespace was authorized
-        self._unreadable_rows = 0  # how many rows of namespaces are damaged or invalid
+        self._unreadable_rows = 0  # how many rows of namespaces are invalid
         self._decoded: dict[bytes, StoredNamespace] = {}
         # The namespaces for which a permission was granted, by the Authorization header, the raw
         # namespace in the URL, the permission, and for the REST API the account. Requests to a port
@@ -226,7 +226,7 @@ class TokenChecker:
     def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
         """Return the namespaces that a token may see, in the order of their ids.
 
-        Raises StoreCorrupt if the row of a namespace is damaged.
+        Raises StoreCorrupt if the row of a namespace is invalid.
         """
         table = self._table(view)
         self._require_readable()
@@ -243,7 +243,7 @@ class TokenChecker:
         """Return the namespace that a raw path segment names by its id, or else by its title.
 
         Raises RequestError `bad_namespace`, `namespace_not_found` or `forbidden`. Raises
-        StoreCorrupt if the namespace is not found and the row of some namespace is damaged: it may
+        StoreCorrupt if the namespace is not found and the row of some namespace is invalid: it may
         be the requested one.
         """
         text = decode_name(segment)
@@ -366,7 +366,7 @@ class TokenChecker:
                 try:
                     namespace = known.get(key + row) or decode_namespace(key, row[ROW_HEAD_BYTES:])
                 except RemoteProtocolError as error:
-                    # Skip the damaged row, so that the other namespaces can still be served.
+                    # Skip the invalid row, so that the other namespaces can still be served.
                     _LOG.error("namespace_row_unreadable", reason=str(error))
                     self._unreadable_rows += 1
                     continue

@@ -74,7 +74,7 @@ class SnapshotTransfer:
         ]
         if not sources or not self.log.is_idle:
             return
-        # Choose at random: if a peer has a damaged row, every snapshot from that peer fails.
+        # Choose at random: if a peer has a lost range, every snapshot from that peer fails.
         peer = shared.choose(sources)
         self._started += 1
         has_rows = shared.store.state_hash != 0
