@@ -165,7 +165,7 @@ def test_repair_rejects_a_part_that_is_too_old_or_of_another_log(
     monkeypatch.setattr(repair_rows, "REPAIR_POSITIONS_MAX", 2)
     store = receive(new_store(), log_entry(0, 1, 3, 5))
     for stamp, is_applied in zip(count(1), (False, False, True, False, True, False)):
-        batch = RepairBatch(replace(OLD_PART, position=version(stamp)), has_majority=False)
+        batch = RepairBatch(replace(OLD_PART, position=version(stamp)), has_majority=True)
         assert (apply(store, batch).repaired is not None) == is_applied
 
 
