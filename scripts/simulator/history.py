@@ -59,6 +59,7 @@ class Requested:
     is_large: bool = False
     title: str = ""
     by_title: str = ""
+    expires_at_s: int = 0  # an absolute expiry; `expires_in_s` is then 1
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,13 +67,10 @@ def _condition_of(operation: Put | Delete) -> str:
     ]
 
 
-def to_requested(operation: Operation, hidden_s: int = 0, clock_ms: int | None = None) -> Requested:
-    """Return an operation as the history records it. `hidden_s` is that of `ClusterPlan`.
-
-    An absolute expiry counts from the leader's `clock_ms`. Without that, it may come at once.
-    """
+def to_requested(operation: Operation, hidden_s: int = 0) -> Requested:
+    """Return an operation as the history records it. `hidden_s` is that of `ClusterPlan`."""
     if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
-        by_id = to_requested(operation._replace(by_title=""), hidden_s, clock_ms)
+        by_id = to_requested(operation._replace(by_title=""), hidden_s)
         return replace(by_id, by_title=operation.by_title)
     match operation:
         case Put(namespace=namespace, key=key) if (
@@ -85,12 +82,16 @@ def to_requested(operation: Operation, hidden_s: int = 0, clock_ms: int | None =
         case Put(
             namespace=namespace, key=key, value=value, metadata=metadata, expires_in=expires_in_s
         ):
-            if operation.expires_at:
-                left_ms = 0 if clock_ms is None else 1_000 * operation.expires_at - clock_ms
-                expires_in_s = max(1, left_ms // 1_000)
+            expires_in_s = 1 if operation.expires_at else expires_in_s
             content, condition = content_of(value, metadata), _condition_of(operation)
             what = (namespace.hex(), key.hex(), content, expires_in_s, condition)
-            return Requested("put", *what, operation.is_atomic, operation.is_chunked)
+            return Requested(
+                "put",
+                *what,
+                operation.is_atomic,
+                operation.is_chunked,
+                expires_at_s=operation.expires_at,
+            )
         case Delete(namespace=namespace, key=key):
             what = (namespace.hex(), key.hex(), ABSENT_CONTENT, 0, _condition_of(operation))
             return Requested("delete", *what, operation.is_atomic)
@@ -266,7 +267,7 @@ class Recorder:
     def _on_judged(self, host: Host, event: Judged) -> None:
         group, (outcomes, entries) = event.group, event.judgement
         accepted = [
-            (version, to_requested(operation, self.hidden_s, group.wall_ms))
+            (version, to_requested(operation, self.hidden_s))
             for write, outcome in zip(group.writes, outcomes, strict=True)
             if write and outcome.ending is Ending.ACKED and outcome.version is not None
             if outcome.created or not isinstance(write[0], CreateNamespace)

@@ -128,6 +128,7 @@ class Bucket(Feature):
         def is_tidy() -> bool:
             with host.disk.store.read() as txn:
                 operations = self._commands(txn, clock_ms)
+                self._remove_lists_of_copy(txn)
             for operation in operations or ():
                 cluster.write(host, operation)
             if operations != []:
@@ -137,6 +138,13 @@ class Bucket(Feature):
         cluster.reach("the bucket is tidy", TIDY_S_MAX, is_tidy)
         for keeper in self.keepers:
             keeper.rest()
+
+    def _remove_lists_of_copy(self, txn: ReadTransaction) -> None:
+        """Do what the status advises after a disk was put back by hand [B9]."""
+        folder = f"{epoch_folder(txn.identity.cluster, txn.epoch.id)}unused/"
+        problem = bucket_progress_of(txn, bucket_of(txn) or BucketRow("")).problem
+        if folder in problem and self.cluster.recorder.ledger.may_branch(txn.epoch.id):
+            self.promises.bucket.delete(list(self.promises.bucket.list(folder).sizes))
 
     def effects(self) -> dict[str, int]:
         return {
@@ -168,7 +176,8 @@ class Bucket(Feature):
                     stored = decode_object(row[row_value_at(row) :])
                     names = object_names(txn.identity.cluster, txn.epoch, stored)
                     # An epoch that began with an old state may name objects whose time was over.
-                    if names[1:] and isinstance(first_of(bucket, names), ObjectDamaged):
+                    is_old = names[1:] or self.cluster.recorder.ledger.may_branch(txn.epoch.id)
+                    if is_old and isinstance(first_of(bucket, names), ObjectDamaged):
                         commands.append(
                             DeleteNamespace(namespace.namespace)
                             if is_hidden

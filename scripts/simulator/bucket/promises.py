@@ -123,6 +123,8 @@ class BucketPromises:
 
     def _check_removal(self, host: Host, epoch: _EpochState, object_id: bytes) -> None:
         self.counts["removals"] += 1
+        if self._cluster.recorder.ledger.may_branch(version_epoch(epoch.position)):
+            return  # a disk that was put back by hand has forgotten its promises
         now_ns = self._cluster.schedule.now_ns
         since_ns = epoch.named_until_ns.get(object_id, self._uploaded_ns[object_id])
         unused_ns = -math.inf if object_id in epoch.named else now_ns - since_ns
@@ -131,8 +133,6 @@ class BucketPromises:
         if unused_ns < 0 or not (unused_ns >= epoch.hold_ns or any(earlier)):
             times = f"unused for {unused_ns / SECOND} s of {epoch.hold_ns / SECOND} s"
             self._alarm(host, "B3", f"deletes {object_id.hex()}, which was {times}")
-        if self._cluster.recorder.ledger.may_branch(version_epoch(epoch.position)):
-            return  # a disk that was put back by hand has forgotten its promises
         for promise in epoch.promised.get(object_id, ()):
             allowed = [
                 ns for position, ns in epoch.consents.values() if position > promise.position
@@ -150,7 +150,7 @@ class BucketPromises:
             return
         folder = epoch_folder(txn.identity.cluster, txn.epoch.id)
         epoch = self._epochs.setdefault(folder, _EpochState())
-        if txn.position <= epoch.position:
+        if txn.position <= epoch.position or self._cluster.recorder.ledger.may_branch(txn.epoch.id):
             return
         archive, namespaces = archive_of(txn), namespaces_in(txn)
         keep_s = max(bucket.keep_s, archive.retention_s if archive else 0)

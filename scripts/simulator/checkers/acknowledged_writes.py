@@ -45,7 +45,9 @@ def greatest_acked(history: Sequence[Record]) -> dict[Key, Acked]:
             if before is not None and before.version >= version:
                 continue
             expires_ms = None
-            if operation.expires_in_s:
+            if operation.expires_at_s:
+                expires_ms = operation.expires_at_s * 1_000
+            elif operation.expires_in_s:
                 clock_ms = clocks.get(version)
                 # A write without a clock was on no leader's disk, so it is lost. Let it never
                 # expire, because the checker reports no loss of expired values.

@@ -69,7 +69,8 @@ def _expiries(history: Sequence[Record]) -> tuple[dict[_Place, int], dict[_Place
     """
     by_clock = {
         ((record.operation.namespace, record.operation.key), record.version): (
-            -(-record.clock_ms // 1_000) + record.operation.expires_in_s
+            record.operation.expires_at_s
+            or -(-record.clock_ms // 1_000) + record.operation.expires_in_s
         )
         * 1_000
         for record in history

@@ -33,7 +33,7 @@ from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_key, namespace_of_key
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.edge_store import EdgeBatch, EnrolmentBatch, RewindBatch
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.batches import HashBatch
 from kvp2p.core.transaction.chunk_rows import shown_of
@@ -125,6 +125,16 @@ class Inspector:
             if one not in self.log.rows and not one[1].startswith(TOKEN_PREFIX):
                 yield Problem("E1", f"stores a row at {_name(one[:2])} that was never committed")
                 return
+        ledger, seen = self.mesh.cluster.recorder.ledger, self._seen.get(edge)
+        if (
+            seen
+            and ledger.may_branch(version_epoch(head))
+            and not ledger.is_on_branch(seen.position, head)
+        ):
+            # A disk was put back by hand, and the edge copies the second log of this epoch.
+            if txn.position == head:
+                del self._seen[edge]
+            return
         yield from self._check_readers(self._seen.setdefault(edge, _Seen()), txn, stored, head)
 
     def _check_readers(
