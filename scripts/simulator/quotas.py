@@ -2,7 +2,8 @@
 
 Decides: the quotas. They are near the usage, and are lifted from time to time.
 Keeps true: it raises an alarm unless all of this holds, as `kvp2p/docs/operations.md` promises.
-* I5. The usage never rises above its quota. It is counted here, from the rows.
+* I5. The usage never rises above its quota. It is counted here, from the rows. The exception is a
+  leader that has lost rows to damage.
 * I4. The usage that a store reports is this count.
 * I10. No delete is refused for a quota. Without a quota, the account can write again.
 """
@@ -15,7 +16,14 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import counted_bytes, is_tombstone, row_value_at
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.system_rows import Quota
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, EpochId, NamespaceId, Version
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    EpochId,
+    NamespaceId,
+    Version,
+    version_term,
+)
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.transaction.store_port import ReadTransaction
 from scripts.simulator.feature import Feature, Stage
@@ -58,6 +66,7 @@ class Quotas(Feature):
         self._random = seeds.random("operator")
         self._key = system_rows.account_key(self.cluster.account)
         self._newest: dict[EpochId, _Look] = {}
+        self._terms_with_losses: set[int] = set()
         self._changed_ns = 0
         self._is_stopped = False
         self.cluster.recorder.hidden_s = 1  # a hidden namespace may push an older one out
@@ -87,6 +96,9 @@ class Quotas(Feature):
     def _look(self, host: Host) -> None:
         recorder = self.cluster.recorder
         if host is recorder.damaged or host.disk.store.is_damaged:
+            with host.disk.store.read() as txn:
+                if txn.lost_ranges and host.machine and host.machine.shared.leads:
+                    self._terms_with_losses.add(host.machine.shared.term)
             return
         with host.disk.store.read() as txn:
             before = self._newest.get(txn.epoch.id, _Look(VERSION_ZERO, b"", {}))
@@ -98,11 +110,13 @@ class Quotas(Feature):
             look = self._newest[txn.epoch.id] = _Look(txn.position, row, _count_usage(txn))
             usage = txn.usage(self.cluster.account)
         quota = system_rows.decode_quota(row[row_value_at(row) :])
+        terms = range(version_term(before.position), version_term(look.position) + 1)
+        is_bound = row == before.account_row and self._terms_with_losses.isdisjoint(terms)
         for unit, used in look.used.items():
             limit, reported = getattr(quota, unit), getattr(usage, unit)
             if reported != used:
                 recorder.alarm(host, "I4", f"reports a usage of {reported} {unit}, but has {used}")
-            if row == before.account_row and limit and used > max(limit, before.used[unit]):
+            if is_bound and limit and used > max(limit, before.used[unit]):
                 recorder.alarm(host, "I5", f"has grown to {used} {unit}; the quota is {limit}")
 
     def stop(self) -> None:
