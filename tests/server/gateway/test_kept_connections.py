@@ -358,7 +358,10 @@ async def test_merged_puts_stay_in_order_with_other_writes(short_tmp_path: Path)
         assert [(await wire.reply()).status for _ in range(4)] == [200, 200, 204, 200]
         assert (await r.ask("GET", "/v1/words/k")).body == b"3"
         assert [one.operations for one in r.node.submitted] == [
-            (Put(NAMESPACE, b"k", b"1"), Put(NAMESPACE, b"k", b"2")),
-            (Delete(NAMESPACE, b"k"),),
-            (Put(NAMESPACE, b"k", b"3"),),
+            (
+                Put(NAMESPACE, b"k", b"1", by_title="words"),
+                Put(NAMESPACE, b"k", b"2", by_title="words"),
+            ),
+            (Delete(NAMESPACE, b"k", by_title="words"),),
+            (Put(NAMESPACE, b"k", b"3", by_title="words"),),
         ]
