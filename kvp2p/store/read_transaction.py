@@ -26,6 +26,7 @@ from kvp2p.core.ids import (
     NamespaceId,
     Version,
 )
+from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.store_port import (
     ChunkState,
     Identity,
@@ -165,7 +166,7 @@ class StoreReadTransaction:
     def row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         if namespace != SYSTEM_NAMESPACE:
             for lost in self._unreadable_ranges():
-                if lost.has(namespace, key):
+                if lost.has(namespace, key) and is_lost(self, namespace, key):
                     raise lost.error()
         return self._row_at(namespace + key)
 

@@ -2,12 +2,13 @@
 
 Decides: when a range ends. `store/checks/salvage.py` decides where one begins.
 Keeps true: I12. A lost row never counts as absent. Read transactions raise RowsLost for each key of
-a range. The log goes on writing there, because a new row needs nothing of the old one.
+a range that has no new row. The log goes on writing there: a new row needs nothing of the old one.
 In and out: the keys that a peer has sent in; the remaining ranges out.
 """
 
 from __future__ import annotations
 
+from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.transaction.store_port import LostRange, ReadTransaction, WriteTransaction
@@ -15,8 +16,12 @@ from kvp2p.core.transaction.system_state import is_namespace_deleted
 
 
 def is_lost(txn: ReadTransaction, namespace: NamespaceId, key: bytes) -> bool:
-    """Return whether a key is in a lost range."""
-    return any(lost.has(namespace, key) for lost in txn.lost_ranges)
+    """Return whether a key is in a lost range, and has no row that readers may see."""
+    if not any(lost.has(namespace, key) for lost in txn.lost_ranges):
+        return False
+    row = txn.ignoring_losses().row(namespace, key)
+    # The lost row may have been uncovered. Only the log at its position has one that is as new.
+    return row is None or txn.uncovered > txn.position or txn.pending(row_version(row)) is not None
 
 
 def require_not_lost(txn: ReadTransaction, namespace: NamespaceId, prefix: bytes) -> None:
@@ -61,12 +66,7 @@ def end_lost_ranges(txn: WriteTransaction) -> None:
 def _has_ended(txn: WriteTransaction, lost: LostRange) -> bool:
     if is_namespace_deleted(txn, lost.namespace):
         return True
-    # The lost row may have been uncovered. Only the log at its position has one that is as new.
-    is_rewritten = (
-        lost.is_one_key
-        and txn.uncovered <= txn.position
-        and txn.row(lost.namespace, lost.start) is not None
-    )
+    is_rewritten = lost.is_one_key and not is_lost(txn, lost.namespace, lost.start)
     # In place of a pending row, readers would have to see the lost one.
     return (lost.is_refilled or is_rewritten) and not any(
         lost.has(pending.namespace, pending.key) for pending in txn.pending_rows()

@@ -52,15 +52,15 @@ def repair_range(
 
     Without `has_majority`, only fill the lost ranges.
     """
+    replaced = _restore_by_hash(txn, rows, part)
     written = _keys_written_since(txn, part)
     if written is None:
-        return None if has_majority else Repaired(_restore_by_hash(txn, rows, part), part.upto)
+        return None if has_majority else Repaired(replaced, part.upto)
     ranges = part.differing_ranges(part.after)
     differing = (row_key for ends in ranges for row_key in _keys_between(txn, *ends))
     stored = list(islice(differing, SNAPSHOT_ROWS_COMPARED_MAX))
     upto = stored[-1] if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX else part.upto
     sent = {(namespace, key): row for namespace, key, row in part.rows}
-    replaced = 0
     # In this order, the row of a namespace is repaired before the rows in it.
     for row_key in sorted({*stored, *sent}):
         old, new = txn.row(*row_key), sent.get(row_key)
@@ -87,7 +87,8 @@ def _replace(txn: WriteTransaction, rows: RowJoiner, row_key: RowKey, new: bytes
 def _restore_by_hash(txn: WriteTransaction, rows: RowJoiner, part: SnapshotPart) -> int:
     """Take lost rows from a part of any age, if their hash proves them. Return their number.
 
-    Without this, this store and a peer that needs its snapshot would wait for each other.
+    Without this, this store and a peer that needs its snapshot would wait for each other. So would
+    two stores whose lost ranges overlap.
     """
     restored, ranges = 0, []
     for lost in txn.lost_ranges:

@@ -170,7 +170,7 @@ class Purged(NamedTuple):
 class ReadTransaction(Protocol):
     """A consistent view of the store. Each read raises StoreCorrupt if it meets damage [I12].
 
-    `row`, `rows` and `all_rows` raise RowsLost when they reach a lost range.
+    `row` raises RowsLost for a lost key, and `rows` and `all_rows` when they reach a lost range.
     """
 
     @property

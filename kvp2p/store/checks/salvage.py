@@ -35,7 +35,7 @@ from kvp2p.core.data.entry import (
     row_version,
 )
 from kvp2p.core.errors import StoreBeyondRepair
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_ZERO, DiskId
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, NamespaceId
 from kvp2p.core.limits import KEY_BYTES_MAX, LOST_RANGES_MAX
 from kvp2p.core.transaction.batches import RecountBatch
 from kvp2p.core.transaction.repair_rows import recount
@@ -126,7 +126,7 @@ def rebuild(writer: StoreWriteTransaction, removed: Sequence[DamagedRecord], dis
     writer.set_sizes(history.size_of(writer.tables), backlog.size_of(writer.tables))
     if tables & _HISTORY_TABLES or meta.HISTORY_TOTALS.name in names:
         writer.note_history_gap(max(writer.position, writer.uncovered))
-    _recount(writer, gaps)
+    _recount(writer, gaps, has_lost_totals=layout.HASHES in tables)
 
 
 # --- rows
@@ -192,7 +192,7 @@ def _restore_system_rows(writer: StoreWriteTransaction, *, has_lost_copies: bool
         writer.put_row(SYSTEM_NAMESPACE, key, either[key])
 
 
-def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap]) -> None:
+def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap], *, has_lost_totals: bool) -> None:
     """Derive totals and indexes again, and make lost ranges of the gaps."""
     before, was_repairing = dict(writer.all_totals()), writer.recount is not None
     batch: RecountBatch | None = RecountBatch()
@@ -203,20 +203,26 @@ def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap]) -> None:
             writer.index_row(namespace, key, row)
     ranges = set(writer.lost_ranges)
     for namespace in live_namespaces(writer):
-        # A gap can span namespaces. One that still matches its totals has lost nothing.
         totals = writer.totals(namespace) or NO_TOTALS
-        if before.get(namespace) == totals:
-            continue
-        lost_hash = (before.get(namespace, totals).state_hash - totals.state_hash) & STATE_HASH_MASK
-        for start, end in gaps:
-            first, last = max(start, namespace), min(end, namespace + _AFTER_ALL[ID_BYTES:])
-            if first < last:
-                ranges.add(LostRange(namespace, first[ID_BYTES:], last[ID_BYTES:], lost_hash))
+        earlier = before.get(namespace, None if has_lost_totals else NO_TOTALS)
+        lost_hash = ((earlier or totals).state_hash - totals.state_hash) & STATE_HASH_MASK
+        found = set(_ranges_in(namespace, gaps, lost_hash))
+        known_keys = {lost for lost in found if lost.is_one_key}
+        # A gap can span namespaces. It has taken nothing from one whose lost keys are all known.
+        is_explained = earlier is not None and earlier.rows - totals.rows == len(known_keys)
+        ranges |= known_keys if is_explained else found
     if len(ranges) > LOST_RANGES_MAX:
         raise StoreBeyondRepair(f"rows in {len(ranges)} places; the limit is {LOST_RANGES_MAX}")
     writer.set_lost_ranges(tuple(sorted(ranges)))
     if ranges or was_repairing:
         writer.set_recount(RECOUNT_DUE)
+
+
+def _ranges_in(namespace: NamespaceId, gaps: Sequence[_Gap], lost_hash: int) -> Iterator[LostRange]:
+    for start, end in gaps:
+        first, last = max(start, namespace), min(end, namespace + _AFTER_ALL[ID_BYTES:])
+        if first < last:
+            yield LostRange(namespace, first[ID_BYTES:], last[ID_BYTES:], lost_hash)
 
 
 # --- the tail and large values

@@ -399,3 +399,13 @@ def test_purge_by_a_wrong_clock_during_a_snapshot_removes_no_later_value() -> No
     assert not edge.machine.state.store.bootstrapped
     world.run_until(lambda: edge.machine.state.store.bootstrapped)
     assert edge.has_same_rows()
+
+
+def test_edge_gets_the_new_rows_of_a_range_that_its_member_has_lost() -> None:
+    world = World()
+    fill(world, 10)
+    edge = world.add_edge("till")
+    world.run(2)
+    lose_row(world.store, MENU, b"00005", knows_key=False)
+    world.put(b"00005", b"again")
+    world.run_until(lambda: edge.value(b"00005") == b"again")

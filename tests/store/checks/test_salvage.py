@@ -168,12 +168,15 @@ def test_lost_row_is_an_error_until_its_key_is_written(
 
 def test_damaged_key_makes_a_range_of_its_own_namespace_unreadable(store: LmdbStore) -> None:
     flip_bit(store.directory, Flip(ROWS, SPACE + b"f", 3))
+    flip_bit(store.directory, Flip(ROWS, OTHER + b"d", 8 * 35))
     salvage(store, DISK)
     with Replica(store.directory) as replica:
         assert (replica.get(SPACE, "d"), replica.get(OTHER, "a")) == (b"value", None)
         for key in "efg":
             with pytest.raises(RowsLost):
                 replica.get(SPACE, key)
+        write(store, Put(SPACE, b"f", b"new"), Delete(OTHER, b"d"))
+        assert replica.get(SPACE, "f") == b"new"
     write(store, DeleteNamespace(SPACE))
     with store.read() as txn:
         assert txn.lost_ranges == ()

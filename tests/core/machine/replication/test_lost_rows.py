@@ -45,9 +45,10 @@ def test_lost_row_comes_back_and_no_peer_doubts_its_own_store(
     assert not {"diverged", "repair_started"} & {kind for node in others for kind in node.notices}
 
 
-def test_two_nodes_repair_each_other() -> None:
+@pytest.mark.parametrize("key", [b"key2", b"key4"], ids=["apart", "neighbours"])
+def test_two_nodes_repair_each_other(key: bytes) -> None:
     a, b = filled("ab")
-    lose(a, b"key2")
+    lose(a, key, knows_key=False)
     lose(b, b"key5", knows_key=False)
     a.cluster.pass_ms(PATIENCE_MS)
     assert_repaired(a, b)
