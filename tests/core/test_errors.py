@@ -5,7 +5,14 @@ import pickle
 import pytest
 
 from kvp2p.client import OutcomeUnknown, Unavailable
-from kvp2p.core.errors import HandshakeRefused, KvError, RequestError, StoreFull, ValueUnavailable
+from kvp2p.core.errors import (
+    HandshakeRefused,
+    KvError,
+    RequestError,
+    StoreBeyondRepair,
+    StoreFull,
+    ValueUnavailable,
+)
 
 
 @pytest.mark.parametrize(
@@ -14,6 +21,7 @@ from kvp2p.core.errors import HandshakeRefused, KvError, RequestError, StoreFull
         RequestError("bad_key", "too long", 512, 513),
         HandshakeRefused("self", "dialled itself", by_peer=True),
         StoreFull("full"),
+        StoreBeyondRepair("its key ring"),
         Unavailable("no_leader", "no leader", 503, 1),
         OutcomeUnknown("timed out", 12.0),
     ],

@@ -158,6 +158,7 @@ LIMITS: Final[dict[str, int]] = {
     "LargeWrites._waiting": LARGE_WRITES_MAX,
     "LargeWrites._queued": LARGE_WRITES_MAX,
     "LeaderClock._readings": 16,
+    "StampAges._samples": 33,
     "Membership._rows": ROSTER_ROWS_MAX,
     "Membership.seeds": MEMBERS_MAX,
     "Questions._searches": QUESTIONS_MAX,
@@ -191,6 +192,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "EdgeMachine._cached": EDGE_PATTERNS_MAX,
     "EdgeMachine._reported": 3,
     "EdgeMachine._signer": 3,
+    "EdgeProgress.purges": 4,  # one more for each correction of the clocks during a snapshot
     "EdgeProgress.loading": _NAMESPACES_MAX,
     "EdgeRow.namespaces": EDGE_PATTERNS_MAX,
     "EdgeState._penalties": 256,

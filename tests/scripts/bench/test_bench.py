@@ -114,9 +114,10 @@ def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
 
 @pytest.mark.long
 def test_checkout_is_compared_with_another_one() -> None:
-    single, crowd = other_checkout.measure(
+    *gets, single, crowd = other_checkout.measure(
         ROOT, Effort(seconds=0.2, repetitions=1, is_quick=True)
     ).rows
+    assert [row.what for row in gets] == ["GET × 1", "GET × 128"]
     assert (single.what, crowd.what) == ("PUT × 1", "PUT × 128")
     assert crowd.cells["other_per_s"].least > single.cells["other_per_s"].least > 0
     assert single.cells["ratio"].least > 0
