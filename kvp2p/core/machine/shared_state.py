@@ -19,6 +19,7 @@ from typing import Protocol, TypeVar
 from kvp2p.core.data.messages import Digest, Member, Message
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.ids import DISK_BYTES, VERSION_ZERO, DiskId, NodeId, Now, Version, version_term
+from kvp2p.core.limits import LEADER_CLOCK_MS_MAX
 from kvp2p.core.machine.events import Effect, Notice, Persist, Send, SetTimer
 from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock, majority_time_ms
 from kvp2p.core.machine.settings import ReplicaSettings
@@ -328,7 +329,8 @@ class SharedState:
         """
         walls_ms = {self.me.node: self.now.wall_ms}
         for node, peer in self.peers.items():
-            if (skew_ms := peer.skew_ms(self.now)) is not None:
+            skew_ms = peer.skew_ms(self.now)
+            if skew_ms is not None and self.now.wall_ms + skew_ms <= LEADER_CLOCK_MS_MAX:
                 walls_ms[node] = self.now.wall_ms + skew_ms
         groups = [[voter.node for voter in voters] for voters in self.voters.sets]
         past_ms = 0 if self.clock.is_known else self._stored_ms
