@@ -194,6 +194,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "EdgeMachine._signer": 3,
     "EdgeProgress.purges": 4,  # one more for each correction of the clocks during a snapshot
     "EdgeProgress.loading": _NAMESPACES_MAX,
+    "StampAges._samples": 33,
     "EdgeRow.namespaces": EDGE_PATTERNS_MAX,
     "EdgeState._penalties": 256,
     "EdgeState.damaged_chunks": DAMAGED_CHUNKS_MAX,
