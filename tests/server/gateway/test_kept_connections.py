@@ -360,7 +360,7 @@ async def test_merged_puts_stay_in_order_with_other_writes(short_tmp_path: Path)
         assert [one.operations for one in r.node.submitted] == [
             (
                 Put(NAMESPACE, b"k", b"1", by_title="words"),
-                Put(NAMESPACE, b"k", b"2", by_title="words"),
+                Put(NAMESPACE, b"k", b"2"),  # one check of the title covers the whole write
             ),
             (Delete(NAMESPACE, b"k", by_title="words"),),
             (Put(NAMESPACE, b"k", b"3", by_title="words"),),
