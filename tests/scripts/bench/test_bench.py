@@ -43,7 +43,7 @@ def test_document_has_machine_commit_method_and_a_spread_for_every_number(
     (figure,) = document["figures"]
     assert figure["name"] == "replica"
     assert figure["repetitions"] == 3
-    assert figure["rows"][0]["budgets"][0]["at_least"] == 0.4
+    assert figure["rows"][0]["budgets"][0]["at_least"] == 0.7
     text = text_of(document)
     assert figure["method"].split()[0] in text
     for row in figure["rows"]:

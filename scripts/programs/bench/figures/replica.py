@@ -16,7 +16,7 @@ from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, a
 
 KEYS = 10_000
 VALUE_BYTES = 200
-RATIO_MIN = 0.4  # the budget; a plain get checks no checksum
+RATIO_MIN = 0.7  # the budget
 
 
 def measure(effort: Effort, keys: int = KEYS) -> Figure:
