@@ -67,7 +67,7 @@ class LmdbTables:
         return self._transaction.cursor(self._handles[table])
 
     def _seek(self, table: str, cursor: lmdb.Cursor[bytes], key: bytes) -> bool:
-        """Move to the record of a key. If there is none, move to the one before, and return False.
+        """Move to the record of a key. If it is missing, move to the previous one; return False.
 
         The order is checked too: when LMDB splits a page, it may copy a damaged key to the parent.
         """

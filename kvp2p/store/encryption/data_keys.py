@@ -252,7 +252,7 @@ class DataKeys:
     def decrypt_fast(self, encrypted: bytes, context: bytes) -> bytes | None:
         """Decrypt a value if this process has used its value key before. Otherwise return None.
 
-        The result is None for a damaged value, too.
+        Also return None if the value is damaged.
         """
         cipher = self._ciphers.get(encrypted[:VALUE_KEY_BYTES])
         try:

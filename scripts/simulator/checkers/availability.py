@@ -65,7 +65,7 @@ def _timeline(history: Sequence[Record]) -> list[Invoked | Ended | Health | Stat
 def healthy_majority(health: Health) -> tuple[str, ...]:
     """Return voters that are a majority, have all data, and have good links to each other.
 
-    Return () if there are none.
+    Return () without such a majority.
     """
     unfit = {*health.down, *health.troubled, *health.behind}
     fit = sorted(set[str]().union(*health.voters) - unfit)
