@@ -222,6 +222,14 @@ class Election:
 
             shared.notice("voted", candidate=self.members.name_of(peer), term=request.term)
             self._set_term(request.term, peer, answer)
+        elif self.role is Role.CANDIDATE and self._is_better_rival(peer, request):
+            # The vote may be split. On slow links, random timeouts alone often split it again.
+            self._set_timeout(2 * self._campaign_ms())
+
+    def _is_better_rival(self, peer: NodeId, request: RequestVote) -> bool:
+        """Return whether a candidate of this term has a longer log, or else a greater id."""
+        shared = self.shared
+        return (request.term, request.last, peer) > (shared.term, self.log.last, shared.me.node)
 
     def on_vote(self, peer: NodeId, vote: Vote) -> None:
         """Count a vote or a pre-vote. `advance` acts on a majority."""
@@ -331,7 +339,11 @@ class Election:
                     )
 
         self._set_term(shared.term + 1, shared.me.node, ask)
-        self._set_timeout(shared.settings.election_timeout_ms / 2 * (1 << self._failures))
+        self._set_timeout(self._campaign_ms())
+
+    def _campaign_ms(self) -> float:
+        """Return the least time that a candidate waits for votes."""
+        return self.shared.settings.election_timeout_ms / 2 * (1 << self._failures)
 
     def _lead(self, *, undoes_change: bool) -> None:
         shared = self.shared

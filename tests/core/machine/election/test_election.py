@@ -192,14 +192,17 @@ def test_candidate_without_votes_asks_again_but_raises_no_term() -> None:
     assert (b.role, asked(b)) == ("pre_candidate", [2])
 
 
-def test_split_vote_ends_with_a_leader_in_a_later_term() -> None:
-    cluster, (a, b, c) = started()
+@pytest.mark.parametrize("seed", range(8))
+def test_after_a_split_vote_the_candidate_with_the_greater_id_goes_first(seed: int) -> None:
+    cluster = Cluster(seed)
+    a, b, c = cluster.add_voters("abc")
+    cluster.pass_ms(300)
     term = a.term
     for node in (b, c):
         node.receive("a", TimeoutNow(term))
     cluster.crash(a)
     assert [b.role, c.role] == ["candidate"] * 2
-    assert cluster.elect().term == term + 2
+    assert (cluster.elect(), c.term) == (c, term + 2)
 
 
 def test_voter_that_lacks_a_committed_write_is_not_elected() -> None:
