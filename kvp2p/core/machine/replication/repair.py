@@ -190,10 +190,9 @@ class Repair:
         elif majority == 0 and not has_lost_rows and not self.chunks.damaged:
             self._end(is_diverged=is_diverged)
         else:
-            # Only a recount shows that a damaged value was overwritten meanwhile.
-            is_last = self._idle_rounds == _IDLE_ROUNDS_MAX
-            self._needs_recount = is_last and bool(self.chunks.damaged)
             self._begin_idle_round()
+            # Only a recount shows that a damaged value was overwritten meanwhile.
+            self._needs_recount = self.state is RepairState.WAITING and bool(self.chunks.damaged)
 
     def _end(self, *, is_diverged: bool) -> None:
         self._is_suspect, self._idle_rounds, self._after = False, 0, None
@@ -225,6 +224,8 @@ class Repair:
         def done(result: BatchResult) -> None:
             assert result.found is not None, "a recount ends with its findings"
             self._corrections += result.found.corrections
+            if self.chunks.damaged and not result.found.damaged_chunks:
+                self._idle_rounds = 0
             self.chunks.replace_damaged(result.found.damaged_chunks, self._on_chunk_replaced)
             self._begin_round()
 

@@ -237,6 +237,17 @@ def test_damaged_chunk_is_pulled_again_and_its_key_never_looks_absent(
     assert shown_value(b.store, b"large") == LARGE
 
 
+def test_repair_ends_soon_if_the_value_with_the_lost_chunk_is_overwritten() -> None:
+    a, b, _ = filled()
+    with b.store.write() as txn:
+        txn.tables.delete(layout.CHUNKS, chunk_id(chunks_of_value(LARGE)[1]) + layout.CONTENT_MARK)
+    b.cluster.lost = (ChunkPart,)
+    repair(b)
+    a.commit(put(b"large", namespace=SPACE))
+    b.cluster.pass_ms(30_000)
+    assert b.machine.repair.state is RepairState.NONE
+
+
 @pytest.mark.usefixtures("_small_slices")
 def test_wrong_totals_usage_and_indexes_are_repaired_without_a_request_for_rows() -> None:
     a, b = filled("ab")
