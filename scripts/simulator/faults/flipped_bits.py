@@ -11,7 +11,10 @@ from itertools import islice
 from random import Random
 from typing import Final
 
+from kvp2p.core.machine.replication.log import chunks_of_entry
+from kvp2p.store.tables.layout import CHUNKS, TAIL
 from scripts.simulator.faults.nemesis import Nemesis
+from scripts.simulator.host import Host
 
 _POLL_S: Final = 0.5  # how often a node looks for a report of damage
 
@@ -33,6 +36,8 @@ def flip_bits(nemesis: Nemesis, random: Random) -> None:
     file = store.move_to_file(alarm, is_encrypted=random.random() < 0.3)
     for flip in islice(file.flip_some_bits(random), 1 if is_only_voter else None):
         victim.on_flipped(file, flip)
+        if flip.table == TAIL or (flip.table == CHUNKS and _has_chunks_in_tail(victim)):
+            cluster.before_disk_loss(victim)  # a cut tail counts as a lost disk
         nemesis.count_effect("flip_bits")
 
     def poll() -> None:
@@ -43,3 +48,8 @@ def flip_bits(nemesis: Nemesis, random: Random) -> None:
 
     nemesis.after(_POLL_S, poll)
     nemesis.repair_after(6 * random.random(), file.scrub)
+
+
+def _has_chunks_in_tail(host: Host) -> bool:
+    with host.disk.store.read() as txn:
+        return any(map(chunks_of_entry, txn.tail.entries))
