@@ -53,6 +53,7 @@ from scripts.simulator.network_links import (
 )
 from scripts.simulator.virtual_time import MS, SECOND, Schedule
 
+_STALL_MS: Final = 1_000  # a link that holds up a message for longer has a fault
 # These messages are never treated as datagrams, because each of them must arrive once and in order:
 # the machine counts the parts of a chunk, and a Forward that arrives twice would be two writes
 # [I10].
@@ -283,6 +284,8 @@ class Network:
             return
         delay_ms = self._delay_ms() + self.distances_ms.get((sender, to.host.node), 0.0)
         arrival_ns = self.schedule.now_ns + int(delay_ms * MS)
+        if delay_ms > _STALL_MS:
+            link.stalled_until_ns = max(link.stalled_until_ns, arrival_ns)
         slow_ms = self._slow_ms.get(((sender, to.host.node), lane))
         if slow_ms:
             self.counts["slowed"] += 1
@@ -462,7 +465,9 @@ class Network:
 
     def is_disturbed(self, pair: Pair) -> bool:
         """Return whether a fault holds back, delays or loses messages of a link, except chunks."""
-        return bool(self.drop_chance or self.datagrams) or any(
+        link = self._links.get(pair)  # a network of real nodes has other links
+        is_stalled = link is not None and link.stalled_until_ns > self.schedule.now_ns
+        return bool(is_stalled or self.drop_chance or self.datagrams) or any(
             direction in self._cuts or self._slow_ms.get((direction, lane))
             for direction in (pair, pair[::-1])
             for lane in (Lane.CONTROL, Lane.DATA)

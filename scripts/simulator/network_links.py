@@ -112,6 +112,7 @@ class Link:
     number: int
     ends: dict[NodeId, LinkEnd]
     is_broken: bool = False
+    stalled_until_ns: int = 0  # a lost packet holds up its messages
 
     def other(self, node: NodeId) -> LinkEnd:
         """Return the end that is not at this node."""

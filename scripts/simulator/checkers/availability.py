@@ -121,18 +121,24 @@ def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[V
     """C21: `status` does not exit with 0 while writes keep failing.
 
     They must have failed before it, and go on failing after it: they may just have recovered.
+    Each new fault of a voter gives `status` the time to notice it.
     """
-    writes = _Writes()
+    writes, before = _Writes(), Health(0, ())
     suspects: list[StatusShown] = []
+    struck_ns = 0
     for record in _timeline(history):
         writes.note(record)
         if isinstance(record, Ended) and record.ending == "acked":
             suspects = []
+        if isinstance(record, Health):
+            if _has_new_fault(before, record):
+                suspects, struck_ns = [], record.at_ns
+            before = record
         if not isinstance(record, StatusShown):
             continue
         notice_ns = record.notice_ms_max * MS
         since_ns = record.at_ns - notice_ns
-        if not writes.keep_failing(record.nodes, since_ns, record.at_ns):
+        if since_ns < struck_ns or not writes.keep_failing(record.nodes, since_ns, record.at_ns):
             continue
         if record.is_well and suspects and suspects[0].at_ns <= record.at_ns - 2 * _ANSWER_NS:
             yield Violation(
