@@ -341,6 +341,8 @@ class Epochs:
         disk = shared.random_disk()
 
         def done(_: BatchResult) -> None:
+            if not is_own:
+                shared.clock.distrust()
             self._on_stored(disk, TermVote(version_term(shared.position)))
             self._end(None)
             if is_own and self._has_old_disk():

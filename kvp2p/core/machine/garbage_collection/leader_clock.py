@@ -150,6 +150,11 @@ class LeaderClock:
         """
         self._set_role(now, leads=False)
 
+    def distrust(self) -> None:
+        """Make the estimate provisional again, because it is that of another epoch's leader."""
+        self._readings.clear()
+        self._latest_ms, self.is_known = 0, False
+
     def _set_role(self, now: Now, *, leads: bool) -> None:
         if leads != self._leads:
             estimate_ns = self._ahead_ns + self._elapsed_ns(now)

@@ -10,7 +10,7 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Digest, Heartbeat, SnapshotPart, TailEntry
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, DiskId, EpochId, Version
-from kvp2p.core.limits import TERM_MAX
+from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS, TERM_MAX
 from kvp2p.core.machine.events import Stop
 from kvp2p.core.transaction.batches import ForkBatch
 from tests.core.harness import (
@@ -287,6 +287,19 @@ def test_node_that_rejoins_keeps_the_rows_that_it_loses_in_its_journal() -> None
     assert (c.replies[request].code, len(journal_of(c))) == ("disk_full", 1)
     assert c.replies[c.forget_journal(Version(b"\xff" * 20))].ending is Ending.ACKED
     assert journal_of(c) == []
+
+
+def test_node_that_rejoins_does_not_bring_the_wrong_clock_of_its_epoch() -> None:
+    cluster, (a, b, c) = split()
+    cluster.isolate(c)
+    c.wall_offset_ms = 86_400_000
+    cluster.pass_ms(CLOCK_JUMP_WAIT_MS + 10_000)
+    assert c.machine.shared.clock_ms() > a.machine.shared.clock_ms() + 86_000_000
+    mend(cluster)
+    rejoin(c, "a")
+    mend(cluster)
+    for node in (b, c):
+        assert abs(node.machine.shared.clock_ms() - a.machine.shared.clock_ms()) < 1_000
 
 
 def test_node_that_rejoins_does_not_return_to_the_epoch_that_it_has_left() -> None:
