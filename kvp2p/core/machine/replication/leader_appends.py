@@ -303,8 +303,12 @@ class Replication:
         return [voter for voter in self.answering() if voter.latest >= self.overdue]
 
     def able_voters(self) -> set[VoterId]:
-        """Return the voters that would ack a put now, this node included."""
-        able = {voter.voter_id for voter in self.keeping_up() if voter.has_room}
+        """Return the voters that would ack a put now, this node included.
+
+        Only the ack of an entry of this term proves that a voter's disk works.
+        """
+        proven = (voter for voter in self.keeping_up() if voter.position != VERSION_ZERO)
+        able = {voter.voter_id for voter in proven if voter.has_room}
         return able if self.shared.disk_full_reason else able | {self.shared.voter_id}
 
     def has_majority_room(self) -> bool:

@@ -205,6 +205,16 @@ def test_after_a_split_vote_the_candidate_with_the_greater_id_goes_first(seed: i
     assert (cluster.elect(), c.term) == (c, term + 2)
 
 
+def test_new_leader_counts_no_voter_as_able_whose_disk_stands_still() -> None:
+    cluster, (a, b, c) = started()
+    c.hold_disk()
+    b.receive("a", TimeoutNow(a.term))
+    cluster.pass_ms(300)
+    leader = b.machine.election.leader
+    assert leader is not None
+    assert leader.replication.able_voters() == {node.machine.shared.voter_id for node in (a, b)}
+
+
 def test_voter_that_lacks_a_committed_write_is_not_elected() -> None:
     cluster, (a, b, c) = started()
     cluster.crash(b)
