@@ -28,6 +28,7 @@ from kvp2p.core.limits import (
     SNAPSHOT_ROWS_COMPARED_MAX,
 )
 from kvp2p.core.transaction.batches import Findings, RecountBatch, RecountStep, Repaired
+from kvp2p.core.transaction.chunk_rows import shown_of
 from kvp2p.core.transaction.lost_ranges import is_lost, mark_refilled
 from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, rows_of_snapshot
 from kvp2p.core.transaction.quotas import count_usage
@@ -168,9 +169,11 @@ def _recount_rows(
             break
         checked.append((key, row))
         corrections += txn.index_row(namespace, key, row)
-        damaged, chunk_bytes = rows.chunks.verify(namespace, row)
-        damaged_chunks.update(dict.fromkeys(damaged))
-        bytes_read += len(row) + chunk_bytes
+        # Readers need the chunks of the previous row while this one is pending.
+        for needed in dict.fromkeys((row, shown_of(txn, row) or row)):
+            damaged, chunk_bytes = rows.chunks.verify(namespace, needed)
+            damaged_chunks.update(dict.fromkeys(damaged))
+            bytes_read += len(needed) + chunk_bytes
     counted = rows.counted(counted, namespace, checked, 1)
     chunks = tuple(islice(damaged_chunks, DAMAGED_CHUNKS_MAX))
     if not is_at_end:

@@ -237,6 +237,19 @@ def test_damaged_chunk_is_pulled_again_and_its_key_never_looks_absent(
     assert shown_value(b.store, b"large") == LARGE
 
 
+def test_lost_chunk_counts_while_readers_see_its_value_in_place_of_a_pending_one() -> None:
+    a, b = filled("ab")
+    b.cluster.lost = (ChunkPart,)
+    a.write_large(b"large", b"another value".ljust(len(LARGE), b"!"))
+    b.cluster.pass_ms(SETTINGS.digest_idle_ms)
+    lost = chunk_id(chunks_of_value(LARGE)[1])
+    with b.store.write() as txn:
+        assert any(txn.pending_rows())
+        txn.tables.delete(layout.CHUNKS, lost + layout.CONTENT_MARK)
+    repair(b)
+    assert list(b.machine.repair.chunks.damaged) == [lost]
+
+
 def test_repair_ends_soon_if_the_value_with_the_lost_chunk_is_overwritten() -> None:
     a, b, _ = filled()
     with b.store.write() as txn:
