@@ -28,7 +28,8 @@ class WatchResets:
 
     def has_reason(self, txn: ReadTransaction, seen: Position, now_s: float) -> bool:
         """Return whether a node may reset a watcher at this position, in a run without a fork."""
-        is_from_fast_clock = seen.expired_upto > expiries_upto(now_s + WATCH_WAIT_SECONDS)
+        gone_upto = max(seen.expired_upto, expiries_upto(seen.skipped_until_s))
+        is_from_fast_clock = gone_upto > expiries_upto(now_s + WATCH_WAIT_SECONDS)
         was_away_too_long = any(
             seen.version < position <= txn.position and seen.expired_upto < expiries_upto(upto_s)
             for position, upto_s in self._purged_upto_s.items()

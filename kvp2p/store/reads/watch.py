@@ -183,11 +183,15 @@ class Position(NamedTuple):
 
     `awaited` is a later write that has replaced a row which the watcher got as `skipped`, or
     VERSION_ZERO. In a log without that write, the watcher would never get the value of this key.
+
+    `skipped_until_s` is the latest expiry of the values that were `skipped` because they had
+    expired, until the watcher has got `expired` for them. By an earlier clock, they still exist.
     """
 
     version: Version
     expired_upto: bytes
     awaited: Version = VERSION_ZERO
+    skipped_until_s: int = 0
 
 
 def expiries_upto(now_s: float) -> bytes:
@@ -218,7 +222,7 @@ def encode_position(position: Position | None, namespace: NamespaceId, prefix: b
     """Return the text of a position: base64url of these bytes.
 
         checksum 4 ‖ length 1 ‖ `expired_upto` without its last bytes 0xff ‖ version 20 ‖
-        `awaited` 20, unless it is zero
+        `awaited` 20, unless it is zero ‖ `skipped_until_s` 8, unless it is zero
 
     A position belongs to one namespace and prefix. With others, the watcher starts over.
     """
@@ -227,6 +231,7 @@ def encode_position(position: Position | None, namespace: NamespaceId, prefix: b
     expired_upto = position.expired_upto.rstrip(b"\xff")
     body = bytes([len(expired_upto)]) + expired_upto + position.version
     body += b"" if position.awaited == VERSION_ZERO else position.awaited
+    body += position.skipped_until_s.to_bytes(8, "big") if position.skipped_until_s else b""
     checked = xxh32_digest(namespace + prefix + body) + body
     return base64.urlsafe_b64encode(checked).rstrip(b"=").decode("ascii")
 
@@ -244,6 +249,9 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
         checked = b""
     body = checked[4:]
     versions = body[1 + body[0] :] if body and body[0] <= EXPIRY_KEY_BYTES else b""
+    skipped_until_s = 0
+    if len(versions) % VERSION_BYTES == 8:
+        versions, skipped_until_s = versions[:-8], int.from_bytes(versions[-8:], "big")
     if len(versions) not in (VERSION_BYTES, 2 * VERSION_BYTES):
         raise RequestError(
             "bad_position", f"invalid position {text[:80]!r}; use the id of an event"
@@ -252,7 +260,7 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
         return None
     expired_upto = body[1 : 1 + body[0]].ljust(EXPIRY_KEY_BYTES, b"\xff")
     awaited = Version(versions[VERSION_BYTES:] or VERSION_ZERO)
-    return Position(Version(versions[:VERSION_BYTES]), expired_upto, awaited)
+    return Position(Version(versions[:VERSION_BYTES]), expired_upto, awaited, skipped_until_s)
 
 
 class EventKind(StrEnum):
@@ -331,13 +339,17 @@ class ChangeReader:
 
     def read(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
         """Yield the next changes. `now_s` is the time by which values expire, in unix seconds."""
-        version, _, awaited = self.position
+        version, _, awaited, skipped_until_s = self.position
         if version > txn.position or (awaited > txn.position and awaited > txn.uncovered):
             self.progress = self._progress_when_behind(txn, now_s)
             return
         self._behind_since_s = None
         if not has_changes_after(txn, self.position):
             self.progress = StopReason.LOST
+            return
+        if skipped_until_s > now_s:
+            is_soon = skipped_until_s <= now_s + WATCH_WAIT_SECONDS
+            self.progress = StopReason.WAITING if is_soon else StopReason.LOST
             return
         if self.position.expired_upto > expiries_upto(now_s + WATCH_WAIT_SECONDS):
             # The position is from a clock that was ahead.
@@ -417,9 +429,9 @@ class ChangeReader:
         return True
 
     def _advance(self, version: Version) -> None:
-        _, expired_upto, awaited = self.position
+        _, expired_upto, awaited, skipped_until_s = self.position
         self.position = Position(
-            version, expired_upto, awaited if awaited > version else VERSION_ZERO
+            version, expired_upto, awaited if awaited > version else VERSION_ZERO, skipped_until_s
         )
 
     def _event(
@@ -445,6 +457,8 @@ class ChangeReader:
             if expiry_key(expires_at, b"".join(row_key)) <= self.position.expired_upto:
                 return Event(EventKind.EXPIRED, *row_key, version)
             # `_read_expiries` reports it, unless it was replaced.
+            until_s = max(self.position.skipped_until_s, expires_at)
+            self.position = self.position._replace(skipped_until_s=until_s)
             return Event(EventKind.SKIPPED, *row_key, version)
         return Event(EventKind.PUT, *row_key, version, row)
 
@@ -457,7 +471,7 @@ class ChangeReader:
 
     def _may_lack_live_value(self, txn: ReadTransaction, now_s: float) -> bool:
         """Return whether the watcher may have dropped one of its values that has not expired."""
-        seen, expired_upto, _ = self.position
+        seen, expired_upto = self.position[:2]
         for count, (index_key, row_key) in enumerate(txn.expiring(expiries_upto(now_s))):
             if index_key > expired_upto:
                 break
@@ -467,7 +481,7 @@ class ChangeReader:
         return False
 
     def _read_expiries(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
-        seen, read_upto, _ = self.position  # at the end of the log, nothing is awaited
+        seen, read_upto = self.position[:2]  # at the end of the log, nothing is awaited
         last = expiries_upto(now_s)
         if last <= read_upto:
             return
@@ -475,12 +489,12 @@ class ChangeReader:
             if index_key > last:
                 break
             if not self._has_room():
-                self.position = Position(seen, read_upto)
+                self.position = self.position._replace(expired_upto=read_upto)
                 return
             read_upto = index_key
             row = txn.row(*row_key) if self._wants(row_key) else None
             if row is not None:
-                self.position = Position(seen, read_upto)
+                self.position = self.position._replace(expired_upto=read_upto)
                 event = Event(EventKind.EXPIRED, *row_key, row_version(row))
                 yield EventGroup((event,), self.position)
         self.position = Position(seen, last)

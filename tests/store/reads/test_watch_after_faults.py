@@ -154,3 +154,15 @@ def test_watcher_starts_over_if_a_fast_clock_has_expired_one_of_its_values() -> 
     client = ready_client(log.store)
     assert client.read(NOW_S + 86_400) == ["expired k"]
     assert client.read() == ["reset", "put k v", "ready"]
+
+
+@pytest.mark.parametrize(("early_s", "events"), [(60, ["reset", "put k v"]), (1, [])])
+def test_value_that_a_fast_clock_has_skipped_is_not_missed(early_s: int, events: list[str]) -> None:
+    log = Log()
+    client = ready_client(log.store)
+    log.put(b"k", expires_at=NOW_S + 60)
+    with log.store.read() as txn:
+        skipped, _expired = client.watch.read(txn, NOW_S + 86_400)
+    place = (client.watch.namespace, client.watch.prefix)
+    client.watch = Watch(*place, encode_position(skipped.position, *place))
+    assert client.read(NOW_S + 60 - early_s)[:2] == events
