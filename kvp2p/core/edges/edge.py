@@ -185,6 +185,7 @@ class EdgeMachine:
             self.tree.restart_at(store.head)
             self._full_ms = state.clock_ms()
         elif state.is_following and store.progress.is_complete:
+            self._full_ms = min(self._full_ms, state.clock_ms())  # the clock may have been set back
             if not store.pending.since:
                 state.current_ms = max(state.current_ms, self.tree.head_current_ms)
             if (

@@ -94,6 +94,21 @@ def test_clock_that_is_set_back_does_not_shorten_the_lag() -> None:
     assert edge.lag_ms() > before_ms
 
 
+def test_edge_whose_disk_was_full_is_ready_again_after_the_clock_was_set_back() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(3)
+    edge.is_full, state = True, edge.machine.state
+    state.set_clock(state.clock_ms() + DAY_MS, 0, state.head)
+    world.put(b"k")
+    world.run(1)
+    assert "too full" in edge.machine.unready_reason()
+    edge.is_full = False
+    state.set_clock(state.clock_ms() - DAY_MS, 0, state.head)
+    world.run(30)
+    assert edge.machine.unready_reason() == ""
+
+
 def test_edge_asks_a_member_for_the_time_when_heartbeats_seem_late() -> None:
     world = World()
     _, edge = world.add_site(2)
