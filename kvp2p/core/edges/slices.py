@@ -51,7 +51,7 @@ def serve_slice(
             return ServeFromCache(link, request, row, ids.index(request.chunk))
     if is_on_its_way:
         return Transmit((link,), slice_of(request, b""))
-    replaced_at = row_version(stored) if stored else txn.position
+    replaced_at = row_version(stored) if stored else max(txn.position, txn.uncovered)
     return Transmit((link,), refusal_of(request, "it does not have this version", replaced_at))
 
 

@@ -27,7 +27,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.edges.slices import refusal_of, serve_slice
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp, moved_version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp, Version, moved_version
 from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, STAMP_MAX
 from kvp2p.core.transaction.apply import current_ms_of
 from kvp2p.core.transaction.batches import ApplyBatch, PurgeLimits
@@ -382,6 +382,17 @@ def test_slice_of_a_lost_row_is_refused_and_not_reported_as_replaced() -> None:
     with world.store.read() as txn:
         answer = serve_slice(txn, 1, request)
     assert answer == Transmit((1,), refusal_of(request, "its row is damaged"))
+
+
+def test_row_that_a_snapshot_has_removed_counts_as_replaced_at_its_end() -> None:
+    world = World()
+    version = world.put(b"other")
+    end = Version(b"\xff" * len(version))
+    with world.store.write() as txn:
+        txn.set_uncovered(end)
+        request = SliceRequest((MENU, b"gone"), chunk_id(b""), 0, 1, version)
+        answer = serve_slice(txn, 1, request)
+    assert answer == Transmit((1,), refusal_of(request, "it does not have this version", end))
 
 
 def test_purge_by_a_wrong_clock_during_a_snapshot_removes_no_later_value() -> None:
