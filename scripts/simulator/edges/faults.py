@@ -133,6 +133,10 @@ class EdgeNemesis:
         self.inspector.liars.add(edge.name)
         self.liars[edge] = Liar(edge, LIES[kind], self.loot, self.random)
 
+    def repair_at_end(self, repair: Callable[[], None]) -> None:
+        """End a fault when all faults end."""
+        self._repairs.append(repair)
+
     def repair_later(self, repair: Callable[[], None]) -> None:
         """End a fault after a short or a long time."""
 
@@ -141,7 +145,7 @@ class EdgeNemesis:
                 self._repairs.remove(repair)
                 repair()
 
-        self._repairs.append(repair)
+        self.repair_at_end(repair)
         seconds = self.random.choice((1.0, 4.0, 25.0)) * (0.5 + self.random.random())
         self.cluster.schedule.after(seconds * SECOND, end)
 
@@ -177,9 +181,13 @@ def _has_subscriber(edge: EdgeHost) -> bool:
     return any(one.subscribed_at is not None for one in edge.machine.state.links.values())
 
 
+def _has_twin(nemesis: EdgeNemesis, edge: EdgeHost) -> bool:
+    return sum(other.name == edge.name for other in nemesis.mesh.edges) > 1
+
+
 def crash_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Kill an edge, and start it later."""
-    if sum(one.name == edge.name for one in nemesis.mesh.edges) == 1:
+    if not _has_twin(nemesis, edge):
         nemesis.crash(edge)
         nemesis.repair_later(edge.start)
 
@@ -270,8 +278,10 @@ def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
 def change_caching(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Restart an edge with another setting for the namespaces that it only caches."""
-    edge.cached = nemesis.random.choice(CACHED)
-    crash_edge(nemesis, edge)
+    cached = nemesis.random.choice(CACHED)
+    if not _has_twin(nemesis, edge):
+        edge.cached = cached
+        crash_edge(nemesis, edge)
 
 
 def break_bucket(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
@@ -284,7 +294,7 @@ def break_bucket(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
 def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Run a second edge from a copy of the directory."""
     edges, random = nemesis.mesh.edges, Random(nemesis.random.random())
-    if sum(one.name == edge.name for one in edges) > 1:
+    if _has_twin(nemesis, edge):
         return
     twin = type(edge)(
         edge.around, edge.name, edge.lan, edge.place, edge.store.copy(), edge.secret, random
@@ -315,7 +325,10 @@ def change_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 def remove_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Remove an edge that goes on running. It may be cut off from the members, too."""
     if nemesis.fired["remove_edge"] <= 2:
-        edge.has_uplink = edge.has_uplink and nemesis.random.random() < 0.5
+        if edge.has_uplink and nemesis.random.random() >= 0.5:
+            edge.has_uplink = False
+            # The removal may fail. Then the cluster must feed this edge again.
+            nemesis.repair_at_end(lambda: setattr(edge, "has_uplink", True))
         nemesis.change(edge, lambda _: None)
 
 
