@@ -60,8 +60,10 @@ class CommittedLog:
         """Look at the store of a member after a batch."""
         for entry in batch.entries if isinstance(batch, AppendBatch | ApplyBatch) else ():
             self._propose(entry)
+        first_rows: list[tuple[bytes, bytes]] = []
         with host.disk.store.read() as txn:
             if txn.position not in self._proposed:  # the first entries of an epoch are in no batch
+                first_rows = list(txn.rows(SYSTEM_NAMESPACE))
                 after = txn.epoch.forks[-1] if txn.epoch.forks else VERSION_ZERO
                 for position, row_key in txn.positions(after):
                     row = txn.row(*row_key)
@@ -74,6 +76,10 @@ class CommittedLog:
             position = self._proposed[position][0]
         for position in reversed(new):
             self._commit(position, host.world.schedule.now_ns)
+        # An epoch may begin with namespaces, tokens and edges from beyond its fork.
+        for key, row in first_rows if new else ():
+            self.states[position].rows[SYSTEM_NAMESPACE, key] = row
+            _read_system_row(self.states[position], key, row)
 
     def _propose(self, entry: LogEntry) -> None:
         after = entry.after

@@ -7,7 +7,8 @@ Keeps true: it raises an alarm unless all of this holds.
   have seen, or than the edge's position. At its position it has the rows that the members had.
   It has the chunks of each row that it shows, unless it reads this namespace through its cache.
 * E2. No row is newer than a revocation that the edge lacks.
-* E3. An edge gets only rows of its namespaces, and none from after its removal.
+* E3. An edge gets only rows of its namespaces, and none from after its removal, unless a lying
+  relay passes those on.
 * E5. Its lag is not less than the age of the first write that it lacks.
 * C1. An edge finds no difference between its state hash and a member's.
 * I9. No node takes an honest one for a liar, whatever the liars send to that one.
@@ -17,6 +18,7 @@ Keeps true: it raises an alarm unless all of this holds.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -33,6 +35,7 @@ from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_key, namespace_of_key
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.edge_store import EdgeBatch, EnrolmentBatch, RewindBatch
+from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.core.machine.events import Notice
 from kvp2p.core.transaction.batches import HashBatch
@@ -86,6 +89,7 @@ class Inspector:
         self.checks_lag = True
         self._seen: dict[EdgeHost, _Seen] = {}
         self._everywhere_ns: dict[Version, int] = {}  # when the last member got a position
+        self._leaked: set[tuple[str, KeyedRow]] = set()  # what liars have sent to each edge
         self._reported: set[tuple[str, str]] = set()
         mesh.around.on_stored, mesh.network.on_sent = self._on_stored, self._on_sent
         mesh.around.on_notice = self._on_notice
@@ -194,16 +198,13 @@ class Inspector:
     def _on_sent(self, end: End, message: messages.EdgeMessage) -> None:
         assert end.peer is not None, "the link is open"
         sender, receiver = end.node, end.peer.node
-        if not receiver.lan or (isinstance(sender, EdgeHost) and sender.lie is not None):
+        if not receiver.lan:
             return
-        rows: Iterable[KeyedRow] = ()
-        if isinstance(message, messages.Push):
-            rows = [
-                one[:3] for one in messages.decode_signed(message.signed, messages.Delta).writes
-            ]
-        elif isinstance(message, messages.Part) and message.signed:
-            rows = messages.decode_signed(message.signed, messages.RangeDelta).rows
-        problems = self._check_rights(receiver.name, rows)
+        if isinstance(sender, EdgeHost) and sender.lie is not None:
+            with suppress(RemoteProtocolError):
+                self._leaked.update((receiver.name, row) for row in _rows_in(message))
+            return
+        problems = self._check_rights(receiver.name, _rows_in(message))
         self.alarm(
             sender.name, (Problem(x, f"sends to {receiver.name}, which {y}") for x, y in problems)
         )
@@ -227,7 +228,10 @@ class Inspector:
             for one in concerned:
                 if one not in limits:
                     limits[one] = self.log.allowed_upto(name, one)
-                if row_version(row) > limits[one]:
+                is_leaked = (
+                    limits[one] > VERSION_ZERO and (name, (namespace, key, row)) in self._leaked
+                )
+                if row_version(row) > limits[one] and not is_leaked:
                     yield Problem("E3", f"gets {_name((namespace, key))}, but may not have it")
 
     # --- lag
@@ -269,6 +273,7 @@ class Inspector:
                     row_version(rows.get((SYSTEM_NAMESPACE, edge_key(edge.name)), b"")),
                 )
                 for one in txn.pending_rows()
+                if not is_lost(txn, one.namespace, one.key)  # readers get an error, not an old row
             ]
             later = self.log.between(txn.position, max(self._everywhere_ns, default=VERSION_ZERO))
         missed = [at for at, one in later if one.written is not None and one.written[0] in visible]
@@ -277,6 +282,15 @@ class Inspector:
             true_ms = (self.mesh.cluster.schedule.now_ns - self._everywhere_ns[first]) // MS
             if lag_ms < true_ms - (UNNOTICED_MS if lag_ms == 0 else 500 + true_ms // 500):
                 yield Problem("E5", f"reports a lag of {lag_ms} ms, but it is {true_ms} ms")
+
+
+def _rows_in(message: messages.EdgeMessage) -> Iterable[KeyedRow]:
+    if isinstance(message, messages.Push):
+        delta = messages.decode_signed(message.signed, messages.Delta)
+        return [write[:3] for write in delta.writes]
+    if isinstance(message, messages.Part) and message.signed:
+        return messages.decode_signed(message.signed, messages.RangeDelta).rows
+    return ()
 
 
 def _is_as_in(state: State, row_key: RowKey, row: bytes | None) -> bool:
