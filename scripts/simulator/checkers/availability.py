@@ -152,6 +152,11 @@ def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[V
             suspects.append(record)
 
 
+def _cut_between_running_nodes(health: Health) -> set[frozenset[str]]:
+    """Two nodes that are down one after the other do not make one lasting cut."""
+    return {frozenset(link) for link in health.cut_links if set(link).isdisjoint(health.down)}
+
+
 def check_status_promises_only_safe_losses(history: Sequence[Record]) -> Iterator[Violation]:
     """C21: if `status` says that writes survive the loss of some voters, the others could go on.
 
@@ -169,7 +174,7 @@ def check_status_promises_only_safe_losses(history: Sequence[Record]) -> Iterato
         if not recent or recent[0].at_ns > since_ns:
             continue
         unable = set.intersection(*({*health.down, *health.far_behind} for health in recent))
-        cut = set.intersection(*(set(map(frozenset, health.cut_links)) for health in recent))
+        cut = set.intersection(*map(_cut_between_running_nodes, recent))
         for lost in combinations(record.voters, record.survives):
             left = set(record.voters) - unable - set(lost)
             reached = ({peer for peer in left if {node, peer} not in cut} for node in left)

@@ -66,7 +66,7 @@ def _check_service(nemesis: Nemesis, control: Control) -> Steps:
             outcomes: list[Outcome | None] = []
             cluster.write(host, _probe(nemesis), on_outcome=outcomes.append)
             yield partial(bool, outcomes)
-            if outcomes[0] is None or outcomes[0].ending is not Ending.ACKED:
+            if outcomes[0] is None or not _is_from_leader(outcomes[0]):
                 cluster.recorder.alarm(host, "C18", f"a relayed write ended as {outcomes[0]}")
             yield control.wait(0.05)
             position = max(map(position_of, cluster.hosts))
@@ -76,6 +76,10 @@ def _check_service(nemesis: Nemesis, control: Control) -> Steps:
         if 2 * late > PROBES:
             text = f"{late} of {PROBES} entries took over {ARRIVAL_S_MAX} s to arrive"
             cluster.recorder.alarm(host, "C18", text)
+
+
+def _is_from_leader(outcome: Outcome) -> bool:
+    return outcome.ending is Ending.ACKED or outcome.code == "quota_exceeded"
 
 
 def _probe(nemesis: Nemesis) -> Put:

@@ -42,6 +42,12 @@ BAD: list[tuple[Checker, str, list[Record]]] = [
         [*FAILING, replace(TWO_BEHIND, voters=(("n1",),)), *each_second(TWO_BEHIND)],
     ),
     (check_status_reports_failing_writes, "exited with 0", FAILING + each_second(WELL)),
+    # A fault excuses `status` only for the time that it needs to notice it.
+    (
+        check_status_reports_failing_writes,
+        "exited with 0 at 4.000 s",
+        FAILING + each_second(replace(HEALTHY, down=("n2", "n3"))) + each_second(WELL),
+    ),
     (
         check_status_promises_only_safe_losses,
         "['n3'] could not ack",
