@@ -15,7 +15,7 @@ yields None to wait for the next event. It must not keep anything that belongs t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Hashable
+from collections.abc import Callable, Generator, Hashable, Iterable
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -38,8 +38,9 @@ from kvp2p.core.archive.objects import (
     read_segment,
 )
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow, archive_put
+from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveProgress, ArchiveRow, archive_put
 from kvp2p.core.data.entry import row_value_at, row_version
+from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.errors import BucketError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms, version_stamp
@@ -345,7 +346,10 @@ class ArchiveUploader:
             if segment.entries:
                 position = segment.entries[-1].position
                 yield from self._put(LOG, after, position, segment)
-                cost = self.progress.replay_bytes + size + settings.request_cost_bytes
+                cost = self.progress.replay_bytes
+                # Otherwise the segment that completes a snapshot could make the next one due.
+                if _has_more_than_progress(segment.entries):
+                    cost += size + settings.request_cost_bytes
                 self._advance(
                     position=position.hex(), data_hash=segment.data_hash, replay_bytes=cost
                 )
@@ -557,3 +561,8 @@ class ArchiveUploader:
         yield from self._wait(
             lambda: self._mono_ms >= until_ms or (is_hurried and self._is_stopping)
         )
+
+
+def _has_more_than_progress(entries: Iterable[LogEntry]) -> bool:
+    own = (SYSTEM_NAMESPACE, ARCHIVE_KEY)
+    return any(entry.purge or any(row[:2] != own for row in entry.rows) for entry in entries)

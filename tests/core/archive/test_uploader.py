@@ -242,6 +242,16 @@ def test_oldest_gaps_are_merged_when_there_are_too_many() -> None:
     assert all(any(start < at_ms < end for start, end in gaps) for at_ms in lost)
 
 
+def test_snapshot_does_not_make_the_next_one_due() -> None:
+    world = started(request_cost_bytes=100_000, replay_bytes_min=1, object_bytes=2_000)
+    for number in range(20):  # the uploader records its progress between the parts
+        world.log.put(b"%d" % number, bytes(2_000))
+    world.run(30)
+    before = world.objects("snapshots")
+    world.run(10)
+    assert world.objects("snapshots") == before
+
+
 def test_snapshot_is_taken_when_replaying_would_cost_more() -> None:
     world = started(request_cost_bytes=1_000, replay_bytes_min=1)
     world.log.put(b"large", bytes(20_000))
