@@ -25,7 +25,8 @@ expired values too late: after an hour without contact, by less than two seconds
 Until the first reading, the estimate is provisional: the wall clock plus the offset that was stored
 last. The wall clock may be far off after a start. So the first reading replaces the estimate, even
 with an earlier time. Nothing is removed by a provisional estimate. A node that leads without any
-reading ignores the stored offset, which may be from a time when a clock was wrong.
+reading ignores the stored offset, which may be from a time when a clock was wrong. The estimate is
+provisional again when the node joins the epoch of a peer.
 """
 
 from __future__ import annotations
