@@ -87,6 +87,10 @@ def _has_chunks(host: Host, chunks: frozenset[ChunkId]) -> bool:
         return all(txn.chunk(chunk) is not None for chunk in chunks)
 
 
+def _is_down(host: Host) -> bool:
+    return not host.is_alive or host.is_paused or host.disk.is_full
+
+
 class Monitor:
     """Looks at a cluster every LOOK_MS."""
 
@@ -101,6 +105,7 @@ class Monitor:
         # The rest is what the last looks have found.
         self._committed = deque([VERSION_ZERO], maxlen=self._notice_ms_max // LOOK_MS)
         self._lives: dict[Host, int] = {}
+        self._syncs: dict[Host, int] = {}
         self._acked = 0
         self._majority: tuple[str, ...] = ()
 
@@ -134,6 +139,7 @@ class Monitor:
     def _health(self) -> Health:
         cluster, hosts, now_ns = self._cluster, self._cluster.hosts, self._cluster.schedule.now_ns
         lives, self._lives = self._lives, {host: host.life for host in hosts}
+        syncs, self._syncs = self._syncs, {host: host.disk.syncs for host in hosts}
         ledger = cluster.recorder.ledger
         if not cluster.has_one_epoch() or ledger.may_branch(cluster.epoch_of(hosts[0])):
             return Health(now_ns, voters=())
@@ -147,7 +153,10 @@ class Monitor:
         names = {disk.voter_id: host.name for host, disk in stored.items()}
         lost = {voter_id for voter_ids in voters for voter_id in voter_ids} - names.keys()
         names |= {voter: f"lost disk {voter.node.hex()} {voter.disk.hex()}" for voter in lost}
-        down = [host.name for host in hosts if self._is_down(host)]
+        stalled = [host for host in hosts if host.disk.stalled_until_ns > now_ns]
+        # Between two stalls a disk acks, so they are not one lasting fault.
+        stuck = [host for host in stalled if host.disk.syncs == syncs.get(host)]
+        down = [host.name for host in hosts if _is_down(host) or host in stuck]
         cut_links, poor_links = self._bad_links()
         return Health(
             now_ns,
@@ -157,6 +166,7 @@ class Monitor:
                 host.name
                 for host in hosts
                 if host.life != lives.get(host)
+                or host in stalled
                 or host is cluster.recorder.damaged
                 or host.disk.store.is_damaged
             ),
@@ -172,10 +182,6 @@ class Monitor:
             poor_links=poor_links,
             pause_ms_max=self._pause_ms_max,
         )
-
-    def _is_down(self, host: Host) -> bool:
-        is_stalled = host.disk.stalled_until_ns > self._cluster.schedule.now_ns
-        return not host.is_alive or host.is_paused or host.disk.is_full or is_stalled
 
     def _bad_links(self) -> tuple[tuple[tuple[str, str], ...], tuple[tuple[str, str], ...]]:
         """Return the links that are closed, and those that are open, but delay or lose messages."""

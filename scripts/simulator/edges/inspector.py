@@ -136,7 +136,9 @@ class Inspector:
             and not ledger.is_on_branch(seen.position, head)
         ):
             # A disk was put back by hand, and the edge copies the second log of this epoch.
-            if txn.position == head:
+            # A pending row may still show a row of the first log.
+            shown = [row_version(row.shown) for row in txn.pending_rows() if row.shown]
+            if txn.position == head and all(ledger.is_on_branch(at, head) for at in shown):
                 del self._seen[edge]
             return
         yield from self._check_readers(self._seen.setdefault(edge, _Seen()), txn, stored, head)
