@@ -171,6 +171,8 @@ class Watch:
             if is_unchanged and not is_hidden(row, lambda: now_s):
                 bytes_left -= len(key) + self._bytes_of(row)
                 yield EventGroup((Event(EventKind.PUT, self.namespace, key, version, row),), None)
+            elif is_unchanged:
+                reader.skip_expired(row_expires_at(row))
             self._listed_upto = key
         self._listed_upto = None
 
@@ -184,7 +186,7 @@ class Position(NamedTuple):
     `awaited` is a later write that has replaced a row which the watcher got as `skipped`, or
     VERSION_ZERO. In a log without that write, the watcher would never get the value of this key.
 
-    `skipped_until_s` is the latest expiry of the values that were `skipped` because they had
+    `skipped_until_s` is the latest expiry of the values that were left out because they had
     expired, until the watcher has got `expired` for them. By an earlier clock, they still exist.
     """
 
@@ -457,12 +459,17 @@ class ChangeReader:
             if expiry_key(expires_at, b"".join(row_key)) <= self.position.expired_upto:
                 return Event(EventKind.EXPIRED, *row_key, version)
             # `_read_expiries` reports it, unless it was replaced.
-            until_s = max(self.position.skipped_until_s, expires_at)
-            self.position = self.position._replace(skipped_until_s=until_s)
+            self.skip_expired(expires_at)
             return Event(EventKind.SKIPPED, *row_key, version)
         return Event(EventKind.PUT, *row_key, version, row)
 
     # --- expiries
+
+    def skip_expired(self, expires_at: int) -> None:
+        """Note that the watcher has not got a value, because it has expired at this unix second."""
+        if expiries_upto(expires_at) > self.position.expired_upto:
+            until_s = max(self.position.skipped_until_s, expires_at)
+            self.position = self.position._replace(skipped_until_s=until_s)
 
     def _is_clock_behind(self, txn: ReadTransaction, now_s: float) -> bool:
         """Return whether a value has expired for the watcher, but not for readers of this node."""

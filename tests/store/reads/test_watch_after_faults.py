@@ -166,3 +166,16 @@ def test_value_that_a_fast_clock_has_skipped_is_not_missed(early_s: int, events:
     place = (client.watch.namespace, client.watch.prefix)
     client.watch = Watch(*place, encode_position(skipped.position, *place))
     assert client.read(NOW_S + 60 - early_s)[:2] == events
+
+
+def test_existing_value_that_a_fast_clock_has_left_out_is_not_missed() -> None:
+    log = Log()
+    log.put(b"a")
+    log.put(b"k", expires_at=NOW_S + 60)
+    log.put(b"z")
+    client = Client(log.store)
+    client.watch = Watch(SPACE, b"", step_rows=1)
+    with log.store.read() as txn:
+        client.watch.read(txn, NOW_S)
+        assert client.watch.read(txn, NOW_S + 86_400) == []
+    assert client.read()[-5:] == ["reset", "put a v", "put k v", "put z v", "ready"]
