@@ -49,7 +49,8 @@ def test_compact_prints_the_sizes_of_an_encrypted_store(kvp2p: Run, directory: P
     assert kvp2p("encrypt", "--dir", "n1", "--master-key", "file:master.key").status == 0
     file = directory / "store" / "data.mdb"
     before = file.stat().st_size
-    assert kvp2p("compact", "--dir", "n1", "--drop-history", "--json").document == {
+    assert "use --yes" in kvp2p("compact", "--dir", "n1", "--drop-history").err
+    assert kvp2p("compact", "--dir", "n1", "--drop-history", "--yes", "--json").document == {
         "directory": str(directory),
         "bytes_before": before,
         "bytes_after": file.stat().st_size,

@@ -19,8 +19,8 @@ import typer
 from kvp2p.cli.deploy import FILES, path_of
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
-from kvp2p.cli.output import byte_progress, print_table, say, shown, undone_if_not_printed
-from kvp2p.cli.session import Json, print_json
+from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
+from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.client.status.wording import shown_size
 
 Directory = Annotated[
@@ -305,6 +305,7 @@ def compact(
         bool,
         typer.Option("--drop-history", help="Also drop this node's replaced and deleted values."),
     ] = False,
+    yes: Yes = False,
     as_json: Json = False,
 ) -> None:
     """Shrink the file of a stopped node, for example after many deletes.
@@ -314,7 +315,8 @@ def compact(
     room for the data in use. It may be interrupted at any time.
 
     Deleted values stay in the history for a day, up to 64 MiB by default. --drop-history frees this
-    space too. Then `kvp2p history` and `restore-key` find no earlier versions on this node.
+    space too. Then `kvp2p history`, `restore-key` and `undo` find no earlier versions on this node,
+    so the command asks first.
 
     Examples:
       kvp2p compact --dir ./n1
@@ -328,6 +330,9 @@ def compact(
     if running_supervisor(directory / LOCK_FILE) is not None:
         message = f"the node in {directory} is running; nothing was changed"
         raise Failure(REFUSED, "refused", message, "Stop it, compact it, and start it again.")
+    if drop_history and not yes:
+        question = f"Drop the history of {directory}? This node can then undo no earlier write."
+        confirm(question, "nothing was changed")
     with byte_progress("compacting") as on_progress:
         done = compact_store(
             directory / STORE_DIRECTORY, drops_history=drop_history, on_progress=on_progress

@@ -65,7 +65,7 @@ def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Pa
         )
         assert printed.count("small") == 2
         assert "is running; nothing was changed" in run("! kvp2p compact --dir n1 2>&1")
-    assert "Compacted n1 from" in run("kvp2p compact --dir n1 --drop-history 2>&1")
+    assert "Compacted n1 from" in run("kvp2p compact --dir n1 --drop-history --yes 2>&1")
     with serving(limit, short_tmp_path / "n1", port):
         wait_until(lambda: request("PUT", f"{url}/v1/things/a", token, b"new").status == 200)
         assert request("GET", f"{url}/v1/things/large", token).body == large
