@@ -468,7 +468,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
 @pytest.mark.parametrize(
     ("says", "remark"),
     [
-        ({"repair": "running"}, "n1 is repairing its store from its peers."),
+        ({"repair": "running"}, "n1 is repairing its store."),
         ({"repair": "waiting"}, "n1 cannot repair its store, because no majority"),
         ({"repaired_rows": 2, "logged_problems": ["repaired"]}, "n1 has repaired 2 damaged rows"),
     ],

@@ -244,7 +244,7 @@ def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
     if node_status.diverged:
         yield f"{name} and a peer have the same writes, but other data."
     if node_status.repair == "running":
-        yield f"{name} is repairing its store from its peers."
+        yield f"{name} is repairing its store."
     elif node_status.repair == "waiting" and node_status.role == "edge":
         yield f"{name} will repair its store when it reaches its cluster."
     elif node_status.repair == "waiting":
