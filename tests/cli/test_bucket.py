@@ -42,6 +42,7 @@ from kvp2p.core.data.entry import (
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.ids import EpochId, NamespaceId, first_stamp_at, make_version
 from kvp2p.core.limits import CHUNK_BYTES
+from kvp2p.server.bucket.objects import BucketObjects
 from kvp2p.server.bucket.scrub import BucketScrub, BucketSummary
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.store.checks.scrub import Finding
@@ -463,12 +464,21 @@ def test_merge_of_a_journal_writes_the_values_of_objects_anew(bucketed: Bucketed
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("spool_bytes", "growing"),
+    [(len(LARGE), []), pytest.param(1 << 30, ["undo", "import"], id="planted spool in memory")],
+)
 def test_memory_of_commands_does_not_grow_with_the_values(
-    kvp2p: Run, bucketed: Bucketed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kvp2p: Run,
+    bucketed: Bucketed,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    spool_bytes: int,
+    growing: list[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(bulk_writes, "UNDERWAY_BYTES_MAX", 2 * len(LARGE))
-    monkeypatch.setattr(spool, "_MEMORY_BYTES_MAX", len(LARGE))
+    monkeypatch.setattr(spool, "_MEMORY_BYTES_MAX", spool_bytes)
     monkeypatch.setattr(large_json, "_READ_BYTES", len(LARGE))
     assert kvp2p("namespace", "create", "many", "--storage", "bucket").status == 0
     with bucketed.node.client() as client:
@@ -490,7 +500,8 @@ def test_memory_of_commands_does_not_grow_with_the_values(
         finally:
             tracemalloc.stop()
     assert kvp2p("namespace", "delete", "many", "--forever", "--yes").status == 0
-    assert max(peaks.values()) < len(versions) * len(LARGE) * 2 / 3, peaks
+    bound = len(versions) * len(LARGE) * 2 / 3
+    assert [command.split()[0] for command in peaks if peaks[command] >= bound] == growing, peaks
     assert len({file.read_bytes() for file in tmp_path.glob("*.json")}) == 1
 
 
@@ -545,3 +556,15 @@ def test_copies_stay_readable_after_the_documented_procedures(
         with serving(name):
             run(f"bucket set {new}")
             assert run("export assets") == exported
+
+
+@pytest.mark.long
+def test_planted_export_that_knows_only_the_former_url_is_found(
+    run_command: Run, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create = BucketObjects.__init__
+    monkeypatch.setattr(BucketObjects, "__init__", lambda self, store, **_: create(self, store))
+    with pytest.raises(AssertionError, match="add --bucket NEW-URL"):
+        test_copies_stay_readable_after_the_documented_procedures(
+            run_command, short_tmp_path, monkeypatch
+        )

@@ -11,6 +11,7 @@ import pytest
 
 from kvp2p import Replica
 from kvp2p.client import RequestFailed
+from kvp2p.client.failover import Nodes
 from kvp2p.server.supervisor.backup import make_backup
 from kvp2p.server.supervisor.restore import restore_backup
 from tests.client.rig import until_ready
@@ -106,3 +107,16 @@ def test_clients_go_on_after_each_restore_of_one_backup(tmp_path: Path) -> None:
                     client.find("menu", "soup", min_version=lost)
                 assert js(f"kv.get('menu', 'soup', {{minVersion: '{lost}'}})") == "version_lost"
                 wait_until(lambda: mirrored() == (b"good", "good"))
+
+
+def test_planted_client_that_insists_on_its_lost_write_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = Nodes.read
+
+    def insist(nodes: Nodes, target: bytes, min_version: str | None, **options: bool) -> object:
+        return read(nodes, target, min_version or nodes._written.decode(), **options)
+
+    monkeypatch.setattr(Nodes, "read", insist)
+    with pytest.raises(RequestFailed, match="will never reach this node"):
+        test_clients_go_on_after_each_restore_of_one_backup(tmp_path)

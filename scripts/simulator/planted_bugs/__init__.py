@@ -161,13 +161,20 @@ ALL_PLANTED_BUGS: dict[str, type] = {
     **PLANTED_BACKUP_BUGS,
 }
 
+_OTHER_NEEDS = {
+    "version without a checksum": ["flip_bits"],
+    "value checked only by a scrub": ["flip_bits"],
+    "archive stop shortens the hold": ["archive_stop"],
+}
+
 
 def needs_of(name: str) -> list[str]:
-    """Return the features without which a bug cannot show."""
+    """Return the features and faults without which a bug cannot show."""
     bugs = {
         "edges": PLANTED_EDGE_BUGS,
         "archive": PLANTED_ARCHIVE_BUGS,
         "bucket": PLANTED_BUCKET_BUGS,
         "backups": PLANTED_BACKUP_BUGS,
     }
-    return [feature for feature, names in bugs.items() if name in names]
+    features = [feature for feature, names in bugs.items() if name in names]
+    return features + _OTHER_NEEDS.get(name, [])

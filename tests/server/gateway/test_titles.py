@@ -95,6 +95,28 @@ async def test_watch_follows_its_title_if_its_token_permits(short_tmp_path: Path
             assert await resumed.until_ready() == ["reset", "put new", "put newer"]
 
 
+async def first_event_after_a_swap(directory: Path) -> str:
+    async with rig(directory) as r, watching(r) as stream:
+        await stream.until_ready()
+        r.writer.swap_titles()
+        r.writer.write(Put(NAMESPACE, b"old", b""))
+        return (await stream.summaries(1))[0]
+
+
+async def test_watch_gets_nothing_of_a_namespace_that_has_lost_its_title(
+    short_tmp_path: Path,
+) -> None:
+    assert await first_event_after_a_swap(short_tmp_path) == "reset"
+
+
+async def test_planted_watch_that_stays_with_its_id_is_found(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    follow = watch.Watch.follow_title
+    monkeypatch.setattr(watch.Watch, "follow_title", lambda self, _: follow(self, self.namespace))
+    assert await first_event_after_a_swap(short_tmp_path) == "put old"
+
+
 async def test_watch_ends_if_no_namespace_gets_its_title(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
