@@ -224,7 +224,8 @@ class Election:
             self._set_term(request.term, peer, answer)
         elif self.role is Role.CANDIDATE and self._is_better_rival(peer, request):
             # The vote may be split. On slow links, random timeouts alone often split it again.
-            self._set_timeout(2 * self._campaign_ms())
+            # The wait has a limit, because the rival may be lost meanwhile [C13].
+            self._set_timeout(2 * min(self._campaign_ms(), shared.settings.election_timeout_ms))
 
     def _is_better_rival(self, peer: NodeId, request: RequestVote) -> bool:
         """Return whether a candidate of this term has a longer log, or else a greater id."""

@@ -205,6 +205,23 @@ def test_after_a_split_vote_the_candidate_with_the_greater_id_goes_first(seed: i
     assert (cluster.elect(), c.term) == (c, term + 2)
 
 
+def test_candidate_does_not_wait_long_for_a_better_rival_that_is_lost() -> None:
+    cluster, (a, b, c) = started()
+    cluster.crash(b)
+    cluster.lost = (Ack,)
+    a.write(put(b"without this entry, b cannot win"))
+    cluster.settle()
+    a.machine.election.resign("a test")
+    term, cluster.lost, a.machine.election._failures = a.term, (), 2
+    a.receive("c", TimeoutNow(term))
+    c.receive("a", TimeoutNow(term))
+    cluster.settle()
+    cluster.crash(c)
+    cluster.restart(b)
+    cluster.pass_ms(5_500)
+    assert cluster.leader() is a
+
+
 def test_new_leader_counts_no_voter_as_able_whose_disk_stands_still() -> None:
     cluster, (a, b, c) = started()
     c.hold_disk()
