@@ -464,7 +464,10 @@ class Network:
         return bool(self._cuts)
 
     def is_disturbed(self, pair: Pair) -> bool:
-        """Return whether a fault holds back, delays or loses messages of a link, except chunks."""
+        """Return whether a fault holds back, delays or loses messages of a link.
+
+        A link that is only slow for chunks has no fault.
+        """
         link = self._links.get(pair)  # a network of real nodes has other links
         is_stalled = link is not None and link.stalled_until_ns > self.schedule.now_ns
         return bool(is_stalled or self.drop_chance or self.datagrams) or any(

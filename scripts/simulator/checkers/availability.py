@@ -94,6 +94,11 @@ def _has_new_fault(before: Health, health: Health) -> bool:
     return bool(nodes & voters) or any(set(link) <= voters for link in links)
 
 
+def _majority_stays_down(before: Health, health: Health) -> bool:
+    down = {*before.down} & {*health.down}
+    return bool(health.voters) and all(_is_majority(down, voters) for voters in health.voters)
+
+
 def check_writes_go_on(history: Sequence[Record]) -> Iterator[Violation]:
     """C20: while a majority of the voters is healthy and connected, writes go on."""
     writes, before = _Writes(), Health(0, ())
@@ -121,7 +126,8 @@ def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[V
     """C21: `status` does not exit with 0 while writes keep failing.
 
     They must have failed before it, and go on failing after it: they may just have recovered.
-    Each new fault of a voter gives `status` the time to notice it.
+    Each new fault of a voter gives `status` the time to notice it, unless older faults already
+    stop the writes.
     """
     writes, before = _Writes(), Health(0, ())
     suspects: list[StatusShown] = []
@@ -131,7 +137,7 @@ def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[V
         if isinstance(record, Ended) and record.ending == "acked":
             suspects = []
         if isinstance(record, Health):
-            if _has_new_fault(before, record):
+            if _has_new_fault(before, record) and not _majority_stays_down(before, record):
                 suspects, struck_ns = [], record.at_ns
             before = record
         if not isinstance(record, StatusShown):

@@ -17,7 +17,7 @@ Keeps true: it raises an alarm unless all of this holds.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -118,7 +118,7 @@ class Inspector:
 
     def _check_store(self, edge: EdgeHost, txn: ReadTransaction) -> Iterator[Problem]:
         stored = list(txn.all_rows())
-        yield from self._check_rights(edge.name, stored)
+        yield from self._check_rights(edge.name, stored, self._leaked)
         head = max(txn.position, txn.uncovered)
         if txn.position not in self.log.states or head not in self.log.states:
             yield Problem("E1", f"is at {show_version(head)}, which is not committed")
@@ -221,7 +221,9 @@ class Inspector:
         if peer not in self.liars and "proved that it is a member" not in reason:
             self.alarm(node.name, [Problem("I9", f"rejects {peer}, which is honest: {reason}")])
 
-    def _check_rights(self, name: str, rows: Iterable[KeyedRow]) -> Iterator[Problem]:
+    def _check_rights(
+        self, name: str, rows: Iterable[KeyedRow], leaked: Container[tuple[str, KeyedRow]] = ()
+    ) -> Iterator[Problem]:
         limits: dict[NamespaceId, Version] = {}
         for namespace, key, row in rows:
             concerned = [namespace] if namespace != SYSTEM_NAMESPACE else _concerned(key, row)
@@ -230,9 +232,7 @@ class Inspector:
             for one in concerned:
                 if one not in limits:
                     limits[one] = self.log.allowed_upto(name, one)
-                is_leaked = (
-                    limits[one] > VERSION_ZERO and (name, (namespace, key, row)) in self._leaked
-                )
+                is_leaked = limits[one] > VERSION_ZERO and (name, (namespace, key, row)) in leaked
                 if row_version(row) > limits[one] and not is_leaked:
                     yield Problem("E3", f"gets {_name((namespace, key))}, but may not have it")
 

@@ -42,6 +42,21 @@ BAD: list[tuple[Checker, str, list[Record]]] = [
         [*FAILING, replace(TWO_BEHIND, voters=(("n1",),)), *each_second(TWO_BEHIND)],
     ),
     (check_status_reports_failing_writes, "exited with 0", FAILING + each_second(WELL)),
+    # A new fault excuses nothing while most voters stay down.
+    (
+        check_status_reports_failing_writes,
+        "exited with 0",
+        [
+            *FAILING,
+            *(
+                replace(
+                    HEALTHY, at_ns=at_s * SECOND, down=("n2", "n3"), troubled=("n1",) * (at_s % 2)
+                )
+                for at_s in range(1, 11)
+            ),
+            *each_second(WELL),
+        ],
+    ),
     # A fault excuses `status` only for the time that it needs to notice it.
     (
         check_status_reports_failing_writes,
