@@ -109,6 +109,7 @@ class Cluster:
         # The only voter began a handover, and its operator has not learnt the outcome.
         self.has_unknown_handover = False
         self._writes = 0
+        self.open_writes = 0
         self._on_new_host: list[Callable[[Host], None]] = []
         self._seeds = seeds
         self._host_type = host_type
@@ -236,6 +237,7 @@ class Cluster:
         client gives up after this many chunks and does not send the write.
         """
         self._writes += 1
+        self.open_writes += 1
         number = self._writes
         self.readers.on_invoked(operations)
         has_chunks = any(map(is_chunked, operations))
@@ -243,6 +245,7 @@ class Cluster:
         self.recorder.on_invoked(number, session, host, operations, latest_ms)
 
         def ended(outcome: Outcome | None) -> None:
+            self.open_writes -= 1
             self._on_ended(host, number, operations, outcome)
             if on_outcome is not None:
                 on_outcome(outcome)

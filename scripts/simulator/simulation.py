@@ -320,7 +320,10 @@ class Simulation:
             "all watchers have caught up",
             CONVERGE_S_MAX,
             lambda: (
-                self._are_equal() and self._are_features_idle() and self.watchers.try_to_finish()
+                self._are_equal()
+                and self._are_features_idle()
+                and not self.cluster.open_writes
+                and self.watchers.try_to_finish()
             ),
         )
 
