@@ -323,7 +323,11 @@ class SharedState:
         """
         return self.clock_ms() - self.now.wall_ms if self.leads else None
 
-    def _majority_time_ms(self) -> int | None:
+    def take_over_clock(self) -> None:
+        """Set the clock as an only voter does, because this node is about to start an epoch."""
+        self.clock.lead(self.now, lambda: self._majority_time_ms(is_forking=True))
+
+    def _majority_time_ms(self, *, is_forking: bool = False) -> int | None:
         """Return the time that a majority of the voters has reached, or None if this node decides
         alone and has no peers.
         """
@@ -334,14 +338,13 @@ class SharedState:
                 walls_ms[node] = self.now.wall_ms + skew_ms
         groups = [[voter.node for voter in voters] for voters in self.voters.sets]
         past_ms = 0 if self.clock.is_known else self._stored_ms
-        if self.decides_alone:
+        if self.decides_alone or is_forking:
             if len(walls_ms) == 1:
                 return None
             # Only non-voters can show that its clock is wrong. One from the past shows nothing.
             is_in_past = self.now.wall_ms < past_ms
-            groups.append(
-                [node for node, wall_ms in walls_ms.items() if wall_ms >= past_ms or is_in_past]
-            )
+            plausible = [node for node in walls_ms if walls_ms[node] >= past_ms or is_in_past]
+            groups = [[self.me.node], plausible]
         return majority_time_ms(groups, walls_ms, past_ms)
 
     def peers_skew_ms(self) -> int | None:

@@ -67,7 +67,8 @@ class Epochs:
             return ""
         return (
             "waiting for a peer that has the cluster's data, because the node's own data directory "
-            "was made by restore or is a copy"
+            "was made by restore, is a copy, or has lost writes by damage. If there is no such "
+            "peer, run `kvp2p leader force`"
         )
 
     def _has_old_disk(self) -> bool:
@@ -278,6 +279,7 @@ class Epochs:
         lacks_rows = is_behind or last > self.log.last or not shared.is_covered
         has_all = not peers or not (lacks_rows or shared.pending.since)
         if fetch.is_over or (has_all and self.election.has_had_contact):
+            shared.take_over_clock()  # while the links still show the clocks of the peers [C22]
             self._change(self._store_fork)
 
     def on_fork_timeout(self) -> None:

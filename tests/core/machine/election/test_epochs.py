@@ -302,6 +302,22 @@ def test_node_that_rejoins_does_not_bring_the_wrong_clock_of_its_epoch() -> None
         assert abs(node.machine.shared.clock_ms() - a.machine.shared.clock_ms()) < 1_000
 
 
+def test_only_voter_that_forks_by_itself_does_not_spread_its_wrong_clock() -> None:
+    cluster, (a, b, c) = started("a", "bc")
+    for node in (a, b, c):
+        cluster.crash(node)
+    with a.store.write() as txn:
+        txn.set_disk(DiskId(b"z" * len(txn.disk)))
+    a.wall_offset_ms = 86_400_000
+    for node in (c, b, a):
+        cluster.restart(node)
+    mend(cluster)
+    cluster.pass_ms(15_000)
+    mend(cluster)
+    a.commit(put(b"k"))
+    assert abs(a.machine.shared.clock_ms() - b.machine.shared.now.wall_ms) < 10_000
+
+
 def test_node_that_rejoins_does_not_return_to_the_epoch_that_it_has_left() -> None:
     cluster, (a, b, c) = split()
     rejoin(b, "c")
