@@ -77,7 +77,7 @@ class Archive(Feature):
         self.counts = self.checker.counts
         self.archivers: dict[Host, ArchiverHost] = {}
         self._random = seeds.random("restores")
-        self._operator = TimeCommands(self.cluster, seeds.random("operator"))
+        self._operator = stage.class_of(TimeCommands)(self.cluster, seeds.random("operator"))
         self._has_faults = False
         self.cluster.for_each_host(self._add_archiver)
 

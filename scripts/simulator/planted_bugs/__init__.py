@@ -10,6 +10,8 @@ docstring says what the bug does, and which rule it breaks.
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from scripts.simulator.archive.hosts import ArchiverHost
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import (
@@ -161,20 +163,14 @@ ALL_PLANTED_BUGS: dict[str, type] = {
     **PLANTED_BACKUP_BUGS,
 }
 
-_OTHER_NEEDS = {
-    "version without a checksum": ["flip_bits"],
-    "value checked only by a scrub": ["flip_bits"],
-    "archive stop shortens the hold": ["archive_stop"],
-}
-
 
 def needs_of(name: str) -> list[str]:
     """Return the features and faults without which a bug cannot show."""
-    bugs = {
+    bugs: dict[str, Container[str]] = {
         "edges": PLANTED_EDGE_BUGS,
         "archive": PLANTED_ARCHIVE_BUGS,
         "bucket": PLANTED_BUCKET_BUGS,
         "backups": PLANTED_BACKUP_BUGS,
+        "flip_bits": ("version without a checksum", "value checked only by a scrub"),
     }
-    features = [feature for feature, names in bugs.items() if name in names]
-    return features + _OTHER_NEEDS.get(name, [])
+    return [needed for needed, names in bugs.items() if name in names]
