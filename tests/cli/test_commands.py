@@ -5,6 +5,7 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,8 @@ from kvp2p import __version__
 from kvp2p.cli.nodes import url_of
 from kvp2p.cli.session import Session
 from kvp2p.cli.standard_streams import Stdout
-from kvp2p.client.admin_documents import MemberInfo
+from kvp2p.client.admin_documents import MemberInfo, NodeStatus
+from kvp2p.client.status.report import is_edge_well, remarks_about_edge
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.store.tables.meta import FORMAT_VERSION
 
@@ -469,7 +471,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     ("says", "remark"),
     [
         ({"repair": "running"}, "n1 is repairing its store."),
-        ({"repair": "waiting"}, "n1 cannot repair its store, because no majority"),
+        ({"repair": "waiting"}, "n1 cannot repair its store: it finds no intact copy"),
         ({"repaired_rows": 2, "logged_problems": ["repaired"]}, "n1 has repaired 2 damaged rows"),
     ],
 )
@@ -479,6 +481,14 @@ def test_status_reports_a_repair(
     node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     node.says = says
     assert remark in kvp2p("status").err
+
+
+def test_edge_with_an_upstream_is_not_well_while_it_is_behind_or_damaged() -> None:
+    edge = partial(NodeStatus, name="e1", role="edge", ready=True, upstream="n1")
+    assert is_edge_well(edge(lag_ms=0))
+    assert not is_edge_well(edge(repair="running"))
+    assert not is_edge_well(edge(lag_ms=35_000))
+    assert "e1 is behind" in " ".join(remarks_about_edge(edge(lag_ms=35_000)))
 
 
 def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> None:

@@ -32,6 +32,7 @@ from kvp2p.client.status.report import (
     COLUMNS,
     EDGE_COLUMNS,
     State,
+    is_edge_well,
     remarks_about,
     remarks_about_edge,
     row_of,
@@ -68,7 +69,7 @@ def status(session: Session) -> None:
     and do not change the exit code: `kvp2p edge list` shows them.
 
     An edge shows only itself, to each token that may read there. It exits with 1 if it is not
-    ready or gets no writes.
+    ready, gets no writes, is 10 s or more behind, or repairs its store.
 
     Exit codes: 0 all nodes are ready and accept writes; 1 writes are possible, but a node
     has a problem, or lacks a link that is needed; 6 no node accepts writes;
@@ -102,7 +103,7 @@ def _show_edge(session: Session) -> NoReturn:
     """Show the edge that the session talks to. It knows nothing of the other nodes."""
     edge = session.status()
     remarks = list(remarks_about_edge(edge))
-    code = 0 if edge.ready and edge.upstream and not edge.encryption.problem else NOT_WELL
+    code = 0 if is_edge_well(edge) else NOT_WELL
     with exit_code_kept(code, "the status of the edge could not be printed"):
         if session.as_json:
             print_json({"cluster_id": edge.cluster_id, "edge": edge})

@@ -31,6 +31,7 @@ from kvp2p.client.status.members import (
 )
 from kvp2p.client.status.quotas import describe_quotas
 from kvp2p.client.status.wording import counted, listed, shown_duration
+from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.net.addresses import is_loopback
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
@@ -249,9 +250,9 @@ def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
         yield f"{name} will repair its store when it reaches its cluster."
     elif node_status.repair == "waiting":
         yield (
-            f"{name} cannot repair its store, because no majority of the members has equal and "
-            "intact data. Start the missing members. If none is missing, run `kvp2p scrub` on all, "
-            "and follow its advice for the damaged node."
+            f"{name} cannot repair its store: it finds no intact copy that it can trust. Nodes "
+            "that need the damaged data from it stay behind. Start any member that is missing. If "
+            "none is, run `kvp2p scrub` on all, and follow its advice for the damaged node."
         )
     if node_status.repaired_rows and "repaired" in node_status.logged_problems:
         rows = counted(node_status.repaired_rows, "damaged row")
@@ -382,6 +383,16 @@ def row_of_edge(edge: NodeStatus) -> tuple[str, ...]:
     return (edge.name, edge.role, edge.site or "-", *state, str(keys), _position(edge.position))
 
 
+def is_edge_well(edge: NodeStatus) -> bool:
+    """Return whether an edge is ready, intact, and gets the writes of its cluster."""
+    has_problem = _is_behind(edge) or edge.encryption.problem or edge.repair != "none"
+    return bool(edge.ready and edge.upstream and not has_problem)
+
+
+def _is_behind(edge: NodeStatus) -> bool:
+    return (edge.lag_ms or 0) >= LAG_SHOWN_MS_MIN
+
+
 def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
     """Yield the sentences below the table of an edge."""
     name = edge.name
@@ -390,6 +401,11 @@ def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
     if edge.neighbours:
         yield f"It has links to its neighbours {listed(edge.neighbours)}."
     yield "It passes on writes." if edge.takes_writes else f"No writes: {edge.write_refusal}."
+    if edge.upstream and _is_behind(edge):
+        yield (
+            f"{name} is behind, although it has a link to {edge.upstream}. It may lack new values "
+            "and revocations of tokens. See its log."
+        )
     yield from _remarks_of(name, edge)
     if edge.encryption.problem:
         yield f"{name}: {edge.encryption.problem}."

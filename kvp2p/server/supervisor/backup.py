@@ -206,7 +206,8 @@ def _contents_of(directory: Path) -> Iterator[tuple[bytes, FileCopy]]:
             if time.monotonic() >= deadline:
                 raise StoreError(
                     f"the store in {directory} {reason}, so a backup would lack data. Nothing was"
-                    " written. Let the node run and try again later, or back up another member"
+                    " written. Let the node run and try again later, or back up another member. If"
+                    " this lasts, see `kvp2p status`"
                 )
             time.sleep(_POLL_SECONDS)
 

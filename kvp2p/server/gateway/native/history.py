@@ -218,7 +218,8 @@ def _stamp_of(txn: ReadTransaction, at: bytes, now_ms: int) -> Stamp:
         raise RequestError(
             "bad_query",
             "the times of the latest writes are unknown, because the clock of a leader was ahead, "
-            "or that of this node is behind; use a version instead of a time",
+            "or that of this node is behind; use a version instead of a time. The latest one is "
+            + txn.position.hex(),
         )
     return Stamp(min(first_stamp_at(int(at) + 1) - 1, last))
 
