@@ -163,6 +163,7 @@ class Digest:
                   None if it has no route to such a leader
     lag_ms        for how long it has been behind the leader
     ackable       the position that it would ack as a voter; VERSION_ZERO if its disk is full
+    clock_term    the term of the leader from which `clock_ms` comes
     """
 
     epoch: Epoch = Epoch()
@@ -182,6 +183,7 @@ class Digest:
     relays: tuple[NodeId, ...] | None = None
     lag_ms: int = 0
     ackable: Version = VERSION_ZERO
+    clock_term: int = 0
 
     @property
     def relay(self) -> NodeId | None:

@@ -354,7 +354,7 @@ class ReplicaMachine:
         self.election.on_digest(peer, digest)
         self.route.on_digest(peer)
         if digest.clock_ms and not shared.leads:
-            shared.clock.add_reading(digest.clock_ms, shared.now)
+            shared.clock.add_reading(digest.clock_ms, shared.now, digest.clock_term)
         # Rows beyond a peer's position are committed, too. This node's tail may be their only copy.
         for committed in (digest.position, digest.uncovered):
             if not shared.leads or committed <= self.log.tail.last:

@@ -305,6 +305,7 @@ class SharedState:
         """Return the estimate of the leader's clock, by which values expire [I7]."""
         if self.leads:
             self.clock.lead(self.now, self._majority_time_ms)
+            self.clock.term = self.term
         else:
             self.clock.follow(self.now)
         return self.clock.read(self.now)

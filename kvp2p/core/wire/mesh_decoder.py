@@ -233,7 +233,7 @@ def _decode_rows(value: CborValue) -> tuple[KeyedRow, ...]:
 def _decode_digest(fields: _Fields) -> messages.Digest:
     epoch, forks, position, last, uncovered, log_start, state_hash = fields[1:8]
     bootstrapped, disk, term, leader, serves, wall_ms, clock_ms, has_room = fields[8:16]
-    relays, lag_ms, ackable = fields[16:]
+    relays, lag_ms, ackable, clock_term = fields[16:]
     versions = tuple(
         _position(one, "a fork") for one in items(forks, "forks", limits.EPOCH_FORKS_MAX)
     )
@@ -261,6 +261,7 @@ def _decode_digest(fields: _Fields) -> messages.Digest:
         ),
         lag_ms=number(lag_ms, "lag_ms", limits.WALL_MS_MAX),
         ackable=_position(ackable, "ackable"),
+        clock_term=_term(clock_term),
     )
 
 

@@ -164,7 +164,18 @@ def _encode_digest(digest: messages.Digest) -> list[CborValue]:
     forks: list[CborValue] = list(digest.epoch.forks)
     relays: CborValue = None if digest.relays is None else list(digest.relays)
     route = (digest.has_room, relays, digest.lag_ms)
-    return [2, digest.epoch.id, forks, *log, *store, *leader, *clocks, *route, digest.ackable]
+    return [
+        2,
+        digest.epoch.id,
+        forks,
+        *log,
+        *store,
+        *leader,
+        *clocks,
+        *route,
+        digest.ackable,
+        digest.clock_term,
+    ]
 
 
 def _encode_rows(rows: tuple[KeyedRow, ...]) -> list[CborValue]:

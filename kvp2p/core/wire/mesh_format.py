@@ -6,7 +6,8 @@ number of its kind, then these fields. A number behind the name of a field is it
      1  LogEntry         entry
      2  Digest           epoch 4, [fork 20, …], position 20, last 20, uncovered 20, log_start 20,
                          state_hash 16, bootstrapped, disk 8, term, leader 16 | null, serves,
-                         wall_ms, clock_ms, has_room, [relay 16, …] | null, lag_ms, ackable 20
+                         wall_ms, clock_ms, has_room, [relay 16, …] | null, lag_ms, ackable 20,
+                         clock_term
      3  Pull             after 20, bytes_max
      4  PullEnd          upto 20, result
      5  SnapshotRequest  snapshot, [namespace 16, key] | null, parts,
@@ -66,7 +67,7 @@ from typing import Final
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 17
+WIRE_VERSION: Final = 18
 STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
@@ -74,7 +75,7 @@ ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
 _ENTRY: Final = "after position positions rows purge"
 _DIGEST: Final = (
     "epoch forks position last uncovered log_start state_hash bootstrapped disk term leader serves "
-    "wall_ms clock_ms has_room relays lag_ms ackable"
+    "wall_ms clock_ms has_room relays lag_ms ackable clock_term"
 )
 _PART: Final = "snapshot after upto rows position uncovered gc_horizon chunks deleted equal"
 _FIELDS: Final = {

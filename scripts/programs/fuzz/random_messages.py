@@ -221,6 +221,7 @@ class MessageGenerator(ValueGenerator):
             ),
             lag_ms=self.one_of(0, 0, 3_000, WALL_MS_MAX),
             ackable=self.one_of(position, position, VERSION_ZERO, self.version()),
+            clock_term=shared.term,
         )
 
     def _question(self) -> Question:

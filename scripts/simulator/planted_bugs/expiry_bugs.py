@@ -16,7 +16,7 @@ class _WallClock(LeaderClock):
 
     __slots__ = ()
 
-    def add_reading(self, clock_ms: int, now: Now) -> None:
+    def add_reading(self, clock_ms: int, now: Now, term: int = 0) -> None:
         self.is_known = True
 
     def lead(self, now: Now, majority_ms: object = None) -> None:
@@ -31,8 +31,8 @@ class _LateClock(LeaderClock):
 
     __slots__ = ()
 
-    def add_reading(self, clock_ms: int, now: Now) -> None:
-        super().add_reading(clock_ms - 5_000, now)
+    def add_reading(self, clock_ms: int, now: Now, term: int = 0) -> None:
+        super().add_reading(clock_ms - 5_000, now, term)
 
 
 class _TrustingClock(LeaderClock):

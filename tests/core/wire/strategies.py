@@ -279,6 +279,7 @@ digests = st.builds(
     relays=st.none() | st.lists(nodes, max_size=3).map(tuple),
     lag_ms=u32,
     ackable=positions,
+    clock_term=u32,
 )
 members = st.builds(Member, nodes, u63, texts, texts, texts)
 

@@ -150,6 +150,7 @@ MESH_MESSAGES: list[Message] = [
         relays=(NODE,),
         lag_ms=10,
         ackable=at(1),
+        clock_term=2,
     ),
     Pull(at(1), 2),
     PullEnd(at(1), PullResult.FORKED),

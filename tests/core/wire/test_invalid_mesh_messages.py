@@ -52,7 +52,7 @@ def digest(**changes: object) -> list[Any]:
     given: dict[str, object] = {"epoch": EPOCH, "forks": [], "position": AT, "last": AT}
     given |= {"uncovered": AT, "log_start": AT, "state_hash": bytes(16), "bootstrapped": True}
     given |= {"disk": DISK, "term": 1, "leader": None, "serves": False, "wall_ms": 0, "clock_ms": 0}
-    given |= {"has_room": True, "relays": None, "lag_ms": 0, "ackable": AT}
+    given |= {"has_room": True, "relays": None, "lag_ms": 0, "ackable": AT, "clock_term": 0}
     return [2, *(given | changes).values()]
 
 

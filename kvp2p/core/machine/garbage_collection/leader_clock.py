@@ -7,7 +7,7 @@ Keeps true: I7. A replica never hides a value before its leader would.
   because it is the least behind.
 * Between readings the estimate runs a little slower than this node's monotonic clock. It loses at
   least as much time as two clocks drift apart, so it does not overtake the leader's clock.
-* The estimate never steps back, so an expired value stays hidden. At the leader itself, the
+* Within a term, the estimate never steps back, so an expired value stays hidden. At the leader, the
   estimate is the wall clock. It ignores backward steps of that clock.
 * A forward jump would hide and purge values too early, and for good. So a leader uses its wall
   clock only within `leader_skew_ms_max` of the time that a majority of the voters has reached.
@@ -27,6 +27,11 @@ last. The wall clock may be far off after a start. So the first reading replaces
 with an earlier time. Nothing is removed by a provisional estimate. A node that leads without any
 reading ignores the stored offset, which may be from a time when a clock was wrong. The estimate is
 provisional again when the node joins the epoch of a peer.
+
+A leader may have missed the jump of its predecessor. Its followers must not keep that time, or they
+would hide new values for good. So each estimate has the term of the leader from which it comes. It
+steps back if it is far ahead of both a later term's reading and this node's wall clock. A reading
+of an earlier term causes no jump.
 """
 
 from __future__ import annotations
@@ -84,6 +89,7 @@ class LeaderClock:
         "_reading_ends_ns",
         "_readings",
         "is_known",
+        "term",
     )
 
     def __init__(self, offset_ms: int, now: Now, jump_ms_max: int = LEADER_SKEW_MS_MAX) -> None:
@@ -99,12 +105,17 @@ class LeaderClock:
         self._readings: deque[int] = deque(maxlen=_READINGS)
         self._reading_ends_ns = 0
         self.is_known = False
+        self.term = 0  # of the leader whose clock this is
 
-    def add_reading(self, clock_ms: int, now: Now) -> None:
+    def add_reading(self, clock_ms: int, now: Now, term: int = 0) -> None:
         """Add a reading of the leader's clock. Ignore a reading above LEADER_CLOCK_MS_MAX."""
         if clock_ms > LEADER_CLOCK_MS_MAX:
             return
         self.follow(now)
+        if self.is_known and term < self.term and clock_ms > self.read(now) + self._jump_ms_max:
+            return
+        if term > self.term:
+            self._follow_term(term, clock_ms, now)
         ahead_ns = clock_ms * _NS_PER_MS - self._elapsed_ns(now)
         if self._readings and now.uptime_ns < self._reading_ends_ns:
             self._readings[-1] = max(self._readings[-1], ahead_ns)
@@ -113,6 +124,14 @@ class LeaderClock:
             self._reading_ends_ns = now.uptime_ns + _READING_NS
         self._ahead_ns = max(self._readings)
         self.is_known = True
+
+    def _follow_term(self, term: int, clock_ms: int, now: Now) -> None:
+        earliest_ms = self.read(now) - self._jump_ms_max
+        if self.is_known and clock_ms < earliest_ms:
+            if now.wall_ms >= earliest_ms:
+                return  # the reading may only be late
+            self.distrust()
+        self.term = term
 
     def lead(self, now: Now, majority_ms: Callable[[], int | None] = lambda: None) -> None:
         """Take the time from wall clocks, because this node leads. The estimate never steps back.
@@ -152,9 +171,9 @@ class LeaderClock:
         self._set_role(now, leads=False)
 
     def distrust(self) -> None:
-        """Make the estimate provisional again, because it is that of another epoch's leader."""
+        """Make the estimate provisional again, because it is that of another leader."""
         self._readings.clear()
-        self._latest_ms, self.is_known = 0, False
+        self._latest_ms, self.is_known, self.term = 0, False, 0
 
     def _set_role(self, now: Now, *, leads: bool) -> None:
         if leads != self._leads:

@@ -195,6 +195,7 @@ class DigestSender:
             serves=self.election.serves,
             wall_ms=shared.now.wall_ms,
             clock_ms=shared.clock_ms() if shared.leads or shared.clock.is_known else 0,
+            clock_term=shared.clock.term,
             has_room=shared.leader_has_room() if leader is None else leader.has_room,
             relays=shared.relays,
             lag_ms=min(self.readiness.lag_ms(), WALL_MS_MAX),

@@ -6,8 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from kvp2p.core.data.messages import Digest, TimeoutNow
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Now, Version, first_stamp_at, version_ms
+from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock
 from kvp2p.core.machine.garbage_collection.stamp_ages import StampAges
 from tests.core.harness import EPOCH_MS, MS, SETTINGS, SPACE, Cluster, Node, put, value_at, version
 
@@ -153,3 +155,34 @@ def test_non_voter_that_boots_in_the_past_shortens_no_lifetime() -> None:
     b.wall_offset_ms = 2 * DAY_MS
     cluster.pass_ms(15_000)
     assert value_at(a.store, b"day") is not None
+
+
+def test_followers_give_up_a_jump_that_the_next_leader_has_missed() -> None:
+    cluster = Cluster()
+    a, b, c = cluster.add_voters()
+    cluster.pass_ms(3_000)
+    cluster.lost = (Digest,)
+    a.wall_offset_ms = b.wall_offset_ms = DAY_MS
+    for node in (a, b):
+        node.machine.shared.clock.add_reading(node.now().wall_ms, node.now(), a.term)
+        node.wall_offset_ms = 0
+    c.receive("a", TimeoutNow(a.term))
+    cluster.pass_ms(1_000)
+    assert (cluster.leader(), error_ms(b) > DAY_MS / 2) == (c, True)
+    cluster.lost = ()
+    cluster.pass_ms(10_000)
+    assert all(abs(error_ms(node)) < 1_000 for node in (a, b, c))
+
+
+def test_member_that_has_missed_the_cure_does_not_spread_its_time() -> None:
+    clock, now = LeaderClock(0, Now(0, EPOCH_MS)), Now(0, EPOCH_MS)
+    clock.add_reading(EPOCH_MS, now, term=3)
+    clock.add_reading(EPOCH_MS + DAY_MS, now, term=2)
+    assert clock.read(now) == EPOCH_MS
+
+
+def test_late_reading_of_a_new_leader_does_not_set_the_clock_back() -> None:
+    clock, now = LeaderClock(0, Now(0, EPOCH_MS)), Now(0, EPOCH_MS)
+    clock.add_reading(EPOCH_MS, now, term=2)
+    clock.add_reading(EPOCH_MS - 60_000, now, term=3)
+    assert clock.read(now) == EPOCH_MS
