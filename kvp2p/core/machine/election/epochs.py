@@ -23,6 +23,7 @@ from kvp2p.core.ids import EPOCH_BYTES, VERSION_ZERO, DiskId, EpochId, NodeId, V
 from kvp2p.core.limits import TERM_MAX
 from kvp2p.core.machine.election.voting import Election
 from kvp2p.core.machine.events import Disconnect, ForceLeader, ForgetJournal, Rejoin, Reply
+from kvp2p.core.machine.replication.repair import Repair, RepairState
 from kvp2p.core.machine.shared_state import SharedState, Timer
 from kvp2p.core.transaction.batches import (
     BatchResult,
@@ -46,9 +47,10 @@ class _Fetch:
 class Epochs:
     """Starts and changes epochs."""
 
-    def __init__(self, shared: SharedState, election: Election) -> None:
+    def __init__(self, shared: SharedState, election: Election, repair: Repair) -> None:
         self.shared = shared
         self.election = election
+        self.repair = repair
         self.log = election.log
         self.members = election.members
         self.on_changed: Callable[[], None] = lambda: None
@@ -278,6 +280,8 @@ class Epochs:
             shared.send(best, TailPull())
         lacks_rows = is_behind or last > self.log.last or not shared.is_covered
         has_all = not peers or not (lacks_rows or shared.pending.since)
+        if peers and self.repair.state is RepairState.RUNNING:
+            return  # after the fork, no peer might be left to send the lost rows [I12]
         if fetch.is_over or (has_all and self.election.has_had_contact):
             shared.take_over_clock()  # while the links still show the clocks of the peers [C22]
             self._change(self._store_fork)

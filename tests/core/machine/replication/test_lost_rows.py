@@ -5,6 +5,7 @@ import pytest
 from kvp2p.core.data.messages import ChunkPart, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Condition, Delete, DeleteNamespace, Ending, Put
 from kvp2p.core.errors import RowsLost
+from kvp2p.core.ids import FIRST_EPOCH, DiskId
 from kvp2p.core.limits import LOST_ROWS_WAIT_SECONDS
 from kvp2p.core.machine.replication.repair import RepairState
 from kvp2p.core.transaction import row_runs
@@ -163,3 +164,16 @@ def test_purges_go_on_if_no_peer_returns() -> None:
     a.cluster.mono_ns += LOST_ROWS_WAIT_SECONDS * 1_000_000_000
     pass_a_purge(a)
     assert a.machine.shared.store.garbage.tombstones == 0
+
+
+def test_restored_only_voter_repairs_its_store_before_it_starts_an_epoch() -> None:
+    a, _ = filled("ab")
+    a.cluster.lost = (SnapshotPart,)
+    with a.store.write() as txn:
+        txn.set_disk(DiskId(b"z" * len(txn.disk)))
+    lose(a, b"key3")
+    a.cluster.pass_ms(SETTINGS.first_contact_ms + 1_000)
+    assert a.machine.shared.store.epoch.id == FIRST_EPOCH
+    a.cluster.lost = ()
+    a.cluster.pass_ms(PATIENCE_MS)
+    assert (a.role, a.machine.shared.store.has_lost_rows) == ("leader", False)
