@@ -48,6 +48,7 @@ from scripts.simulator.edges.hosts import EdgeHost
 from scripts.simulator.edges.mesh import Mesh
 from scripts.simulator.edges.network import End, Endpoint
 from scripts.simulator.history import Alarm
+from scripts.simulator.host import EPOCH_MS
 from scripts.simulator.trace import show_version
 from scripts.simulator.virtual_time import MS
 
@@ -90,6 +91,7 @@ class Inspector:
         self._seen: dict[EdgeHost, _Seen] = {}
         self._everywhere_ns: dict[Version, int] = {}  # when the last member got a position
         self._leaked: set[tuple[str, KeyedRow]] = set()  # what liars have sent to each edge
+        self._clock_offsets_ms: set[int] = set()  # of all leaders so far
         self._reported: set[tuple[str, str]] = set()
         mesh.around.on_stored, mesh.network.on_sent = self._on_stored, self._on_sent
         mesh.around.on_notice = self._on_notice
@@ -243,6 +245,8 @@ class Inspector:
         cluster.schedule.after(_LOOK_MS * MS, self._look)
         if not self.checks_lag or cluster.recorder.ledger.may_fork:
             return
+        if (leader := cluster.leader()) is not None:
+            self._clock_offsets_ms.add(leader.clock_offset_ms)
         position = self.least_position()
         while position > VERSION_ZERO and position not in self._everywhere_ns:
             self._everywhere_ns[position] = cluster.schedule.now_ns
@@ -282,8 +286,21 @@ class Inspector:
         first = min((*pending, *missed[:1]), default=None)
         if visible and first in self._everywhere_ns:
             true_ms = (self.mesh.cluster.schedule.now_ns - self._everywhere_ns[first]) // MS
-            if lag_ms < true_ms - (UNNOTICED_MS if lag_ms == 0 else 500 + true_ms // 500):
+            allowed_ms = UNNOTICED_MS if lag_ms == 0 else 500 + true_ms // 500
+            if lag_ms < true_ms - allowed_ms - self._unseen_jump_ms(edge):
                 yield Problem("E5", f"reports a lag of {lag_ms} ms, but it is {true_ms} ms")
+
+    def _unseen_jump_ms(self, edge: EdgeHost) -> int:
+        """Return how far the cluster's clock has jumped ahead since the edge has learned it.
+
+        It jumps when a member with a later clock is elected. `docs/edges.md` names this exception.
+        """
+        cluster, clock = self.mesh.cluster, edge.machine.state.clock
+        if not (clock.is_known and self._clock_offsets_ms):
+            return 0
+        least_ms, greatest_ms = min(self._clock_offsets_ms), max(self._clock_offsets_ms)
+        known_ms = clock.earliest_ms() - EPOCH_MS - cluster.schedule.now_ns // MS
+        return max(0, greatest_ms - max(least_ms, known_ms))
 
 
 def _rows_in(message: messages.EdgeMessage) -> Iterable[KeyedRow]:
