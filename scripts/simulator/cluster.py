@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.entry import STATE_HASH_MASK
 from kvp2p.core.data.messages import Member
-from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put
+from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put, refused
 from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.core.data.voters import VoterId, VoterIds
 from kvp2p.core.ids import (
@@ -281,8 +281,14 @@ class Cluster:
         return self.readers.read(host, namespace, key)
 
     def force_leader(self, host: Host, on_outcome: Callable[[Outcome | None], None]) -> None:
-        """Order a node to lead without the other voters. Its process must be running."""
+        """Order a node to lead without the other voters. Its process must be running.
+
+        As the documents advise, the operator scrubs first, and forces no damaged node.
+        """
         self.recorder.on_fork()
+        if host.disk.store.is_damaged:
+            on_outcome(refused("bad_request", "the store is damaged"))
+            return
         host.request(ForceLeader, on_outcome)
 
     def move_leader(

@@ -86,6 +86,9 @@ def test_force_says_what_may_be_lost_and_asks(kvp2p: Run, node: Node) -> None:
     result = kvp2p("leader", "force", "n1")  # n2 does not answer with its own id
     assert (result.status, "use --yes" in result.err) == (2, True)
     assert "n2 (22222222) does not answer. Writes that only n2 has may be lost." in result.err
+    assert "is damaged" not in result.err
+    node.says["repair"] = "waiting"
+    assert "The store of n1 is damaged" in kvp2p("leader", "force", "n1").err
     assert node.admin_commands == []
     assert kvp2p("leader", "force", "n1", "--yes").status == 0
     assert node.admin_commands == [("force", None)]

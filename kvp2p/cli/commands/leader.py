@@ -109,6 +109,11 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
     )
     for line in possible_losses(results, chosen):
         say(line)
+    if chosen.status.repair != "none":
+        say(
+            f"The store of {chosen.name} is damaged. What it cannot fetch now stays lost, also "
+            "when the missing nodes return. Force an intact node if there is one."
+        )
     if not yes:
         confirm(f"Make {chosen.name} the leader, and accept these losses?", "nothing was changed")
     began = time.monotonic()
