@@ -77,7 +77,7 @@ class EdgeMachine:
         self.links = Links(state, url, join, self._rewind, self._send_report)
         self.tree = Tree(state, self.links)
         self.snapshots = Snapshots(state, self.tree)
-        self.chunks = ChunkFetcher(state)
+        self.chunks = ChunkFetcher(state, self.links)
         self.values = MissFetcher(state, self.links)
         self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
         self.callers = CallerRequests(state, self.links)

@@ -21,6 +21,7 @@ from kvp2p.core.data.messages import Run
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
 from kvp2p.core.edges.edge_store import EdgeResult, PartBatch, SnapshotEnd
+from kvp2p.core.edges.links import Links
 from kvp2p.core.edges.messages import (
     Part,
     PartRequest,
@@ -55,8 +56,9 @@ _PART_OVERHEAD_BYTES: Final = 1_000
 class _Asker:
     """Sends one request at a time: to the upstream, or to a member once the edge has waited."""
 
-    def __init__(self, state: EdgeState) -> None:
+    def __init__(self, state: EdgeState, links: Links) -> None:
         self.state = state
+        self.links = links
         self.asked: EdgeLink | None = None
         self.ask_at_ns = 0
         self.waiting_since_ns = state.now_ns
@@ -79,6 +81,8 @@ class _Asker:
     def ask(self, source: EdgeLink, request: PartRequest | SliceRequest) -> None:
         self.asked, self._asked_ns = source, self.state.now_ns
         self.state.send(source, request)
+        if source.is_member:  # a link without heartbeats can die unnoticed
+            self.links.expect_answer(source)
         self.state.is_due(self._asked_ns + PATIENCE_NS)
 
     def on_progress(self, link: EdgeLink | None) -> None:
@@ -116,7 +120,7 @@ class Snapshots:
         self._after: RowKey | None = None
         self._least = VERSION_ZERO
         self._runs: tuple[Run, ...] | None = None  # None while the store works
-        self._asker = _Asker(state)
+        self._asker = _Asker(state, tree.links)
         self._request: PartRequest | None = None  # the last one that was sent
         self._last_source: EdgeLink | None = None
         self._turn = self._refusals = 0
@@ -305,9 +309,9 @@ def _is_full(part: RangeDelta, runs: tuple[Run, ...]) -> bool:
 class ChunkFetcher:
     """Fetches the missing and the damaged chunks of large values, one slice at a time."""
 
-    def __init__(self, state: EdgeState) -> None:
+    def __init__(self, state: EdgeState, links: Links) -> None:
         self.state = state
-        self._asker = _Asker(state)
+        self._asker = _Asker(state, links)
         self._is_idle = True
         self._wanted: tuple[RowKey, ChunkId] | None = None
         self._content = b""

@@ -257,6 +257,20 @@ def test_withheld_chunk_shows_as_lag_and_comes_from_a_member() -> None:
     world.run_until(lambda: victim.value(b"k") == listed)
 
 
+def test_edge_that_fetches_chunks_gives_up_a_member_link_that_has_died_silently() -> None:
+    world = World()
+    liar, victim = world.add_site(2)
+    liar.filter = lambda _, message: None if isinstance(message, Slice) else message
+    world.member.filter = lambda node, message: (
+        None if node is victim and isinstance(message, Slice) else message
+    )
+    world.put_large(b"k", LARGE)
+    world.run(12)
+    link = victim.link_to(world.member)
+    world.run(25)
+    assert link not in victim.links
+
+
 def test_chunk_of_another_namespace_is_not_served() -> None:
     world = World()
     edge = world.add_edge("till")
