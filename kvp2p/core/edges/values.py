@@ -219,6 +219,7 @@ class MissFetcher:
         self._next_request, attempt.has_asked = number + 1, True
         if attempt.link.is_member:
             self.links.keep_member()
+            self.links.expect_answer(attempt.link)
         return True
 
     def on_slice(self, link: EdgeLink, piece: Slice) -> None:
