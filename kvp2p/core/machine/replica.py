@@ -282,6 +282,8 @@ class ReplicaMachine:
             self.questions.on_answer(peer, message.number, message.document)
         elif state.digest is not None:  # the peer has shown that it has this node's epoch
             self._on_vote_or_append(peer, message)
+        elif isinstance(message, messages.ChunkPull):  # it is never repeated without an answer
+            self.shared.send(peer, messages.ChunkMissing(message.chunk))
 
     def _on_vote_or_append(self, peer: NodeId, message: Message) -> None:
         election = self.election

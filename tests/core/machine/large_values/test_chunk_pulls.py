@@ -184,6 +184,13 @@ def test_chunk_that_no_connected_peer_has_is_requested_when_a_peer_connects() ->
     assert [pull.offset for pull in a.sent_to("y", ChunkPull)] == [0]
 
 
+def test_request_of_a_peer_whose_first_digest_was_dropped_gets_an_answer() -> None:
+    a = follower_without_chunks(VALUE[:100])
+    a.connect_peer("y", None)
+    a.receive("y", ChunkPull(IDS[0], 0, PART_BYTES))
+    assert a.sent_to("y", ChunkMissing) == [ChunkMissing(IDS[0])]
+
+
 def test_second_peer_is_asked_when_the_first_is_silent_and_the_first_answer_counts() -> None:
     a = follower_without_chunks(VALUE[:100], "y")
     a.cluster.pass_ms(SETTINGS.pull_timeout_ms - 1)
