@@ -280,7 +280,8 @@ class Epochs:
             shared.send(best, TailPull())
         lacks_rows = is_behind or last > self.log.last or not shared.is_covered
         has_all = not peers or not (lacks_rows or shared.pending.since)
-        if peers and self.repair.state is RepairState.RUNNING:
+        is_damaged = store.has_lost_rows or self.repair.chunks.damaged
+        if peers and is_damaged and self.repair.state is RepairState.RUNNING:
             return  # after the fork, no peer might be left to send the lost rows [I12]
         if fetch.is_over or (has_all and self.election.has_had_contact):
             shared.take_over_clock()  # while the links still show the clocks of the peers [C22]
