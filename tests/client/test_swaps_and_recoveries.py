@@ -114,7 +114,7 @@ def test_planted_client_that_insists_on_its_lost_write_is_found(
 ) -> None:
     read = Nodes.read
 
-    def insist(nodes: Nodes, target: bytes, min_version: str | None, **options: bool) -> object:
+    def insist(nodes: Nodes, target: str, min_version: str | None, **options: bool) -> object:
         return read(nodes, target, min_version or nodes._written.decode(), **options)
 
     monkeypatch.setattr(Nodes, "read", insist)
