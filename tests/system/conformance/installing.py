@@ -29,7 +29,8 @@ AXE = "axe"  # checks the accessibility of the console
 STORES = "stores"  # Consul and etcd, whose dumps `kvp2p import` reads
 SEAWEEDFS = "seaweedfs"  # an S3 server
 SCHEMATHESIS = "schemathesis"  # tests a node against its /openapi.json
-CONDA_FILES = {STORES: "conda-stores.txt", SEAWEEDFS: "conda-seaweedfs.txt"}
+OPENAPI_GENERATOR, GO = "openapi-generator", "go"  # make and compile clients from that document
+CONDA_FILES = {STORES: "conda-stores.txt", SEAWEEDFS: "conda-seaweedfs.txt", GO: "conda-go.txt"}
 SSE_NPM, SSE_PYTHON = "sse-npm", "sse-python"  # libraries that read server-sent events
 OPENFEATURE_NPM, OPENFEATURE_PYTHON = "openfeature-npm", "openfeature-python"
 NPM_FOLDERS = {
@@ -48,6 +49,7 @@ REQUIREMENTS = {
     SSE_PYTHON: "requirements-sse-python.txt",
     OPENFEATURE_PYTHON: "requirements-openfeature-python.txt",
     SCHEMATHESIS: "requirements-schemathesis.txt",
+    OPENAPI_GENERATOR: "requirements-openapi-generator.txt",
 }
 
 
