@@ -3,7 +3,8 @@
 Decides: the list of commands, and which of them only read. Results go to stdout, remarks and errors
 to stderr.
 Keeps true: errors are one sentence, never a traceback. With --json, an error is also a JSON
-document on stdout. Arguments are UTF-8, like the output, whatever the locale is.
+document on stdout. Arguments are UTF-8, like the output, whatever the locale is. No command
+gets an empty argument, which it could mistake for a missing one, and so for "everything".
 In and out: `main` is the entry point. Commands import their libraries when they run, so that
 `--help` is quick.
 """
@@ -16,10 +17,10 @@ import sys
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
 
 from kvp2p.cli.commands import (
     archive,
@@ -39,7 +40,7 @@ from kvp2p.cli.commands import (
     undo,
     watch,
 )
-from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure
+from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import exit_code_kept
 from kvp2p.cli.session import Json, Session, print_json
@@ -47,7 +48,38 @@ from kvp2p.cli.standard_streams import run_program
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.net.addresses import URL_DEFAULT
 
+# By command and parameter. Here an empty text names one thing: a value, or the lack of a site.
+_MAY_BE_EMPTY: Final = {("put", "value"), ("list", "site")}
+
+
+def _reject_empty_arguments(context: Any, arguments: list[str]) -> None:
+    """Check the texts before they are converted: an empty path would become the directory `.`."""
+    given, _, parameters = context.command.make_parser(context).parse_args([*arguments])
+    for parameter in parameters:
+        value = given.get(parameter.name)
+        texts = value if isinstance(value, list | tuple) else [value]
+        if "" in texts and (context.command.name, parameter.name) not in _MAY_BE_EMPTY:
+            usage(f"{parameter.get_error_hint()} must not be empty; is a shell variable not set?")
+
+
+class _Program(TyperGroup):
+    """The program itself, with the options before the name of a command."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        _reject_empty_arguments(ctx, args)
+        return super().parse_args(ctx, args)
+
+
+class _Command(TyperCommand):
+    """Any command."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        _reject_empty_arguments(ctx, args)
+        return super().parse_args(ctx, args)
+
+
 app = typer.Typer(
+    cls=_Program,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -62,7 +94,7 @@ app = typer.Typer(
 )
 
 
-class _ChangingCommand(TyperCommand):
+class _ChangingCommand(_Command):
     """A command that may have changed something before it prints. Its exit code is NOT_PRINTED
     whenever its output is lost, even if only the reader has closed the pipe.
     """
@@ -79,7 +111,7 @@ def _add_command(
     first, *others = (inspect.getdoc(function) or "").split("\n\n")
     # Start each paragraph with a backspace, so that the help formatter keeps its line breaks.
     text = "\n\n".join([first, *(f"\b\n{one}" for one in others)])
-    to.command(name, cls=TyperCommand if only_reads else _ChangingCommand, help=text)(function)
+    to.command(name, cls=_Command if only_reads else _ChangingCommand, help=text)(function)
 
 
 def _add_group(name: str, text: str) -> typer.Typer:

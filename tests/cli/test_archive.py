@@ -299,7 +299,11 @@ def test_verify_finds_that_the_last_object_is_missing(kvp2p: Run, archived: Arch
 def test_headers_survive_history_undo_export_archive_and_import(
     kvp2p: Run, archived: Archived, tmp_path: Path
 ) -> None:
-    headers = {"cache-control": "max-age=9", "content-encoding": "gzip", "content-type": "text/css"}
+    headers = {
+        "cache-control": "max-age=9",
+        "content-encoding": "gzip",
+        "content-type": "text/css; charset=utf-8",
+    }
     file, dump = tmp_path / "a.css.gz", tmp_path / "dump.json"
     file.write_bytes(gzip.compress(b"p {}"))
     kvp2p("namespace", "create", "site")

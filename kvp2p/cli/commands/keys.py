@@ -12,6 +12,7 @@ Keeps true:
 from __future__ import annotations
 
 import base64
+import codecs
 import json
 import mimetypes
 import os
@@ -45,6 +46,7 @@ from kvp2p.server.http.value_headers import encode_headers
 from kvp2p.store.atomic_file import replace_atomically
 
 LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
+_CHARSET_SAMPLE_BYTES: Final = 1 << 20  # guess: another charset shows early in a text
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 
 Namespace = Annotated[str, typer.Argument(help="Title or id of the namespace.")]
@@ -181,12 +183,14 @@ def put(
     check_version("--if-match", if_match)
     name = key_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
-    headers = _value_headers(file, content_type, content_encoding, cache_control)
     with (
         open_source(value, file) as (source_name, source),
         session.client() as client,
         _progress("writing") as on_progress,
     ):
+        if content_type is None and file is not None:
+            content_type = _guessed_type(file, source, is_compressed=bool(content_encoding))
+        headers = _value_headers(content_type, content_encoding, cache_control)
         try:
             version = client.put(
                 namespace,
@@ -223,6 +227,7 @@ def delete(
     """Delete a key, and print the version of the deletion. A missing key is not an error.
 
     With --prefix, the command first says how many keys it has found, and asks.
+    To delete all keys, import an empty list with --replace.
 
     Examples:
       kvp2p delete settings theme
@@ -248,8 +253,6 @@ def delete(
 def _delete_prefix(
     session: Session, namespace: str, prefix: str, *, is_dry_run: bool, yes: bool
 ) -> None:
-    if not prefix:  # probably a variable of the shell that is not set
-        usage("--prefix must not be empty; to delete all keys, import an empty list with --replace")
     namespace = session.namespace_id(namespace)
     names = existing_keys(session, namespace, prefix)
     found = counted(len(names), "key")
@@ -364,8 +367,6 @@ def _print_version(session: Session, version: WrittenVersion) -> None:
 
 def key_of(key: str, *, encoded: bool) -> str:
     """Return the key in the argument KEY. Raises Failure if it is invalid."""
-    if not key:
-        usage("the key must not be empty")
     if encoded and _BAD_ENCODING.search(key):
         usage(f"invalid encoding in {shown(key)!r}: each % needs two hex digits; write % as %25")
     try:
@@ -383,12 +384,29 @@ def _parse_metadata(text: str | None) -> Any:
         usage(f"--metadata is not valid JSON: {error}")
 
 
-def _value_headers(
-    file: Path | None, media_type: str | None, encoding: str, cache_control: str
-) -> dict[str, str]:
-    if media_type is None and file is not None:
-        guessed, guessed_encoding = mimetypes.guess_type(file)
-        media_type = guessed if encoding or not guessed_encoding else None  # a.js.gz is no script
+def _guessed_type(file: Path, source: IO[bytes], *, is_compressed: bool) -> str | None:
+    """Return the type for the name of a file. Without a charset, browsers read text as Latin-1."""
+    media_type, compression = mimetypes.guess_type(file)
+    if media_type is None or (compression and not is_compressed):  # a.js.gz is no script
+        return None
+    is_text = media_type.startswith("text/") or media_type.endswith("/javascript")
+    if is_text and (is_compressed or _begins_as_utf8(source)):
+        return f"{media_type}; charset=utf-8"
+    return media_type  # a wrong charset would override the one that the file declares
+
+
+def _begins_as_utf8(source: IO[bytes]) -> bool:
+    try:
+        start = source.read(_CHARSET_SAMPLE_BYTES)
+        codecs.utf_8_decode(start, "strict", len(start) < _CHARSET_SAMPLE_BYTES)
+    except (UnicodeDecodeError, OSError):  # the upload reports an error of the disk
+        return False
+    finally:
+        source.seek(0)
+    return True
+
+
+def _value_headers(media_type: str | None, encoding: str, cache_control: str) -> dict[str, str]:
     given = {
         "content-type": media_type,
         "content-encoding": encoding,

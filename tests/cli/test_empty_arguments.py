@@ -1,0 +1,46 @@
+"""An empty argument, as a shell makes it of a variable that is not set, never means everything."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from kvp2p.cli.main import app
+from tests.cli.conftest import FakeNode, Result
+
+Run = Callable[..., Result]
+
+
+def lines_with_an_empty_argument(command: Any, *words: str) -> Iterator[tuple[str, ...]]:
+    """Yield a command line for each argument and each option of a command and those below it."""
+    before = words
+    for parameter in command.params:
+        if parameter.param_type_name == "argument":
+            yield (*before, "")
+            before += ("x",)
+        elif not parameter.is_flag:
+            yield (*words, parameter.opts[0], "")
+    for name, below in getattr(command, "commands", {}).items():
+        yield from lines_with_an_empty_argument(below, *words, name)
+
+
+def test_import_with_an_empty_prefix_deletes_nothing(
+    kvp2p: Run, node: FakeNode, tmp_path: Path
+) -> None:
+    node.values[b"theme"] = (b"dark", None)
+    file = tmp_path / "keys.json"
+    file.write_text("[]")
+    for prefix in (["--prefix", ""], ["--prefix="]):
+        result = kvp2p("import", "settings", str(file), "--replace", *prefix, "--yes")
+        assert (result.status, node.writes()) == (2, [])
+        assert "'--prefix' must not be empty" in result.err
+
+
+def test_only_a_value_and_the_site_of_a_list_may_be_empty(kvp2p: Run) -> None:
+    lines = [*lines_with_an_empty_argument(typer.main.get_command(app))]
+    lines.append(("token", "create", "web", "-n", "settings", "-n", ""))
+    assert {("--url", ""), ("undo", "--prefix", ""), ("leader", "journal", "")} < set(lines)
+    # With --help, a command that accepts its line does not run.
+    accepted = [line for line in lines if "must not be empty" not in kvp2p(*line, "--help").err]
+    assert accepted == [("put", "x", "x", ""), ("edge", "list", "--site", "")]
