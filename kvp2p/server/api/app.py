@@ -239,8 +239,9 @@ class Api:
         if not self._replica.is_edge:
             samples = _BUCKET_ZEROS | samples | bucket_samples(self._replica)
         samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
+        headers = {"Cache-Control": "no-store"}
         try:
-            return Response(exposition(samples), media_type=CONTENT_TYPE_LATEST)
+            return Response(exposition(samples), headers=headers, media_type=CONTENT_TYPE_LATEST)
         except RemoteProtocolError as error:
             raise NodeUnavailable(f"the node sent invalid metrics: {error}") from error
 

@@ -40,7 +40,7 @@ _POLICY: Final = (
 
 async def redirect(_request: Request) -> Response:  # async is required by Endpoints
     """Send a browser to the console. The URL is relative, because a proxy may add a path."""
-    return RedirectResponse(CONSOLE_PATH.removeprefix("/"), 302)
+    return RedirectResponse(CONSOLE_PATH.removeprefix("/"), 302, {"Cache-Control": "no-cache"})
 
 
 async def console(request: Request) -> Response:  # async is required by Endpoints

@@ -35,6 +35,7 @@ from kvp2p.server.http.cloudflare_rules import (
 )
 from kvp2p.server.http.consistency import require_local
 from kvp2p.server.http.path_decoding import decode_key
+from kvp2p.server.http.value_headers import NO_TYPE
 from kvp2p.server.tokens.cloudflare_credentials import namespace_of, require_account, token_of
 from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.store.reads.listing import Page, metadata_of
@@ -121,7 +122,9 @@ def _missing(exchange: Exchange) -> bytes:
     return error_response_for(exchange, RequestError("key_not_found", "key not found"))
 
 
-_FORMAT: Final = ValueFormat(b"", b"expiration: %d\r\n", NO_STORE, _missing)
+_FORMAT: Final = ValueFormat(
+    b"", b"expiration: %d\r\n", b"", _missing, default_lines=NO_TYPE + NO_STORE
+)
 
 
 def _page_response(page: Page) -> bytes:

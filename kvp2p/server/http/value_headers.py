@@ -19,6 +19,9 @@ from kvp2p.core.limits import VALUE_HEADERS_BYTES_MAX
 from kvp2p.server.http.json_text import ascii_json
 
 NO_TYPE: Final = b"Content-Type: application/octet-stream\r\n"
+# Without this line, a cache may keep a response for a time that it guesses (RFC 9111, 4.2.2).
+NO_CACHE: Final = b"Cache-Control: no-cache\r\n"
+DEFAULT_LINES: Final = NO_TYPE + NO_CACHE  # for a value without stored headers
 # These say nothing about a value. curl and urllib call every body a form, unless it has a type.
 _DEFAULTS: Final = {
     ("content-type", "application/octet-stream"),
@@ -80,6 +83,8 @@ def served_lines(lines: bytes) -> bytes:
         lines += NO_TYPE
     if "cache-control" in headers:  # a page of another origin cannot use a copy without CORS lines
         lines += b"Vary: Origin\r\n"
+    else:
+        lines += NO_CACHE
     if _MEDIA.fullmatch(headers.get("content-type", "")):
         # The browser's own player requests the ranges, and needs the origin for that.
         return lines + b"Content-Security-Policy: sandbox allow-same-origin\r\n"
@@ -88,7 +93,7 @@ def served_lines(lines: bytes) -> bytes:
 
 def raw_lines(lines: bytes) -> bytes:
     """The same for a GET with `?raw`. No HTTP library, proxy or browser acts on these headers."""
-    return b"%bKV-Headers: %b\r\n" % (NO_TYPE, headers_json(lines))
+    return b"%bKV-Headers: %b\r\n" % (DEFAULT_LINES, headers_json(lines))
 
 
 def _invalid(message: str) -> RequestError:

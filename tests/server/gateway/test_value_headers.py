@@ -33,7 +33,25 @@ async def test_value_is_served_with_its_headers_in_a_sandbox(
         assert (await r.ask("GET", f"{KEY}?history")).json["versions"][0]["headers"] == HEADERS
         await r.ask("PUT", KEY, b"1", headers={"Content-Type": "application/x-www-form-urlencoded"})
         plain = (await wire.ask(request("GET", KEY))).headers
-        assert [plain.get(name) for name in HEADERS] == ["application/octet-stream", None, None]
+        assert [plain.get(name) for name in HEADERS] == [
+            "application/octet-stream",
+            None,
+            "no-cache",
+        ]
+
+
+@pytest.mark.parametrize("size", [2, CHUNK_BYTES + 1])
+@pytest.mark.parametrize("stored", [{}, {"content-type": "text/css"}, HEADERS])
+async def test_value_is_no_cache_unless_it_has_its_own_rule(
+    short_tmp_path: Path, stored: dict[str, str], size: int
+) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        etag = (await r.ask("PUT", KEY, bytes(size), headers=stored)).headers["etag"]
+        rules = {KEY: stored.get("cache-control", "no-cache"), f"{KEY}?raw": "no-cache"}
+        for target, rule in rules.items():
+            for headers in ({}, {}, {"Range": "bytes=0-0"}, {"If-None-Match": etag}):
+                got = await wire.ask(request("GET", target, headers=headers))
+                assert got.headers["cache-control"] == rule
 
 
 async def test_raw_reads_and_cloudflare_clients_get_only_the_bytes(short_tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from kvp2p.server.gateway.response.responses import HEADS, VALUE
 from kvp2p.server.http.cloudflare_errors import CloudflareError
 from kvp2p.server.http.error_statuses import value_too_large
 from kvp2p.server.http.json_text import ascii_metadata
-from kvp2p.server.http.value_headers import NO_TYPE
+from kvp2p.server.http.value_headers import DEFAULT_LINES
 from kvp2p.server.http.value_stream import ValueStream
 from kvp2p.server.tokens.shares import Holder
 
@@ -120,12 +120,13 @@ class ValueFormat(NamedTuple):
     is_ascii: bool = False  # whether the metadata must be escaped
     is_outdated: Callable[[], object] | None = None
     headers: Callable[[bytes], bytes] | None = None
+    default_lines: bytes = DEFAULT_LINES  # in place of those of `headers`
 
     def response(self, row: bytes, value_bytes: int | None = None) -> bytes:
         """Return the 200 for a row. With `value_bytes`, return only the head for such a value."""
         _, _, metadata_bytes, expires_at = ROW_START.unpack_from(row)
         version, value_at, lines = hexlify(row[12:32]), ROW_HEAD_BYTES + metadata_bytes, self.lines
-        kind = NO_TYPE
+        kind = self.default_lines
         if metadata_bytes and self.metadata:
             metadata, _, header_lines = row[ROW_HEAD_BYTES:value_at].partition(b"\n")
             if metadata:

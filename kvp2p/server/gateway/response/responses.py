@@ -26,7 +26,7 @@ from kvp2p.server.http.error_statuses import (
     RETRY_AFTER_SECONDS,
 )
 from kvp2p.server.http.json_text import ascii_json, ascii_metadata
-from kvp2p.server.http.value_headers import headers_json
+from kvp2p.server.http.value_headers import NO_CACHE, headers_json
 from kvp2p.store.reads.listing import Page, metadata_of
 
 _STATUS_LINES: Final = {
@@ -80,7 +80,9 @@ refresh_heads()
 
 
 def json_response(body: bytes, status: int = 200, lines: bytes = b"") -> bytes:
-    """Return a JSON document. `lines` are whole header lines."""
+    """Return a JSON document. `lines` are whole header lines, which may begin with NO_STORE."""
+    if not lines.startswith(NO_STORE):
+        lines += NO_CACHE
     return _JSON % (HEADS[status], len(body), _EXTRA.get(status, b"") + lines, body)
 
 
@@ -93,7 +95,7 @@ def rest_response(result: bytes, lines: bytes = b"") -> bytes:
 def text_response(status: int, text: str, lines: bytes = b"") -> bytes:
     """Return a response with this text as its reason phrase, and as its body for users of curl."""
     phrase = _CONTROLS.sub(b" ", text[:EXPLANATION_CHARS_MAX].encode("ascii", "backslashreplace"))
-    lines = HEADS[status].partition(b"\r\n")[2] + _EXTRA.get(status, b"") + lines
+    lines = HEADS[status].partition(b"\r\n")[2] + NO_CACHE + _EXTRA.get(status, b"") + lines
     head = b"HTTP/1.1 %d %b\r\nContent-Type: text/plain\r\nContent-Length: %d\r\n%b\r\n"
     return head % (status, phrase, len(phrase), lines) + phrase
 

@@ -236,9 +236,11 @@ def _unmet_condition(
         error = RequestError("precondition_failed", f"the key {why}")
         return with_lines(error_response_for(exchange, error), version_lines(version))
     if row is not None and exchange.fields.if_none_match(hexlify(row_version(row))):
-        lines = version_lines(version)
-        if row[1] & FLAG_METADATA and value_format.headers:  # RFC 9110, section 15.4.5
-            served = value_format.headers(row_header_lines(row)).splitlines(keepends=True)
-            lines += b"".join(one for one in served if one.startswith((b"Cache-", b"Vary")))
+        lines, served = version_lines(version), value_format.default_lines
+        if row[1] & FLAG_METADATA and value_format.headers:
+            served = value_format.headers(row_header_lines(row))
+        for line in served.splitlines(keepends=True):
+            if line.startswith((b"Cache-", b"Vary")):  # RFC 9110, section 15.4.5
+                lines += line
         return b"%b%b\r\n" % (HEADS[304], lines)
     return None

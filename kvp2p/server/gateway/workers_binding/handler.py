@@ -52,7 +52,7 @@ from kvp2p.server.http.cloudflare_rules import (
     read_query,
 )
 from kvp2p.server.http.path_decoding import decode_key, require_key
-from kvp2p.server.http.value_headers import NO_TYPE
+from kvp2p.server.http.value_headers import DEFAULT_LINES
 from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.unix_socket.node_client import NodeClient
 
@@ -113,8 +113,8 @@ class BindingHandler:
             lines += _METADATA % metadata
         if expires_at := headers.get(b"cf-expiration"):
             lines += _EXPIRY % int(expires_at)
-        version = headers[b"kv-version"]
-        return VALUE % (HEADS[200], NO_TYPE, len(answer.body), version, version, lines, answer.body)
+        version, value = headers[b"kv-version"], answer.body
+        return VALUE % (HEADS[200], DEFAULT_LINES, len(value), version, version, lines, value)
 
     def keys(self, exchange: Exchange) -> Response:
         status, query = self._cache_status(exchange, None), read_query(exchange.query)
