@@ -388,7 +388,7 @@ class Calls:
 
         `kvp2p namespace undelete` can bring it back, by default for seven days.
         """
-        return _version((yield from self._write("DELETE", target_of(namespace))))
+        return _version((yield from self._write("DELETE", target_of(namespace, recursive=True))))
 
     def health(self) -> Plan[Health]:
         """Return the name, the ids and the address of a node. This needs no token."""

@@ -237,7 +237,8 @@ class OutcomeClient:
 
     async def delete_namespace(self, namespace: str) -> WriteOutcome:
         """Delete a namespace, by id or title, with all its keys."""
-        return written(await self._write(b"DELETE", self._namespace_path(namespace), (), b""))
+        target = self._namespace_path(namespace) + b"?recursive"
+        return written(await self._write(b"DELETE", target, (), b""))
 
     async def list_namespaces(self) -> tuple[Namespace, ...]:
         """Return all namespaces that the token may see."""

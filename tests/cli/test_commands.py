@@ -76,7 +76,7 @@ def test_encoded_option_decodes_the_key_like_a_url(kvp2p: Run, node: Node) -> No
 
 
 def test_errors_explain_an_invalid_key_or_expiry(kvp2p: Run) -> None:
-    assert "the key must not be empty" in kvp2p("put", "settings", "", "v").err
+    assert "must not be empty" in kvp2p("put", "settings", "", "v").err
     assert "invalid encoding" in kvp2p("get", "settings", "%zz", "--encoded").err
     expiry = kvp2p("token", "create", "web", "-p", "read", "--expires-in", "1").err
     assert "--expires-in" in expiry
@@ -305,7 +305,7 @@ def test_namespaces_are_created_listed_and_deleted(kvp2p: Run, node: Node) -> No
     assert b"settings" in kvp2p("namespace", "list").out
     assert kvp2p("namespace", "list", "--json").document["namespaces"][0]["title"] == "settings"
     assert kvp2p("namespace", "delete", "settings", "--yes").status == 0
-    assert node.writes() == [("PUT", "/v1/settings"), ("DELETE", "/v1/settings")]
+    assert node.writes() == [("PUT", "/v1/settings"), ("DELETE", "/v1/settings?recursive")]
 
 
 @pytest.mark.slow

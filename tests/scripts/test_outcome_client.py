@@ -318,7 +318,7 @@ async def test_namespaces_are_created_found_listed_and_deleted() -> None:
         b"PUT /v1/my%20title HTTP/1.1",
         b"PUT /v1/my%20title HTTP/1.1",
         b"GET /v1 HTTP/1.1",
-        b"DELETE /v1/" + b"0" * 32 + b" HTTP/1.1",
+        b"DELETE /v1/" + b"0" * 32 + b"?recursive HTTP/1.1",
     ]
     assert {request.headers[b"authorization"] for request in seen} == {b"Bearer t"}
 
@@ -333,7 +333,7 @@ async def test_more_namespaces_than_the_path_cache_holds_still_work() -> None:
         for number in range(1100):
             await client.delete_namespace(f"n{number}")
         assert len(client._paths) == 1024
-    assert seen[-1].line == b"DELETE /v1/n1099 HTTP/1.1"
+    assert seen[-1].line == b"DELETE /v1/n1099?recursive HTTP/1.1"
 
 
 def cutting_first(cuts: int, said: bytes) -> Handler:

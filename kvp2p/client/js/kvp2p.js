@@ -197,7 +197,8 @@ export class Client {
   }
 
   async deleteNamespace(namespace, { signal } = {}) {
-    await this.#write({ method: "DELETE", path: namespacePath(namespace) }, { signal });
+    const query = { recursive: true };
+    await this.#write({ method: "DELETE", path: namespacePath(namespace), query }, { signal });
   }
 
   async urlToken(namespace, { prefix, expiresIn, signal } = {}) {

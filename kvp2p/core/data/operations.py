@@ -133,11 +133,12 @@ class DeleteNamespace(NamedTuple):
 
     With `is_undoable`, hide it instead, for as long as the settings of the cluster say. That must
     be the only operation of its write. Without it, the namespace may be a hidden one.
-    `by_title` is that of `Put`.
+    With `if_empty`, the write is refused if the namespace has keys. `by_title` is that of `Put`.
     """
 
     namespace: NamespaceId
     is_undoable: bool = False
+    if_empty: bool = False
     by_title: str = ""
 
 

@@ -96,7 +96,7 @@ from kvp2p.core.transaction.batches import PurgeLimits
 from kvp2p.core.transaction.garbage_collection import plan_purge
 from kvp2p.core.transaction.lost_ranges import is_lost
 from kvp2p.core.transaction.quotas import QuotaJudge, is_system_put
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.transaction.store_port import NO_TOTALS, ReadTransaction, system_rows_under
 
 # The refusals for the first and the second of the `Tokens` of a write.
 _REVOKED: Final = (
@@ -121,6 +121,11 @@ _OLD_UPLOAD: Final = not_applied(
 )
 _ROW_LOST: Final = not_applied(
     "unavailable", "the leader's row of this key was damaged, and is not repaired yet; try again"
+)
+_NOT_EMPTY: Final = not_applied(
+    "namespace_not_empty",
+    "the request names no key, and the namespace has keys. To delete it with all of them, add "
+    "?recursive",
 )
 # The options of a Put without expiry, condition and chunks. No other operation has as many.
 _SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:-1]
@@ -459,7 +464,7 @@ class _Judge:
                 )
                 if namespace == SYSTEM_NAMESPACE or not is_found:
                     return _no_namespace(namespace)
-                return None
+                return _NOT_EMPTY if operation.if_empty and self._has_keys(namespace) else None
             case CreateNamespace(namespace=namespace, account=account, title=title):
                 titles = self._namespaces_of(account)
                 if title in titles:
@@ -478,6 +483,15 @@ class _Judge:
                 return self._undelete_refusal(operation)
             case _:
                 assert_never(operation)
+
+    def _has_keys(self, namespace: NamespaceId) -> bool:
+        """Return whether a namespace has keys. Lost keys count, and expired ones until a Purge."""
+        count = (self._txn.totals(namespace) or NO_TOTALS).live
+        for (owner, key), row in self._rows.items():
+            if owner == namespace:
+                stored = self._txn.row(owner, key)
+                count += (stored is None or is_tombstone(stored)) - is_tombstone(row)
+        return count > 0 or any(lost.namespace == namespace for lost in self._txn.lost_ranges)
 
     def _count_refusal(self, account: AccountId, count: int) -> Outcome | None:
         """Refuse one more namespace if an account that has `count` of them is at its limit."""

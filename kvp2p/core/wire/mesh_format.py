@@ -67,7 +67,7 @@ from typing import Final
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 18
+WIRE_VERSION: Final = 19
 STATE_HASH_BYTES: Final = 16
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES

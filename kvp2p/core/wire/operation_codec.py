@@ -13,7 +13,7 @@ kind. A number behind the name of a field is the length of the field in bytes.
     atomic Delete    [9, …]  the fields of a Delete
     CreateNamespace  [2, namespace 16, account 16, title]
                      [6, namespace 16, account 16, title, jurisdiction, mode]  one may be ""
-    DeleteNamespace  [3, namespace 16, undoable]
+    DeleteNamespace  [3, namespace 16, undoable], or [16, …] if it must be empty
     RenameNamespace  [5, namespace 16, title]
     UndeleteNamespace  [10, namespace 16, title]
     several Puts     [7, namespace 16, key, value, key, value, …]  in one namespace, without
@@ -99,6 +99,7 @@ _PLAIN_PUTS = 7
 _ATOMIC_DELETE = 9
 _UNDELETE = 10
 _BY_TITLE = 15
+_DROP_IF_EMPTY = 16
 _PUT = ("kind", "namespace", "key", "value", "metadata", "expiry", "condition")
 _DELETE = ("kind", "namespace", "key", "condition")
 _CREATE = ("kind", "namespace", "account", "title")
@@ -257,8 +258,8 @@ def _encode_fields(operation: Operation) -> list[CborValue]:
             return [2, namespace, account, title]
         case RenameNamespace(namespace, title):
             return [5, namespace, title]
-        case DeleteNamespace(namespace, is_undoable):
-            return [3, namespace, is_undoable]
+        case DeleteNamespace(namespace, is_undoable, if_empty):
+            return [_DROP_IF_EMPTY if if_empty else 3, namespace, is_undoable]
         case UndeleteNamespace(namespace, title):
             return [_UNDELETE, namespace, title]
         case _:
@@ -298,9 +299,11 @@ def _decode_operation(value: CborValue) -> Operation:
     if kind == 2:
         _, namespace, account, title = record(value, "a CreateNamespace", _CREATE)
         return _creation(namespace, account, title)
-    if kind == 3:
+    if kind in (3, _DROP_IF_EMPTY):
         _, namespace, is_undoable = record(value, "a DeleteNamespace", _DROP)
-        return DeleteNamespace(_namespace(namespace), flag(is_undoable, "undoable"))
+        return DeleteNamespace(
+            _namespace(namespace), flag(is_undoable, "undoable"), kind == _DROP_IF_EMPTY
+        )
     if kind == _UNDELETE:
         _, namespace, title = record(value, "an UndeleteNamespace", _RENAME)
         return UndeleteNamespace(_namespace(namespace), _title(title))

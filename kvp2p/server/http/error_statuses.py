@@ -73,6 +73,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "shortens_time": ErrorStatus(
         409, "backups or the archive would reach back less far; `may_shorten` allows that"
     ),
+    "namespace_not_empty": ErrorStatus(409, "deleting a namespace with keys needs `?recursive`"),
     "title_taken": ErrorStatus(409, "another namespace has this title"),
     "not_a_counter": ErrorStatus(
         409, "an increment finds no whole number, or would exceed 2^53 - 1"

@@ -136,7 +136,9 @@ async def undelete(target: TargetCluster, strike: Strike) -> Effect:
     client = PatientClient(target, strike)
     async with client.namespace() as namespace:
         values = await client.fill(namespace)
-        await client.change_existence("DELETE", f"/v1/{namespace}", namespace, exists=False)
+        await client.change_existence(
+            "DELETE", f"/v1/{namespace}?recursive", namespace, exists=False
+        )
         await trio.sleep(strike.hold_s)
         path = f"/admin/v1/namespaces/{namespace}/undelete"
         await client.change_existence("POST", path, namespace, exists=True)

@@ -260,6 +260,7 @@ class ValueGenerator:
             choices: tuple[Operation, ...] = (
                 DeleteNamespace(namespace),
                 DeleteNamespace(namespace, is_undoable=True),
+                DeleteNamespace(namespace, is_undoable=True, if_empty=True),
                 UndeleteNamespace(namespace, "t"),
             )
             return self.one_of(*choices)

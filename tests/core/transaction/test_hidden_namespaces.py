@@ -23,7 +23,8 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp
 from kvp2p.core.limits import KEEP_DELETED_S, STAMP_MAX
 from kvp2p.core.transaction import quotas
 from kvp2p.core.transaction.batches import NamespaceSweep, PurgeLimits, SnapshotBatch
-from kvp2p.core.transaction.store_port import Usage
+from kvp2p.core.transaction.judge import WriteGroup, judge
+from kvp2p.core.transaction.store_port import LostRange, Usage
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
@@ -82,6 +83,26 @@ def test_hidden_namespace_takes_no_writes_until_it_is_undeleted() -> None:
     assert (hidden_in(log), value_at(log.store, b"k", SPACE)) == ({}, b"kept")
     log.put(b"k")
     assert log.outcome(BACK).code == NOT_FOUND
+
+
+def test_delete_of_an_empty_namespace_counts_keys_that_are_not_stored_yet() -> None:
+    log, drop, has_keys = Log(), hide()._replace(if_empty=True), "namespace_not_empty"
+    put, delete = Put(SPACE, b"k", b""), Delete(SPACE, b"k")
+
+    def code_after(*earlier: Operation) -> str:
+        writes = tuple((operation,) for operation in (*earlier, drop))
+        with log.store.read() as txn:
+            return codes(judge(txn, WriteGroup(1, txn.tail, writes, EPOCH_MS)))[-1]
+
+    assert (code_after(), code_after(keep_for(9)), code_after(put)) == ("", "", has_keys)
+    log.write(put)
+    assert (code_after(), code_after(put), code_after(delete)) == (has_keys, has_keys, "")
+    assert code_after(Delete(SPACE, b"missing")) == has_keys
+    log.write(delete)
+    assert (code_after(), code_after(put)) == ("", has_keys)
+    with log.store.write() as txn:
+        txn.set_lost_ranges((LostRange(SPACE, b"a", b"b"),))
+    assert code_after() == has_keys
 
 
 def test_title_of_a_hidden_namespace_is_free() -> None:

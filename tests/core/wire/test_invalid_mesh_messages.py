@@ -243,7 +243,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "empty equal range": (equal(ROW_KEY, ROW_KEY), "do not ascend within"),
     "equal ranges that overlap": (equal(None, ROW_KEY, None, ROW_KEY), "do not ascend within"),
     "equal range beyond its part": (equal(None, [NAMESPACE, b"zz"]), "do not ascend within"),
-    "operation of an unknown kind": (forward([16, NAMESPACE]), "unknown kind"),
+    "operation of an unknown kind": (forward([17, NAMESPACE]), "unknown kind"),
     "unknown jurisdiction": (
         forward([6, NAMESPACE, bytes(16), "t", "moon", ""]),
         "unknown jurisdiction",

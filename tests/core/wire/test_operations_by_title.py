@@ -17,7 +17,13 @@ from tests.core.harness import SPACE
 
 
 @pytest.mark.parametrize(
-    "operation", [Put(SPACE, b"k", b"v"), Delete(SPACE, b"k"), DeleteNamespace(SPACE)]
+    "operation",
+    [
+        Put(SPACE, b"k", b"v"),
+        Delete(SPACE, b"k"),
+        DeleteNamespace(SPACE),
+        DeleteNamespace(SPACE, if_empty=True),
+    ],
 )
 def test_longest_title_arrives_and_fits_the_estimated_size(operation: Operation) -> None:
     write = (named_by(operation, "\U0001f600" * NAMESPACE_TITLE_CHARS_MAX), operation, operation)

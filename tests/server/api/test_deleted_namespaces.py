@@ -53,7 +53,8 @@ async def test_clients_cannot_tell_a_hidden_namespace_from_one_that_is_gone(
         assert {status for status, _ in before} == {200}
         path = "/v1/settings" if protocol == "native" else f"{rest}/{ID}"
         refused = [("GET", f"/v1/{ID}?watch"), ("PUT", f"/v1/{ID}/k"), ("DELETE", path)]
-        assert (await client.delete(path)).is_success
+        query = "?recursive" if path.startswith("/v1/") else ""
+        assert (await client.delete(path + query)).is_success
         hidden = await answers(*refused)
         assert served.replica.namespaces() == ()
         with pytest.raises(RequestError, match="there is no namespace"):
@@ -73,7 +74,7 @@ async def test_deleted_namespace_is_listed_with_its_time(short_tmp_path: Path) -
         create(served)
         assert await deleted(served) == []
         began = int(time.time())
-        version = (await served.client.delete("/v1/settings")).headers["KV-Version"]
+        version = (await served.client.delete("/v1/settings?recursive")).headers["KV-Version"]
         (one,) = await deleted(served)
         assert began <= one.pop("deleted_at") <= time.time()
         assert began <= one.pop("kept_until") - KEEP_DELETED_S <= time.time() + 1
@@ -110,7 +111,7 @@ async def test_undelete_rejects_bad_input(short_tmp_path: Path) -> None:
         create(served)
         client = served.client
         assert code_of(await client.post(f"{ONE}/undelete")) == "namespace_not_found"
-        await client.delete("/v1/settings")
+        await client.delete("/v1/settings?recursive")
         await client.put("/v1/settings")
         for body, code in (
             (b"", "title_taken"),

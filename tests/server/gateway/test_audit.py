@@ -66,7 +66,7 @@ async def test_changes_of_namespaces_are_always_logged(short_tmp_path: Path) -> 
     async with rig(short_tmp_path) as r:
         created = await r.ask("PUT", "/v1/new%20one")
         await r.ask("PUT", "/v1/new%20one/key", b"v")  # `keys` is "none"
-        await r.ask("DELETE", "/v1/new%20one")
+        await r.ask("DELETE", "/v1/new%20one?recursive")
         await r.ask("DELETE", "/v1/words", token=READER)
         await r.ask("PUT", "/v1/other", token="wrong")
         await r.ask("GET", "/v1", token="wrong")

@@ -571,7 +571,7 @@ async def test_namespace_can_be_created_used_and_deleted(short_tmp_path: Path) -
         assert (await wire.ask(request("PUT", f"/v1/{made.json['id']}/k", b"v"))).status == 200
         assert (await wire.ask(request("GET", "/v1/caf%C3%A9%20%2F+/k"))).body == b"v"
         assert (await wire.ask(request("GET", "/v1/caf%C3%A9%20%2F+/k"))).body == b"v"
-        gone = await wire.ask(request("DELETE", "/v1/caf%C3%A9%20%2F+"))
+        gone = await wire.ask(request("DELETE", "/v1/caf%C3%A9%20%2F+?recursive"))
         assert gone.status == 204
         for target in (
             "/v1/caf%C3%A9%20%2F+/k",
@@ -582,12 +582,30 @@ async def test_namespace_can_be_created_used_and_deleted(short_tmp_path: Path) -
         assert isinstance(r.node.submitted[-1].operations[0], DeleteNamespace)
 
 
+async def test_write_that_has_lost_its_key_changes_no_namespace(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        r.writer.put(b"k", b"v")
+        for query in ("", "?", "?recursive=false"):
+            reply = await r.ask("DELETE", f"/v1/words{query}")
+            assert (reply.status, reply.code) == (409, "namespace_not_empty")
+        assert (await r.ask("DELETE", "/v1/words?recursive=")).code == "bad_query"
+        for target in ("/v1/words", "/v1/new"):
+            for value in (b"v", bytes(1 << 20)):
+                assert (await r.ask("PUT", target, value)).status == 400
+            assert (await r.ask("PUT", target, headers={"KV-Metadata": "1"})).status == 400
+        assert (await r.ask("GET", "/v1/new")).code == "namespace_not_found"
+        assert (await r.ask("DELETE", "/v1/words/k", headers={"If-Match": ""})).status == 400
+        assert (await r.ask("GET", "/v1/words/k")).body == b"v"
+        await r.ask("DELETE", "/v1/words/k")
+        assert (await r.ask("DELETE", "/v1/words")).status == 204
+
+
 async def test_pipelined_requests_wait_for_the_write_of_a_namespace(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         await wire.send(
             request("PUT", "/v1/fresh")
             + request("PUT", "/v1/fresh/k", b"v")
-            + request("DELETE", "/v1/fresh")
+            + request("DELETE", "/v1/fresh?recursive=true")
             + request("PUT", "/v1/fresh/k", b"v")
         )
         assert [(await wire.reply()).status for _ in range(4)] == [201, 200, 204, 404]

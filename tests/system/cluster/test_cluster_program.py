@@ -297,7 +297,7 @@ def test_health_checks_and_keys_do_not_need_the_api_process(cluster: Cluster) ->
         os.kill(pids["api"], signal.SIGCONT)
         os.kill(pids["supervisor"], signal.SIGCONT)
     wait_until(lambda: status_of("/admin/v1/status") == 200)
-    assert status_of("/v1/no-api", "DELETE") == 204
+    assert status_of("/v1/no-api?recursive", "DELETE") == 204
 
 
 @pytest.mark.long

@@ -108,7 +108,9 @@ _NATIVE: Final = {
     "PUT /v1/{namespace}": RequestForm(
         "Create namespace", schemas.NAMESPACE, statuses=(200, 201), **_WRITE
     ),
-    "DELETE /v1/{namespace}": RequestForm("Delete namespace", **_WRITE),
+    "DELETE /v1/{namespace}": RequestForm("Delete namespace", **_WRITE)._replace(
+        parameters="recursive KV-Acknowledge"
+    ),
     "GET /v1": RequestForm("List namespaces", schemas.NAMESPACES, None, f"name {_READ}"),
     "GET /metrics": RequestForm("Get metrics", "text/plain"),
 }

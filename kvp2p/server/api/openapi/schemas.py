@@ -81,6 +81,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "preview": (_number(0, 10**9 - 1), "Also send so many bytes of values."),
     "key": (_list(_KEY, limits.BULK_GET_KEYS_MAX), "Keys that do not exist are left out."),
     "raw": (bool, "Send the stored headers only in KV-Headers, so that no library acts on them."),
+    "recursive": (bool, "Also if it has keys. Without this, such a namespace gets 409."),
     "skip_existing": (bool, "Send only changes."),
     **dict.fromkeys(("after", "lastEventId", "Last-Event-ID"), (str, "The id of the last event.")),
     "expires_in": (_number(limits.URL_TOKEN_SECONDS_MIN, limits.URL_TOKEN_SECONDS_MAX), "Seconds."),

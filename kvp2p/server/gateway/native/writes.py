@@ -36,6 +36,8 @@ from kvp2p.server.gateway.native.get import row_key
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.request.headers import HeaderFields, parse_version
 from kvp2p.server.gateway.request.query import (
+    flag_of,
+    parse_query,
     reject_query,
 )
 from kvp2p.server.http.cloudflare_bulk_items import value_of
@@ -105,8 +107,9 @@ class WriteHandler:
         if self.view.replica.is_edge:
             raise member_required(self.view.open())
         token = self.view.token(exchange.authorization)
-        reject_query(exchange.query)
-        exchange.fields.reject_conditions(_CONDITIONS, "has no effect on a namespace")
+        exchange.fields.reject_conditions(
+            (*_CONDITIONS, *_HEADERS_OF_PUT), "has no effect on a namespace"
+        )
         return token
 
     def create(self, exchange: Exchange) -> CreateNamespace:
@@ -115,6 +118,7 @@ class WriteHandler:
         The operation contains a new id, which is used only if no namespace has this title yet.
         """
         token = self._token_for_namespace(exchange)
+        reject_query(exchange.query)
         title = decode_title(exchange.namespace)
         if not token.allows(Permission.ADMIN, None, token.account):
             raise RequestError(
@@ -122,13 +126,25 @@ class WriteHandler:
                 f"creating a namespace needs the permission admin; the token {token.name!r} "
                 "does not have it",
             )
+        if exchange.body_bytes:
+            raise RequestError(
+                "bad_request",
+                "the request has a value, but names no key; send it to /v1/{namespace}/{key}. "
+                "A PUT that creates a namespace has no body",
+            )
         return CreateNamespace(NamespaceId(secrets.token_bytes(ID_BYTES)), token.account, title)
 
     def remove(self, exchange: Exchange) -> DeleteNamespace:
-        """Return the operation of DELETE of a namespace."""
+        """Return the operation of DELETE of a namespace.
+
+        URL libraries drop the key `.` and an empty key, so the client may have meant only one key.
+        """
         self._token_for_namespace(exchange)
+        query = parse_query(exchange.query, frozenset({b"recursive"}))
         found = self.view.authorize(exchange.authorization, exchange.namespace, Permission.ADMIN)
-        return DeleteNamespace(found, is_undoable=True)
+        if exchange.query == b"recursive=":  # probably a variable that is not set
+            raise RequestError("bad_query", "recursive= is empty; write recursive=true")
+        return DeleteNamespace(found, is_undoable=True, if_empty=not flag_of(query, b"recursive"))
 
 
 def _condition(fields: HeaderFields) -> tuple[Condition, Version | None]:
