@@ -287,7 +287,8 @@ URL_CHARS_MAX: Final = 512  # guess: scheme, host name of 253 characters, port
 PEERS_MAX: Final = MEMBERS_MAX
 # Relays between a member and the leader. Each can make a deadline up to 0.6 s earlier. Guess.
 RELAYS_MAX: Final = 6
-# Connections to the mesh port that have not finished their handshake; guess.
+# Connections to the mesh port that have not finished their handshake. Members have as many
+# places again for themselves. Guess.
 UNAUTHENTICATED_LINKS_MAX: Final = 64
 CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024
 DATA_QUEUE_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -631,4 +632,7 @@ EDGE_FIRST_BYTES_MAX: Final = 96 * 1024
 PUBLISHER_CHUNKS_MAX: Final = 4 * EDGE_UPLOAD_CHUNKS_MAX  # of all edges at one member; guess
 SILENT_CONNECTIONS_MAX: Final = 512  # to a member's mesh port, before their first message; guess
 TUNNELS_MAX: Final = 128  # that one edge keeps open for others; each takes two sockets. Guess.
+# Tunnels of one address that may still be in their handshake. The member sees only the relay's
+# address, so the relay must keep places there for its other diallers.
+NEW_TUNNELS_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
 TUNNEL_HOPS_MAX: Final = 8  # relays in a row. So a circle of relays ends. Guess.

@@ -144,6 +144,7 @@ class Dialler:
     _random: Random
     _serve: Callable[[Opening], Awaitable[None]]
     _security: LinkSecurity | None
+    _member_protocol: str
 
     def __post_init__(self) -> None:
         self.targets = Targets()
@@ -234,6 +235,8 @@ class Dialler:
             # only this attempt, not the node process.
             raise LinkClosed(connection_failure(error)) from error
         context = None if self._security is None else self._security.client_context(target.node)
+        if context is not None:
+            context.set_alpn_protocols([self._member_protocol])
         stream = await secure_outgoing(stream, context)
         return await upgrade_client(
             nursery, stream, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

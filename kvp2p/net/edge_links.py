@@ -49,8 +49,9 @@ from kvp2p.core.limits import (
     EDGE_PUSH_BYTES_MAX,
     EDGE_QUEUE_BYTES_MAX,
 )
+from kvp2p.core.places import Places
 from kvp2p.net.addresses import plain_address
-from kvp2p.net.link_security import reject_http_client
+from kvp2p.net.link_security import place_in, reject_http_client
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import (
     TLS_FIRST_BYTE,
@@ -62,7 +63,7 @@ from kvp2p.net.tunnels import TUNNEL_FIRST_BYTE, Tunnels, Ways, open_way
 
 OPENING_SECONDS: Final = 10.0  # as long as the machines wait for a proof
 _CLOSING_SECONDS: Final = 5.0  # for the messages that wait; guess
-_PATIENCE_SECONDS: Final = 2.0  # a younger handshake does not make room for a new one; guess
+_PATIENCE_SECONDS: Final = 2.0  # of `Places`: enough for a handshake; guess
 _FRAME_COST_BYTES: Final = 100  # or else a million tiny messages would fit into a queue
 _FAILURES: Final = (
     LinkClosed,
@@ -137,13 +138,12 @@ class EdgeLinks:
         self._on_event = on_event
         self._dial_from = dial_from
         self._data_url = data_url
-        self._handshakes_max = handshakes_max
         self._first_bytes_max = first_bytes_max
         self._links: dict[LinkId, _EdgeConnection] = {}  # those that the machine knows
         self._numbers = count(1)
-        # Connections that the machine does not count, with their start, oldest first.
-        self._opening: dict[trio.CancelScope, float] = {}
-        self._closing: dict[trio.CancelScope, None] = {}
+        # Connections that the machine does not count.
+        self._opening = Places[trio.CancelScope](handshakes_max, _PATIENCE_SECONDS)
+        self._closing = Places[trio.CancelScope](handshakes_max)
         self._listener: tuple[ssl.SSLContext, bytes] | None = None
         if certificate is not None:
             first = certificate[0].partition(ssl.PEM_FOOTER)[0].strip() + "\n" + ssl.PEM_FOOTER
@@ -223,8 +223,11 @@ class EdgeLinks:
         stream: TcpStream | trio.SocketStream = plain
         is_open, hops = False, None
         try:
-            with trio.move_on_after(OPENING_SECONDS) as scope, suppress(OSError, *_FAILURES):
-                self._make_room(scope)
+            with (
+                trio.move_on_after(OPENING_SECONDS),
+                place_in(self._opening, address) as place,
+                suppress(OSError, *_FAILURES),
+            ):
                 first = await plain.socket.recv(1, socket.MSG_PEEK)
                 if first == TUNNEL_FIRST_BYTE and self.tunnels is not None:
                     hops = await self.tunnels.read_request(plain)
@@ -237,7 +240,7 @@ class EdgeLinks:
                 else:
                     stream = TcpStream(plain)
                     await reject_http_client(stream, self._data_url)
-            self._opening.pop(scope, None)
+            self.counters.refused_connections += place.cancelled_caught
             if is_open:
                 self._links[link.number] = link
                 await self._serve(link, LinkOpened(link.number, tls_key, address))
@@ -245,18 +248,6 @@ class EdgeLinks:
                 await self.tunnels.serve(plain, hops, address)
         finally:
             await trio.aclose_forcefully(stream)
-
-    def _make_room(self, scope: trio.CancelScope) -> None:
-        """Count a handshake. Silent connections cannot keep all places, and a crowd gets ahead."""
-        now = trio.current_time()
-        if len(self._opening) >= self._handshakes_max:
-            self.counters.refused_connections += 1
-            oldest, began = next(iter(self._opening.items()))
-            if now < began + _PATIENCE_SECONDS:
-                raise LinkClosed("too many connections are not authenticated yet")
-            del self._opening[oldest]
-            oldest.cancel()
-        self._opening[scope] = now
 
     # --- receiving and closing
 
@@ -268,7 +259,7 @@ class EdgeLinks:
         if self._links.pop(link.number, None) is not None:
             self._on_event(LinkEnded(link.number, link.reason))
         elif not link.reason:
-            await self._linger(link)
+            await self._linger(link, opened.address)
 
     async def _read(self, link: _EdgeConnection) -> None:
         # The machine closes a link whose first message is no valid proof.
@@ -298,20 +289,18 @@ class EdgeLinks:
             if event.message_finished:
                 return bytes(message)
 
-    async def _linger(self, link: _EdgeConnection) -> None:
+    async def _linger(self, link: _EdgeConnection, address: str) -> None:
         """Send what waits. Then read on: to close with unread bytes could destroy the Goodbye."""
-        if len(self._closing) >= self._handshakes_max:
-            oldest = next(iter(self._closing))
-            del self._closing[oldest]
-            oldest.cancel()
-        with trio.move_on_after(_CLOSING_SECONDS) as scope, suppress(*_FAILURES):
-            self._closing[scope] = None
+        with (
+            trio.move_on_after(_CLOSING_SECONDS),
+            place_in(self._closing, address),
+            suppress(*_FAILURES),
+        ):
             if link.queue:
                 await link.flushed.wait()
             await link.stream.send_eof()
             while await link.stream.receive_some():
                 pass
-        self._closing.pop(scope, None)
 
 
 def _fail(link: _EdgeConnection, reason: str) -> None:

@@ -53,7 +53,7 @@ from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.handshake import CHECKS, KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
 from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_outgoing
 from kvp2p.net.tls.contexts import joining_context
-from kvp2p.net.tunnels import open_way
+from kvp2p.net.tunnels import RelayBusy, open_way
 from kvp2p.net.websocket_transport import Transport, upgrade_client
 
 SECRET_BYTES: Final = 32
@@ -213,6 +213,8 @@ async def _attempt(
 async def _connect(nursery: trio.Nursery, address: str, via: str | None = None) -> Transport:
     try:
         plain = await open_way(f"wss://{via or address}", is_tunnel=via is not None)
+    except RelayBusy as error:
+        raise _LaterError(str(error)) from error
     except LinkClosed as error:
         raise _UnreachableError(str(error)) from error
     return await upgrade_client(nursery, await secure_outgoing(plain, joining_context()), address)

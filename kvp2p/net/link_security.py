@@ -10,30 +10,28 @@ In and out: TCP connections in, encrypted streams out. `server/node/certificates
 
 from __future__ import annotations
 
+import hmac
 import json
 import socket
 import ssl
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple, Protocol
 
 import trio
 
 from kvp2p.core.errors import LinkClosed, TlsFailed
 from kvp2p.core.ids import NodeId
+from kvp2p.core.places import Places
 from kvp2p.net.handshake import Refusal
 from kvp2p.net.tcp import PeerCertificate, TcpStream
-from kvp2p.net.tls.contexts import EDGE_ALPN, TLS_FIRST_BYTE
+from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
 
 # How long to read on after the response. If a connection is closed while received bytes are unread,
 # the client may lose the response. Guess.
 _READ_ON_SECONDS: Final = 1.0
 _RECORD_HEAD_BYTES: Final = 5  # RFC 8446, section 5.1; the last two are the length
-_HELLO_BYTES_MAX: Final = 4_096  # the ClientHello of an edge has about 300
-# The extension 16 with one protocol name, each part behind its length (RFC 7301, section 3.1).
-_EDGE_MARK: Final = (
-    bytes((0, 16, 0, len(EDGE_ALPN) + 3, 0, len(EDGE_ALPN) + 1, len(EDGE_ALPN)))
-    + EDGE_ALPN.encode()
-)
+_HELLO_BYTES_MAX: Final = 4_096  # the ClientHello of a node has 300 to 1 600
 _HANDOVER_BYTES: Final = 1024 * 1024  # a waiting connection takes 768; Linux may allow less
 
 
@@ -84,26 +82,55 @@ class LinkSecurity(Protocol):
         """The certificate of the cluster's authority, in PEM."""
 
 
-async def is_from_edge(stream: trio.SocketStream) -> bool:
-    """Wait for the first message of a connection, and leave it unread. The caller limits the time.
+@contextmanager
+def place_in(places: Places[trio.CancelScope], address: str) -> Iterator[trio.CancelScope]:
+    """Hold a place for a block. The block is cancelled if it gets none, or when it loses it."""
+    with trio.CancelScope() as scope:
+        if (loser := places.take(scope, address, trio.current_time())) is not None:
+            loser.cancel()
+        try:
+            yield scope
+        finally:
+            places.release(scope)
+
+
+def member_protocol(cluster_key: bytes) -> str:
+    """Return the protocol name (ALPN) by which members get the places that are kept for them.
+
+    Strangers and edges cannot compute it. It proves nothing, because it is sent unencrypted.
+    """
+    return "kvp2p-" + hmac.digest(cluster_key, b"kvp2p member protocol", "sha256")[:12].hex()
+
+
+def offers_protocol(hello: bytes, name: str) -> bool:
+    """Return whether a ClientHello offers just this protocol.
 
     This parses nothing. A stranger who imitates an edge only reaches the handshake for edges.
+    """
+    # The extension 16 with one name, each part behind its length (RFC 7301, section 3.1).
+    return bytes((0, 16, 0, len(name) + 3, 0, len(name) + 1, len(name))) + name.encode() in hello
+
+
+async def peek_hello(stream: trio.SocketStream) -> bytes:
+    """Return the ClientHello of a connection or b"", and leave it unread.
+
+    The caller limits the time.
     """
     connection, wanted = stream.socket, 1
     try:
         while True:
             first = await connection.recv(_HELLO_BYTES_MAX, socket.MSG_PEEK)
             if len(first) < wanted or first[:1] != TLS_FIRST_BYTE:
-                return False
+                return b""
             length = int.from_bytes(first[3:5]) if len(first) >= _RECORD_HEAD_BYTES else 0
             wanted = min(_RECORD_HEAD_BYTES + length, _HELLO_BYTES_MAX)
             if len(first) >= wanted:
-                return _EDGE_MARK in first
+                return first
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
             await trio.lowlevel.wait_readable(connection)  # until the rest has come, or the end
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
     except OSError:
-        return False  # the next read reports it
+        return b""  # the next read reports it
 
 
 class EdgeHandover:

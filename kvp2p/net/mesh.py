@@ -6,13 +6,14 @@ Keeps true:
   called only while the link is up, that is after `on_link_up` and before `on_link_down`.
 * An error that a peer causes ends only the link to this peer. An error that the host raises ends
   the mesh and the node process. The supervisor then starts the process again.
-* The number of unauthenticated connections is limited [I9].
+* The number of unauthenticated connections is limited [I9]. Members have places of their own.
 In and out: the mesh calls its `MeshHost`; the host calls the public methods of `Mesh` and the
 links, in the same trio run.
 """
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
@@ -27,6 +28,7 @@ from kvp2p.core.data.messages import Lane, Message
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import ClusterId, NodeId
 from kvp2p.core.limits import SILENT_CONNECTIONS_MAX, UNAUTHENTICATED_LINKS_MAX
+from kvp2p.core.places import Places
 from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.dialling import Dialler
@@ -34,10 +36,19 @@ from kvp2p.net.handshake import INSTANCE_BYTES, LocalIdentity
 from kvp2p.net.link import Link, Traffic
 from kvp2p.net.link_opening import FailedDial, LinkOpener, Opening
 from kvp2p.net.link_registry import LinkRegistry, RegisteredLink
-from kvp2p.net.link_security import EdgeHandover, LinkSecurity, is_from_edge, secure_incoming
+from kvp2p.net.link_security import (
+    EdgeHandover,
+    LinkSecurity,
+    member_protocol,
+    offers_protocol,
+    peek_hello,
+    place_in,
+    secure_incoming,
+)
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.net.tcp import Sockets, TcpSockets
+from kvp2p.net.tls.contexts import EDGE_ALPN
 from kvp2p.net.websocket_transport import Transport, upgrade_server
 
 _log = structlog.get_logger("kvp2p.mesh")
@@ -110,9 +121,12 @@ class Mesh:
         self._sockets = sockets or TcpSockets()
         self._registry = LinkRegistry(settings.link_timeout_ms / 1_000)
         self._edges = edges
-        self._silent: dict[trio.CancelScope, None] = {}  # oldest first
+        self._silent = Places[trio.CancelScope](SILENT_CONNECTIONS_MAX)
         self._silence_seconds = settings.handshake_timeout_ms / 1_000
-        self._unauthenticated = 0
+        # Age alone ends no handshake before its timeout, because a join may wait for its write.
+        self._strangers = Places[trio.CancelScope](UNAUTHENTICATED_LINKS_MAX, math.inf)
+        self._members = Places[trio.CancelScope](UNAUTHENTICATED_LINKS_MAX, math.inf)
+        self._member_protocol = member_protocol(key)
         self._warnings = RateLimitedLog()
         identity = LocalIdentity(cluster, node, token_bytes(INSTANCE_BYTES), key)
         self._opener = LinkOpener(
@@ -133,6 +147,7 @@ class Mesh:
             random or Random(),
             self._serve,
             security,
+            self._member_protocol,
         )
         self._has_run = False
 
@@ -226,39 +241,39 @@ class Mesh:
 
     async def _accept(self, stream: trio.abc.Stream) -> None:
         remote = self._sockets.remote_of(stream)
-        if not await self._is_for_mesh(stream, remote):
+        address = remote.rpartition(":")[0]
+        places = await self._sort(stream, remote, address)
+        if places is None:
             return
-        if self._unauthenticated >= UNAUTHENTICATED_LINKS_MAX:
-            self._warnings.warn("handshake_refused", "too_many_unproven", remote=remote)
-            return
-        self._unauthenticated += 1
         async with trio.open_nursery() as nursery:
-            try:
+            with place_in(places, address) as place:
                 opening = await self._opener.accept(partial(self._upgrade, nursery, stream), remote)
-            finally:
-                self._unauthenticated -= 1
-            await self._serve(opening)
+            if place.cancelled_caught:
+                self._warnings.warn("handshake_refused", "too_many_unproven", remote=remote)
+            else:
+                await self._serve(opening)
             nursery.cancel_scope.cancel()
 
-    async def _is_for_mesh(self, stream: trio.abc.Stream, remote: str) -> bool:
-        """Wait for the first message, and hand over an edge. So edges take no place of a member."""
+    async def _sort(
+        self, stream: trio.abc.Stream, remote: str, address: str
+    ) -> Places[trio.CancelScope] | None:
+        """Wait for the first message, and return the places for this kind of connection.
+
+        Return None if it is silent, or from an edge. That one is handed over.
+        """
         if self._edges is None or not isinstance(stream, trio.SocketStream):
-            return True
-        if len(self._silent) >= SILENT_CONNECTIONS_MAX:
-            oldest = next(iter(self._silent))
-            del self._silent[oldest]
-            oldest.cancel()
-        with trio.move_on_after(self._silence_seconds) as scope:
-            self._silent[scope] = None
-            try:
-                is_edge = await is_from_edge(stream)
-            finally:
-                self._silent.pop(scope, None)
-            if is_edge and not self._edges.send(stream):
+            return self._strangers
+        with trio.move_on_after(self._silence_seconds), place_in(self._silent, address):
+            hello = await peek_hello(stream)
+            if offers_protocol(hello, self._member_protocol):
+                return self._members
+            if not offers_protocol(hello, EDGE_ALPN):
+                return self._strangers
+            if not self._edges.send(stream):
                 self._warnings.warn("handshake_refused", "too_many_edges", remote=remote)
-            return not is_edge
+            return None
         self._warnings.warn("handshake_refused", "timeout", remote=remote)
-        return False
+        return None
 
     async def _upgrade(self, nursery: trio.Nursery, stream: trio.abc.Stream) -> Transport:
         secure = await secure_incoming(stream, self._security, self._data_url)

@@ -11,15 +11,16 @@ Keeps true
 * E4: a relay only sees encrypted bytes.
 * I9: the number of tunnels, their idle time and the relays in a row are limited. When all places
   are taken, the address with the most tunnels loses one.
+* One address cannot take all places for handshakes at the member.
 In and out: `open_way` returns a TCP connection that is used as if it led to a member's mesh port.
 Source: CONNECT and Max-Forwards of RFC 9110, sections 9.3.6 and 7.6.2.
 """
 
 from __future__ import annotations
 
+import math
 import re
 import socket
-from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -27,8 +28,10 @@ from typing import Final
 import trio
 
 from kvp2p.core.errors import LinkClosed
-from kvp2p.core.limits import TUNNEL_HOPS_MAX, TUNNELS_MAX
+from kvp2p.core.limits import NEW_TUNNELS_MAX, TUNNEL_HOPS_MAX, TUNNELS_MAX
+from kvp2p.core.places import Places
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
+from kvp2p.net.link_security import place_in
 from kvp2p.net.tcp import TcpSockets, TcpStream
 
 Ways = Callable[[], Sequence[tuple[str, bool]]]  # mesh URLs, each with `is_tunnel`
@@ -38,12 +41,19 @@ TUNNEL_FIRST_BYTE: Final = b"C"
 IDLE_SECONDS: Final = 90.0
 _OPENING_SECONDS: Final = 8.0  # less than the dialler waits, so that it gets the reason
 _NEXT_WAY_SECONDS: Final = 0.5  # after this time, a relay also tries its next way; guess
+_NEW_SECONDS: Final = 10.0  # by default, a member waits 5 s for a hello, and 5 s for the rest
+_CLOSING_SECONDS: Final = 5.0  # for the dialler's last message, after the member has closed
 _HEAD_BYTES_MAX: Final = 512
 _REQUEST: Final = b"CONNECT member HTTP/1.1\r\nMax-Forwards: %d\r\n\r\n"
 _REQUEST_FORM: Final = re.compile(_REQUEST.replace(b".", rb"\.").replace(b"%d", rb"(\d{1,3})"))
 _OPENED: Final = b"HTTP/1.1 200 OK\r\n\r\n"
 _REFUSED: Final = b"HTTP/1.1 503 "
+_BUSY: Final = b"HTTP/1.1 429 "
 _BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
+
+
+class RelayBusy(LinkClosed):
+    """A relay has no place for a tunnel now."""
 
 
 async def open_way(
@@ -71,9 +81,10 @@ async def _ask(stream: trio.SocketStream, hops: int) -> None:
     with suppress(*_BROKEN):  # the next call reports it
         await stream.send_all(_REQUEST % hops)
     answer = await _read_head(stream)
-    if answer.startswith(_REFUSED):
-        reason = re.sub(rb"[^ -~]", b"", answer.removeprefix(_REFUSED)).decode()
-        raise LinkClosed(f"the relay opens no tunnel: {reason}")
+    for status, error in ((_REFUSED, LinkClosed), (_BUSY, RelayBusy)):
+        if answer.startswith(status):
+            reason = re.sub(rb"[^ -~]", b"", answer.removeprefix(status)).decode()
+            raise error(f"the relay opens no tunnel: {reason}")
     if answer != _OPENED:
         raise LinkClosed("it opens no tunnel; only the mesh port of an edge does")
 
@@ -97,7 +108,7 @@ class Tunnels:
     """The tunnels that an edge keeps open for others. `count` is their number."""
 
     def __init__(self, ways: Ways, dial_from: str | None) -> None:
-        self._open: dict[trio.CancelScope, str] = {}  # with the dialler's address, oldest first
+        self._open = Places[trio.CancelScope](TUNNELS_MAX, patience_seconds=math.inf)
         self._ways = ways
         self._dial_from = dial_from
 
@@ -115,47 +126,47 @@ class Tunnels:
 
     async def serve(self, stream: trio.SocketStream, hops: int, address: str) -> None:
         """Answer a request, and copy bytes until one end closes. The caller closes `stream`."""
-        if self.count >= TUNNELS_MAX and not self._make_room(address):
-            await _refuse(stream, f"it has {TUNNELS_MAX} tunnels already")
+        if self._open.count_since(address, trio.current_time() - _NEW_SECONDS) >= NEW_TUNNELS_MAX:
+            await _refuse(stream, _BUSY, f"this address has {NEW_TUNNELS_MAX} new tunnels already")
             return
-        with trio.CancelScope() as scope:
-            self._open[scope] = address
-            try:
-                onward = await self._open_onward(hops - 1)
-                if onward is None:
-                    await _refuse(stream, "it cannot reach a member")
-                    return
-                async with TcpStream(stream) as near, TcpStream(onward) as far:
-                    near.send_nowait(_OPENED)  # a new socket has room for it
-                    await _copy_both(near, far)
-            finally:
-                self._open.pop(scope, None)
+        with place_in(self._open, address) as place:
+            if not place.cancel_called:
+                await self._relay(stream, hops)
+                return
+        if not place.cancelled_caught:  # it has never had a place
+            await _refuse(stream, _BUSY, f"it has {TUNNELS_MAX} tunnels already")
 
-    def _make_room(self, address: str) -> bool:
-        counts = Counter(self._open.values())
-        ((greediest, most),) = counts.most_common(1)
-        if most <= counts[address] + 1:
-            return False
-        newest = next(scope for scope, one in reversed(self._open.items()) if one == greediest)
-        newest.cancel()
-        del self._open[newest]
-        return True
+    async def _relay(self, stream: trio.SocketStream, hops: int) -> None:
+        try:
+            onward = await self._open_onward(hops - 1)
+        except LinkClosed as error:
+            await _refuse(stream, _BUSY if isinstance(error, RelayBusy) else _REFUSED, str(error))
+            return
+        async with TcpStream(stream) as near, TcpStream(onward) as far:
+            near.send_nowait(_OPENED)  # a new socket has room for it
+            await _copy_both(near, far)
 
-    async def _open_onward(self, hops: int) -> trio.SocketStream | None:
-        """Take the first way that opens. Only the first may be a tunnel, so none branches."""
+    async def _open_onward(self, hops: int) -> trio.SocketStream:
+        """Take the first way that opens. Only the first may be a tunnel, so none branches.
+
+        Raises LinkClosed.
+        """
         ways = [
             (url, is_tunnel)
             for index, (url, is_tunnel) in enumerate(self._ways())
             if not is_tunnel or (index == 0 and hops > 0)
         ]
         opened: list[trio.SocketStream] = []
+        errors: list[LinkClosed] = []
 
         async def attempt(url: str, is_tunnel: bool, failed: trio.Event) -> None:
-            with suppress(LinkClosed):
+            try:
                 opened.append(
                     await open_way(url, is_tunnel=is_tunnel, dial_from=self._dial_from, hops=hops)
                 )
                 nursery.cancel_scope.cancel()
+            except LinkClosed as error:
+                errors.append(error)
             failed.set()
 
         try:
@@ -166,15 +177,19 @@ class Tunnels:
                         nursery.start_soon(attempt, url, is_tunnel, failed)
                         with trio.move_on_after(_NEXT_WAY_SECONDS):
                             await failed.wait()
-            return opened.pop(0) if opened else None
+            if opened:
+                return opened.pop(0)
+            if any(isinstance(error, RelayBusy) for error in errors):
+                raise RelayBusy("the next relay has too many tunnels")
+            raise LinkClosed("it cannot reach a member")
         finally:
             for unused in opened:
                 unused.socket.close()
 
 
-async def _refuse(stream: trio.SocketStream, reason: str) -> None:
+async def _refuse(stream: trio.SocketStream, status: bytes, reason: str) -> None:
     with suppress(*_BROKEN):
-        await stream.send_all(_REFUSED + reason.encode() + b"\r\n\r\n")
+        await stream.send_all(status + reason.encode() + b"\r\n\r\n")
 
 
 async def _copy_both(near: TcpStream, far: TcpStream) -> None:
@@ -186,7 +201,16 @@ async def _copy_both(near: TcpStream, far: TcpStream) -> None:
         # The other direction may still have the last message of a link.
         await sink.send_eof()
 
+    async def copy_from_dialler() -> None:
+        await copy(near, far)
+        dialler_closed.set()
+
+    dialler_closed = trio.Event()
     async with trio.open_nursery() as nursery:
         nursery.cancel_scope.relative_deadline = IDLE_SECONDS
-        nursery.start_soon(copy, near, far)
-        nursery.start_soon(copy, far, near)
+        nursery.start_soon(copy_from_dialler)
+        await copy(far, near)
+        # Otherwise a dialler whom the member has refused could keep its place.
+        with trio.move_on_after(_CLOSING_SECONDS):
+            await dialler_closed.wait()
+        nursery.cancel_scope.cancel()

@@ -3,12 +3,13 @@
 import os
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import cache, partial
 from typing import Any, TypeVar
 
 import pytest
 import trio
+import trio.testing
 from wsproto.events import BytesMessage, Event, Ping, TextMessage
 
 from kvp2p.core.edges.events import Arrived, CloseLink, Dial, LinkEnded, LinkOpened, Transmit
@@ -20,11 +21,16 @@ from kvp2p.core.limits import (
     EDGE_MESSAGE_BYTES_MAX,
     EDGE_PUSH_BYTES_MAX,
     TUNNEL_HOPS_MAX,
+    UNAUTHENTICATED_LINKS_MAX,
 )
 from kvp2p.net import edge_links, tunnels
 from kvp2p.net.edge_links import EdgeLinks, LinkEvent
+from kvp2p.net.link_security import EdgeHandover
+from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue
 from kvp2p.net.tunnels import open_way
+from tests.net.hosts import Node, running
+from tests.net.test_link_admission import Security
 from tests.waiting import until
 
 _T = TypeVar("_T")
@@ -197,7 +203,7 @@ async def test_silent_connections_do_not_keep_an_edge_out(monkeypatch: pytest.Mo
         await until(lambda: member.links._opening)
         edge.links.perform(Dial(-1, member.url))
         await edge.ending()
-        monkeypatch.setattr(edge_links, "_PATIENCE_SECONDS", 0)
+        member.links._opening._patience_seconds = 0
         await edge.dial(member, -2)
         assert await silent.receive_some() == b""
 
@@ -267,3 +273,93 @@ async def test_one_address_cannot_keep_all_tunnels(monkeypatch: pytest.MonkeyPat
             assert await second.receive_some() == b""
             with pytest.raises(LinkClosed, match="it has 2 tunnels already"):
                 await take()
+
+
+@asynccontextmanager
+async def stalled(
+    url: str, addresses: list[str], first: bytes = b"G", *, is_tunnel: bool = False
+) -> AsyncIterator[None]:
+    """Keep a connection from each address open, which sends only its first bytes."""
+    async with AsyncExitStack() as streams:
+        for address in addresses:
+            with suppress(LinkClosed, trio.BrokenResourceError):
+                stream = await open_way(url, is_tunnel=is_tunnel, dial_from=address)
+                await streams.enter_async_context(stream)
+                await stream.send_all(first)
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        yield
+
+
+@asynccontextmanager
+async def patient_member() -> AsyncIterator[Node]:
+    """Run a mesh that frees no place by a timeout."""
+    with closing(EdgeHandover()) as edges:
+        settings = MeshSettings(handshake_timeout_ms=600_000)
+        member = Node("a", settings=settings, security=Security("a"), edges=edges)
+        async with running(member):
+            yield member
+
+
+async def is_answered(stream: trio.SocketStream) -> bool:
+    async with stream:
+        with suppress(trio.BrokenResourceError):
+            await stream.send_all(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n")
+            return b"this is the mesh port" in await stream.receive_some()
+    return False
+
+
+async def test_flood_of_tunnels_leaves_places_at_the_member_also_for_their_relay() -> None:
+    async with patient_member() as member, ends(1) as (relay,):
+        relay.ways = [(member.url, False)]
+        async with stalled(relay.url, ["127.0.0.9"] * 100, is_tunnel=True):
+            for _ in range(10):
+                assert await is_answered(await open_way(member.url, is_tunnel=False))
+            assert await is_answered(await open_way(relay.url, is_tunnel=True))
+
+
+@pytest.mark.parametrize("first", [b"", b"G"])
+async def test_flood_from_one_address_leaves_places_at_members_and_edges(
+    first: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvp2p.net.mesh.SILENT_CONNECTIONS_MAX", UNAUTHENTICATED_LINKS_MAX)
+    async with patient_member() as member, ends(1) as (edge,):
+        for url in (member.url, edge.url):
+            async with (
+                await open_way(url, is_tunnel=False) as early,
+                stalled(url, ["127.0.0.9"] * 100, first),
+            ):
+                assert await is_answered(await open_way(url, is_tunnel=False))
+                assert await is_answered(early)
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "127.0.1.{}"])
+async def test_flood_from_any_addresses_takes_no_place_of_a_member(address: str) -> None:
+    other = Node("b", security=Security("b"))
+    async with (
+        patient_member() as member,
+        stalled(member.url, [address.format(number) for number in range(1, 101)]),
+        running(other),
+    ):
+        other.mesh.connect(member.id, member.url)
+        await member.host.until_up(other.id)
+
+
+async def test_tunnel_ends_when_the_member_has_closed_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "_CLOSING_SECONDS", 0)
+    monkeypatch.setattr(tunnels, "IDLE_SECONDS", 1_000)
+    async with ends() as (relay, member):
+        relay.ways = [(member.url, False)]
+        async with stalled(relay.url, ["127.0.0.9"], is_tunnel=True):
+            await until(lambda: relay.tunnels == 0)
+
+
+async def test_busy_relay_in_a_chain_asks_to_come_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "NEW_TUNNELS_MAX", 1)
+    monkeypatch.setattr(tunnels, "_NEW_SECONDS", 1_000)
+    async with ends(4) as (edge, near, far, member):
+        near.ways, far.ways = [(far.url, True)], [(member.url, False)]
+        await edge.dial(member, via=far)
+        with pytest.raises(tunnels.RelayBusy):
+            await open_way(near.url, is_tunnel=True)
+        monkeypatch.setattr(tunnels, "_NEW_SECONDS", 0)
+        await edge.dial(member, -2, via=near)

@@ -45,7 +45,7 @@ async def attacked_node() -> AsyncIterator[Node]:
     a, b = Node("a", settings=HASTY), Node("b", settings=HASTY)
     async with running(a, b):
         yield a
-        await until(lambda: a.mesh._unauthenticated == 0)
+        await until(lambda: len(a.mesh._strangers) == 0)
         b.mesh.connect(a.id, a.url)
         await a.host.until_up(b.id)
         assert a.host.ups == 1
@@ -146,10 +146,10 @@ async def test_number_of_unauthenticated_connections_is_limited() -> None:
             await trio.open_tcp_stream("127.0.0.1", a.mesh.port)
             for _ in range(UNAUTHENTICATED_LINKS_MAX)
         ]
-        await until(lambda: a.mesh._unauthenticated == UNAUTHENTICATED_LINKS_MAX)
+        await until(lambda: len(a.mesh._strangers) == UNAUTHENTICATED_LINKS_MAX)
         one_more = await trio.open_tcp_stream("127.0.0.1", a.mesh.port)
         assert await ended(one_more) == b""
-        assert a.mesh._unauthenticated == UNAUTHENTICATED_LINKS_MAX
+        assert len(a.mesh._strangers) == UNAUTHENTICATED_LINKS_MAX
         for stream in (*waiting, one_more):
             await stream.aclose()
         b.mesh.connect(a.id, a.url)

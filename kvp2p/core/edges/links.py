@@ -29,7 +29,7 @@ from kvp2p.core.edges.connection import (
     listener_context,
 )
 from kvp2p.core.edges.edge_state import EdgeLink, EdgeState
-from kvp2p.core.edges.events import CloseLink, Dial, LinkOpened
+from kvp2p.core.edges.events import CloseLink, Dial, LinkId, LinkOpened
 from kvp2p.core.edges.messages import (
     BEYOND_FORK,
     NONCE_BYTES,
@@ -53,6 +53,7 @@ from kvp2p.core.limits import (
     EDGE_REVOCATIONS_MAX,
     EXPLANATION_CHARS_MAX,
 )
+from kvp2p.core.places import Places
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 
 # All of these are guesses.
@@ -112,6 +113,7 @@ class Links:
         self._failures = ["", ""]  # of the last direct dial, and of the last one through a relay
         self._on_rewind = on_rewind
         self._report = report
+        self._unproven = Places[LinkId](EDGE_LINKS_MAX)
         self._dials = 0
         self._attempts = 0
         self._dial_at_ns = 0
@@ -327,6 +329,7 @@ class Links:
     def on_ended(self, link: EdgeLink, reason: str) -> None:
         state = self.state
         del state.links[link.number]
+        self._unproven.release(link.number)
         if state.upstream is link:
             state.upstream = None
             state.notice("upstream_lost", upstream=link.name, reason=reason)
@@ -387,9 +390,8 @@ class Links:
                 link.tls_key, link.opening_ns = event.tls_key, state.now_ns - link.began_ns
                 link.answer_due_ns += HANDSHAKE_NS * link.is_race
             return
-        unproven = [one for one in state.links.values() if one.number > 0 and not one.is_open]
-        if len(unproven) >= EDGE_LINKS_MAX:
-            self.close(unproven[0], "too many connections are not authenticated yet")
+        if (loser := self._unproven.take(event.link, event.address)) is not None:
+            self.close(state.links[loser], "too many connections are not authenticated yet")
         link = self._add(event.link, is_member=False, name="")
         link.tls_key, link.nonce = event.tls_key, state.random.randbytes(NONCE_BYTES)
         if state.certificate is None or state.enrolment.refusal:
@@ -469,6 +471,7 @@ class Links:
             self.close(link, f"this address belongs to {certificate.name} now")
             return False
         link.name, link.certificate, link.is_open = certificate.name, certificate, True
+        self._unproven.release(link.number)
         link.answer_due_ns = NEVER
         self.review()
         return True

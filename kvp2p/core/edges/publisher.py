@@ -75,6 +75,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.machine.events import Notice, Reply
 from kvp2p.core.machine.shared_state import Random
+from kvp2p.core.places import Places
 from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log
 from kvp2p.core.transaction.store_port import ReadTransaction
 from kvp2p.core.transaction.system_state import removed_members_of
@@ -151,7 +152,7 @@ class PublisherMachine:
         self._key = PrivateKey(cluster_key)
         self._epoch = b""
         self._removed: frozenset[NodeId] = frozenset()
-        self._unproven: dict[LinkId, None] = {}
+        self._unproven = Places[LinkId](PUBLISHER_UNPROVEN_MAX)
         self._queued: dict[tuple[LinkId, type], Graft | PartRequest] = {}
         self._url_changed_ns: dict[str, int] = {}
         self._review_at_ns = self._publish_at_ns = 0
@@ -315,10 +316,9 @@ class PublisherMachine:
         nonce = self._random.randbytes(messages.NONCE_BYTES)
         allowance, writer = Allowance(self._now_ns), LinkWrites(event.link, event.address)
         session = _Session(event.link, event.tls_key, nonce, self._now_ns, allowance, writer)
-        self.sessions[event.link], self._unproven[event.link] = session, None
-        if len(self._unproven) > PUBLISHER_UNPROVEN_MAX:
-            oldest = self.sessions[next(iter(self._unproven))]
-            self._close(oldest, "too many connections are not authenticated yet")
+        self.sessions[event.link] = session
+        if (loser := self._unproven.take(event.link, event.address)) is not None:
+            self._close(self.sessions[loser], "too many connections are not authenticated yet")
         reason = self._why_closed()
         if len(self.sessions) > PUBLISHER_LINKS_MAX:
             reason = f"this member has {PUBLISHER_LINKS_MAX} links to edges already"
@@ -352,7 +352,7 @@ class PublisherMachine:
     def _forget(self, session: _Session) -> None:
         number, stream = session.number, session.stream
         del self.sessions[number]
-        self._unproven.pop(number, None)
+        self._unproven.release(number)
         self._queued.pop((number, Graft), None)
         self._queued.pop((number, PartRequest), None)
         self._writes.on_link_ended(session.writer)
@@ -406,7 +406,7 @@ class PublisherMachine:
             # It has ignored a proof that it cannot verify. The original may have removed it [E8].
             self._close(session, "this edge waits for `kvp2p edge adopt`")
             return
-        del self._unproven[session.number]
+        self._unproven.release(session.number)
         others = [one for one in self.sessions.values() if one.name == proof.name]
         session.name, session.edge, session.heard_ns = proof.name, known, self._now_ns
         session.writer.name = proof.name

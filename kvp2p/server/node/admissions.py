@@ -59,7 +59,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 # A member begins no write later than this after a request. With the write's deadline, its answer
 # arrives within JOIN_SECONDS.
 _WAIT_SECONDS: Final = 8.0
-# More requests are told to come again. They would take the places of members that open links.
+# More requests are told to come again. They would take all places for handshakes.
 _WAITING_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
 _JITTER_SECONDS: Final = 0.05  # after another member was faster; about the time of a write
 _CREATE: Final = "Create a new join token with `kvp2p join-token create`"
@@ -134,14 +134,18 @@ class Admissions:
     ) -> None:
         self._audit.require_room()
         address = plain_address((remote.rpartition(":")[0].strip("[]"),))
+        operation = JOIN_EDGE if is_edge else JOIN_MEMBER
+
+        def record(ending: Ending) -> None:
+            self._audit.record(operation, OUTCOMES[ending], address=address, subject=subject)
+
         try:
-            outcome = await self._use_token(join_token_key(secret), row, address)
+            outcome = await self._use_token(join_token_key(secret), row, address, record)
         except RequestError as error:
             outcome = refused(error.code, error.message)
         if outcome is _BUSY:
             raise RequestError("unavailable", outcome.message)
-        operation = JOIN_EDGE if is_edge else JOIN_MEMBER
-        self._audit.record(operation, OUTCOMES[outcome.ending], address=address, subject=subject)
+        record(outcome.ending)
         if outcome.ending is Ending.ACKED:
             return
         self._warnings.warn("join_refused", outcome.code, node=subject, remote=remote)
@@ -149,7 +153,9 @@ class Admissions:
             raise RequestError(outcome.code, outcome.message)
         raise RequestError("unavailable", outcome.message)
 
-    async def _use_token(self, key: bytes, row: _Admission, address: str) -> Outcome:
+    async def _use_token(
+        self, key: bytes, row: _Admission, address: str, record: Callable[[Ending], None]
+    ) -> Outcome:
         deadline = trio.current_time() + _WAIT_SECONDS
         outcome = await self._submit((), ())  # this node may lack the token, or its parent
         if outcome.ending is not Ending.ACKED or self._write(key, row, address) is None:
@@ -162,6 +168,9 @@ class Admissions:
             return _BUSY
         try:
             outcome = await self._write_until_no_conflict(key, row, address, deadline)
+        except trio.Cancelled:  # the connection has lost its place, but the write may go on
+            record(Ending.UNKNOWN)
+            raise
         finally:
             self._one_at_a_time.release()
         return _EXPIRED if outcome.code == "bad_expiry" else outcome

@@ -152,6 +152,17 @@ def test_message_of_the_wrong_side_closes_the_link() -> None:
     assert refusal(raw) == "an edge must not send a Push"
 
 
+def test_flood_from_one_address_ends_no_other_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.core.edges.publisher.PUBLISHER_UNPROVEN_MAX", EDGE_LINKS_MAX)
+    world = World()
+    (edge,) = world.add_site(1)
+    for target in (edge, world.member):
+        honest = world.raw(target, "192.0.2.2")
+        flood = [world.raw(target) for _ in range(EDGE_LINKS_MAX)]
+        assert honest.links
+        assert "too many connections" in refusal(flood[0])
+
+
 def test_silent_and_surplus_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvp2p.core.edges.publisher.PUBLISHER_UNPROVEN_MAX", EDGE_LINKS_MAX)
     world = World()

@@ -491,18 +491,26 @@ class World:
 
         self.schedule.after(self.opening_ms.get(dial.url, 1) * MS, connect)
 
-    def _connect(self, dialler: Node, own: int, target: Node, *, is_tunnel: bool = False) -> None:
+    def _connect(
+        self,
+        dialler: Node,
+        own: int,
+        target: Node,
+        *,
+        is_tunnel: bool = False,
+        address: str = "192.0.2.1",
+    ) -> None:
         theirs = next(self.numbers)
         if is_tunnel:
             self.tunnels |= {(dialler.name, own), (target.name, theirs)}
         dialler.links[own], target.links[theirs] = (target, theirs), (dialler, own)
         dialler.handle(events.LinkOpened(own, target.tls_key))
-        target.handle(events.LinkOpened(theirs, target.tls_key, "192.0.2.1"))
+        target.handle(events.LinkOpened(theirs, target.tls_key, address))
 
-    def raw(self, target: Node) -> Node:
+    def raw(self, target: Node, address: str = "192.0.2.1") -> Node:
         """Connect a node without a machine. Its link has the number -1."""
         node = Node(self, f"raw{next(self.numbers)}")
-        self._connect(node, -1, target)
+        self._connect(node, -1, target, address=address)
         self.run(0.05)
         return node
 
