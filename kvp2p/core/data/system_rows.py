@@ -16,7 +16,7 @@ In and out: converts typed values to (key, compact JSON), and back.
                           "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?,
                           "ancestors"?: [[id, requests a second, bytes a second], ...],
                           "prefixes"?: [base64, ...]}
-                         The 64 digits are the SHA-256 hash of the token.
+                         The 64 digits are the hash of the token: see `hash_token`.
     account/{32 hex}     {"name", "quota"?: {"bytes"?, "keys"?, "tokens"?, "namespaces"?}}
     leader               {"node", "term"}
     voters               {"nodes": [voter id, ...], "next": [voter id, ...]?}
@@ -161,7 +161,6 @@ class Token:
     the token. The stored row has only the limits and ranges that are set.
     """
 
-    # SHA-256 of the token. A token has 256 random bits, so it needs no salt.
     token_hash: bytes
     # the first 16 hex digits of the hash. They are public: `token list` shows them.
     token_id: str
@@ -306,8 +305,21 @@ def decode_value(value: bytes, kind: type[_T]) -> _T | None:
 
 
 def hash_token(text: str) -> bytes:
-    """Return the hash under which a token is stored."""
-    return sha256(text.encode("utf-8", "surrogateescape")).digest()
+    """Return the hash under which a token is stored. Its 256 random bits need no salt."""
+    return hash_client_key(client_key(text))
+
+
+def client_key(text: str) -> bytes:
+    """Return 32 bytes that only the holder of a token can compute, and that are not the token.
+
+    Source: ClientKey and StoredKey in SCRAM (RFC 5802, 2010, section 3).
+    """
+    return sha256(b"client key " + text.encode("utf-8", "surrogateescape")).digest()
+
+
+def hash_client_key(key: bytes) -> bytes:
+    """Return the hash of the token that has this `client_key`."""
+    return sha256(key).digest()
 
 
 def namespace_key(namespace: NamespaceId) -> bytes:

@@ -14,12 +14,14 @@ every node. It never allows more than its parent, and stops working when its par
 
 A *stream token* opens only the event stream of a namespace of flags. It is `kvf_`, and base64url:
 
-    id of the parent token 8 ‖ name 16 ‖ BLAKE2b of the name, keyed with the parent's hash
+    id of the parent token 8 ‖ name 16 ‖ proof 32
 
+The proof is that of SCRAM (RFC 5802, 2010, section 3): the parent's `client_key`, XOR the BLAKE2b
+of the name, keyed with the parent's hash. So the stored hash verifies a proof, but cannot make one.
 The name is the id of the namespace, or the hash of its title. The token for a title opens the
 namespace that has this title at the moment, if the parent may evaluate its flags.
-Each node that knows the parent can make it, also an edge. It is always the same, and ends only with
-its parent: a provider keeps the URL of its stream. It reveals only when flags change.
+Each node that is shown the parent can make it, also an edge. It is always the same, and ends only
+with its parent: a provider keeps the URL of its stream. It reveals only when flags change.
 """
 
 from __future__ import annotations
@@ -34,7 +36,13 @@ from hmac import compare_digest
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
-from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
+from kvp2p.core.data.system_rows import (
+    Permission,
+    StoredNamespace,
+    Token,
+    client_key,
+    hash_client_key,
+)
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.transaction.store_port import ReadTransaction
@@ -44,9 +52,10 @@ from kvp2p.store.reads.replica import View
 # break. So a URL token works only in the URL, where the gateway also checks the route.
 IN_URL: Final = b"\n"
 _START: Final = b"kvu_"
-_STREAM: Final = re.compile(rb"kvf_([\w-]{64})")
+_STREAM: Final = re.compile(rb"kvf_([\w-]{75})")
 _SIGNATURE_BYTES: Final = 64  # Ed25519
 _FIELDS: Final = struct.Struct(">8s16sQ")
+_STREAM_FIELDS: Final = struct.Struct(">8s16s32s")
 
 
 class UrlTokenClaims(NamedTuple):
@@ -103,11 +112,12 @@ class StreamTokenClaims(NamedTuple):
 
     parent_id: bytes
     name: bytes
-    text: bytes
+    proof: bytes
 
     def token_of(self, parent: Token, namespaces: Iterable[StoredNamespace]) -> Token | None:
         """Return what the stream token allows now, or None if it was not made for `parent`."""
-        if not compare_digest(self.text, _stream_token_text(parent, self.name)):
+        key = _masked(self.proof, parent.token_hash, self.name)
+        if not compare_digest(hash_client_key(key), parent.token_hash):
             return None
         allowed = frozenset(
             stored.namespace
@@ -118,18 +128,25 @@ class StreamTokenClaims(NamedTuple):
         return replace(parent, permissions=frozenset({Permission.EVALUATE}), namespaces=allowed)
 
 
-def stream_token(parent: Token, namespace: NamespaceId, title: str) -> bytes:
-    """Return the stream token for a title, or without one for the id of the namespace."""
-    return _stream_token_text(parent, _title_hash(title) if title else namespace)
+def stream_token(authorization: bytes, namespace: NamespaceId, title: str) -> bytes:
+    """Return the stream token for a title, or without one for the id of the namespace.
+
+    `authorization` is the header with the parent token. The caller has checked it.
+    """
+    key = client_key(authorization.partition(b" ")[2].strip().decode("utf-8", "surrogateescape"))
+    token_hash, name = hash_client_key(key), _title_hash(title) if title else namespace
+    content = _STREAM_FIELDS.pack(token_hash[:8], name, _masked(key, token_hash, name))
+    return b"kvf_" + base64.urlsafe_b64encode(content).rstrip(b"=")
 
 
 def _title_hash(title: str) -> bytes:
     return blake2b(title.encode(), digest_size=ID_BYTES).digest()
 
 
-def _stream_token_text(parent: Token, name: bytes) -> bytes:
-    proof = blake2b(name, key=parent.token_hash, digest_size=24, person=b"stream token")
-    return b"kvf_" + base64.urlsafe_b64encode(parent.token_hash[:8] + name + proof.digest())
+def _masked(key: bytes, token_hash: bytes, name: bytes) -> bytes:
+    """Turn a client key into its proof for a name, or the proof back into the key."""
+    mask = blake2b(name, key=token_hash, digest_size=len(key), person=b"stream token").digest()
+    return (int.from_bytes(key) ^ int.from_bytes(mask)).to_bytes(len(key))
 
 
 def _signing_row(txn: ReadTransaction) -> SigningRow:
@@ -142,8 +159,8 @@ def _signing_row(txn: ReadTransaction) -> SigningRow:
 def parse_url_token(text: bytes) -> UrlTokenClaims | StreamTokenClaims:
     """Return the content of a URL token. Raises RequestError `unauthorized`."""
     if found := _STREAM.fullmatch(text):
-        content = base64.urlsafe_b64decode(found[1])
-        return StreamTokenClaims(content[:8], content[8:24], text)
+        content = base64.urlsafe_b64decode(found[1] + b"=")
+        return StreamTokenClaims(*_STREAM_FIELDS.unpack(content))
     digits = text.removeprefix(_START)
     try:
         content = base64.b64decode(digits + b"=" * (-len(digits) % 4), b"-_", validate=True)

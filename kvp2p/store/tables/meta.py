@@ -29,7 +29,7 @@ from kvp2p.store.tables.records import intact_value
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 15  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 16  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"

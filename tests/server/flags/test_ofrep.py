@@ -3,8 +3,11 @@
 import json
 import select
 import time
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from hashlib import blake2b
+from operator import xor
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +15,12 @@ import pytest
 import trio
 
 from kvp2p.core.data.operations import Delete, Put
-from kvp2p.core.data.system_rows import Permission, StoredNamespace, encode_namespace
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.data.system_rows import Permission, StoredNamespace, encode_namespace, hash_token
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway.flags import ofrep
 from kvp2p.server.secret_hiding import hide_secrets
+from kvp2p.server.tokens.url_tokens import stream_token
 from tests.core.data.test_flags import flag
 from tests.server.flags.test_evaluation import HOSTILE
 from tests.server.gateway.event_streams import EventStream
@@ -188,6 +192,31 @@ async def test_stream_token_opens_nothing_but_its_stream(short_tmp_path: Path) -
             ("GET", f"/flags/words/events?token={token[:-8]}AAAAAAAA", 401),
         ):
             assert (await r.ask(method, target, token=None)).status == status, target
+
+
+async def test_stored_hash_makes_no_stream_token_and_uses_no_rate(short_tmp_path: Path) -> None:
+    async with flags_rig(short_tmp_path) as r:
+        r.writer.add_token("victim", Permission.EVALUATE, requests_per_second=1)
+        stored, name = hash_token("victim"), blake2b(b"words", digest_size=16).digest()
+        forged = [stream_token(b"Bearer " + stored, NamespaceId(name), "words")]
+        for size in (24, 32):
+            mask = blake2b(name, key=stored, digest_size=size, person=b"stream token").digest()
+            for proof in (mask, bytes(map(xor, mask, stored))):
+                digits = urlsafe_b64encode(stored[:8] + name + proof)
+                forged.append(b"kvf_" + digits.rstrip(b"="))
+        for token in forged:
+            reply = await r.ask("GET", f"/v1/words/old?token={token.decode()}", token=None)
+            assert reply.status == 401  # a valid stream token gets 403 here
+        assert (await evaluate(r, token="victim")).status == 200
+
+
+async def test_stream_token_cannot_be_changed_to_another_title(short_tmp_path: Path) -> None:
+    async with flags_rig(short_tmp_path) as r:
+        content = urlsafe_b64decode(stream_path(await evaluate(r)).partition("kvf_")[2] + "=")
+        own, other = (blake2b(title, digest_size=16).digest() for title in (b"words", b"other"))
+        token = urlsafe_b64encode(content.replace(own, other)).rstrip(b"=").decode()
+        reply = await r.ask("GET", f"/flags/other/events?token=kvf_{token}", token=None)
+        assert reply.status == 401
 
 
 async def test_evaluation_after_an_event_waits_for_its_version(short_tmp_path: Path) -> None:

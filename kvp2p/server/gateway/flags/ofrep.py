@@ -169,7 +169,7 @@ class OfrepHandler:
 
     def _response(self, exchange: Exchange, answers: list[bytes]) -> Response:
         namespace, title = self._namespace(exchange), title_in(exchange.namespace)
-        token = stream_token(self._view.token(exchange.authorization), namespace, title)
+        token = stream_token(exchange.authorization or b"", namespace, title)
         name = quote(title or namespace.hex(), safe="").encode("ascii")
         path = found[1] if (found := _PROXY_PATH.search(exchange.head)) else b""
         body = _ALL % (b",".join(answers), path, name, token)
