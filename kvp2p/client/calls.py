@@ -340,12 +340,21 @@ class Calls:
         return events
 
     def url_token(
-        self, namespace: str, prefix: str = "", *, expires_in_s: int | None = None
+        self,
+        namespace: str,
+        prefix: str = "",
+        *,
+        key: str | None = None,
+        expires_in_s: int | None = None,
     ) -> Plan[UrlToken]:
         """Return a token for a browser. It can get, list and watch the keys with a prefix, for 10
-        to 3600 seconds (600 by default).
+        to 3600 seconds (600 by default). With `key`, it can only get that key.
         """
-        target = target_of(namespace, url_token=True, prefix=prefix, expires_in=expires_in_s)
+        if key == "":
+            raise RequestFailed("bad_key", "the key is empty")
+        target = target_of(
+            namespace, url_token=True, prefix=prefix, key=key, expires_in=expires_in_s
+        )
         document = _document((yield from self._nodes.ask("POST", target)))  # it stores nothing
         return UrlToken(document["token"], document["expires_at"])
 

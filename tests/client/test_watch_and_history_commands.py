@@ -20,7 +20,7 @@ import trio
 from kvp2p import Client
 from kvp2p.cli.commands import history
 from kvp2p.cli.commands.watch import _with_whole_states
-from kvp2p.client import AtomicDelete, AtomicPut, Change
+from kvp2p.client import AtomicDelete, AtomicPut, Change, RequestFailed
 from tests.cli.conftest import Result
 from tests.cli.test_lost_output import FULL, closed_pipe, descriptor_replaced, full_disk
 from tests.client.rig import KVP2P, NOWHERE, Relay, changes, json_lines
@@ -279,6 +279,18 @@ def test_token_url_prints_a_token_or_a_working_watch(
     with httpx.stream("GET", url, trust_env=False, timeout=60) as response:
         data = next(line for line in response.iter_lines() if line.startswith("data:"))
     assert json.loads(data.removeprefix("data:"))["value"] == "on"
+
+
+def test_token_url_for_a_key_opens_only_that_key(
+    run_command: Run, admin: Client, space: str
+) -> None:
+    admin.put(space, "1", "own")
+    admin.put(space, "10", "foreign")
+    url = run_command("token", "url", space, "--key", "1").out.decode().strip()
+    assert httpx.get(url, trust_env=False).text == "own"
+    assert httpx.get(url.replace("/1?", "/10?"), trust_env=False).status_code == 403
+    with pytest.raises(RequestFailed, match="empty"):
+        admin.url_token(space, key="")
 
 
 def test_values_of_a_state_do_not_wait_in_memory() -> None:

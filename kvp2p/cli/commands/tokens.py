@@ -246,7 +246,7 @@ def url_token(
     ] = False,
     key: Annotated[
         str | None,
-        typer.Option(help="Print the whole URL of this key. It is also the default of --prefix."),
+        typer.Option(help="Open only this key, and print its whole URL."),
     ] = None,
 ) -> None:
     """Print a short-lived token for URLs, as a browser needs it.
@@ -262,25 +262,21 @@ def url_token(
     """
     from kvp2p.client.failover import target_of
 
-    if key is not None:
-        prefix = prefix or key
-        if as_url or not key or not key.startswith(prefix):
-            usage("--key works without --watch, and needs a key that begins with --prefix")
+    if key is not None and (as_url or prefix):
+        usage("--key opens one key, so it works neither with --prefix nor with --watch")
     with session.client() as client:
-        made = client.url_token(namespace, prefix, expires_in_s=expires_in)
-    url = client.url + target_of(
-        namespace, watch=True, values=True, prefix=prefix, token=made.token
-    )
-    document = {"token": made.token, "expires_at": made.expires_at, "watch_url": url}
+        made = client.url_token(namespace, prefix, key=key, expires_in_s=expires_in)
+    document = {"token": made.token, "expires_at": made.expires_at}
     if key:
         url = document["key_url"] = client.url + target_of(namespace, key, token=made.token)
+    else:
+        watch = target_of(namespace, watch=True, values=True, prefix=prefix, token=made.token)
+        url = document["watch_url"] = client.url + watch
     if session.as_json:
         print_json(document)
         return
     sys.stdout.write((url if as_url or key else made.token) + "\n")
     say(f"The token expires at {moment(made.expires_at)}.")
-    if key:
-        say(f"It can also read each other key that begins with {prefix!r}.")
 
 
 def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:

@@ -345,10 +345,10 @@ export class Client {
   /** Return a copy of the keys with a prefix when it has all of them. A watch keeps it current. */
   mirror(namespace: string, prefix?: string, options?: MirrorOptions): Promise<Mirror>;
 
-  /** Create a token that can only read below a prefix, for 10 to 3600 seconds (default: 600). */
+  /** Create a token that reads one key or one prefix, for 10 to 3600 seconds (default: 600). */
   urlToken(
     namespace: string,
-    options?: { prefix?: string; expiresIn?: number } & Abortable,
+    options?: { prefix?: string; key?: string; expiresIn?: number } & Abortable,
   ): Promise<{ token: string; expiresAt: number }>;
 
   namespaces(options?: ReadOptions): Promise<Namespace[]>;

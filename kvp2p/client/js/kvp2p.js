@@ -201,8 +201,8 @@ export class Client {
     await this.#write({ method: "DELETE", path: namespacePath(namespace), query }, { signal });
   }
 
-  async urlToken(namespace, { prefix, expiresIn, signal } = {}) {
-    const query = { url_token: true, prefix, expires_in: expiresIn };
+  async urlToken(namespace, { prefix, key, expiresIn, signal } = {}) {
+    const query = { url_token: true, prefix, key, expires_in: expiresIn };
     const made = await this.#json(
       { method: "POST", path: namespacePath(namespace), query },
       signal,

@@ -1,10 +1,11 @@
-"""URL tokens: short-lived tokens that may read the keys with one prefix.
+"""URL tokens: short-lived tokens that may read one key, or the keys with one prefix.
 
 A browser's EventSource cannot send headers, so its token must be in the URL. URLs end up in logs.
 
 Decides: the format. A URL token is `kvu_`, and then base64url of these bytes:
 
-    signature 64 ‖ id of the parent token 8 ‖ namespace 16 ‖ expiry in unix seconds 8 ‖ prefix
+    signature 64 ‖ id of the parent token 8 ‖ namespace 16 ‖ expiry in unix seconds 8
+    ‖ 1 for a key or 0 for a prefix ‖ the key or prefix
 
 The signature covers the rest and the parent's hash. Members make it with the cluster's signing key.
 Edges have only the public key, so they can verify URL tokens, but not create them. A new signing
@@ -54,7 +55,7 @@ IN_URL: Final = b"\n"
 _START: Final = b"kvu_"
 _STREAM: Final = re.compile(rb"kvf_([\w-]{75})")
 _SIGNATURE_BYTES: Final = 64  # Ed25519
-_FIELDS: Final = struct.Struct(">8s16sQ")
+_FIELDS: Final = struct.Struct(">8s16sQB")
 _STREAM_FIELDS: Final = struct.Struct(">8s16s32s")
 
 
@@ -64,11 +65,13 @@ class UrlTokenClaims(NamedTuple):
     parent_id: bytes
     namespace: NamespaceId
     expires_at: int
+    is_key: int  # `prefix` is the only key. The gateway checks this with the route
     prefix: bytes
     signature: bytes = b""
 
     def _signed_bytes(self) -> bytes:
-        return _FIELDS.pack(self.parent_id, self.namespace, self.expires_at) + self.prefix
+        fields = _FIELDS.pack(self.parent_id, self.namespace, self.expires_at, self.is_key)
+        return fields + self.prefix
 
     def text(self, view: View, parent: Token) -> str:
         """Return the signed token. Raises RequestError at an edge."""
@@ -164,13 +167,15 @@ def parse_url_token(text: bytes) -> UrlTokenClaims | StreamTokenClaims:
     digits = text.removeprefix(_START)
     try:
         content = base64.b64decode(digits + b"=" * (-len(digits) % 4), b"-_", validate=True)
-        parent_id, namespace, expires_at = _FIELDS.unpack_from(content, _SIGNATURE_BYTES)
+        parent_id, namespace, expires_at, is_key = _FIELDS.unpack_from(content, _SIGNATURE_BYTES)
     except (ValueError, struct.error) as error:
         raise _invalid() from error
     if digits == text or not expires_at:
         raise _invalid()
     prefix = content[_SIGNATURE_BYTES + _FIELDS.size :]
-    return UrlTokenClaims(parent_id, namespace, expires_at, prefix, content[:_SIGNATURE_BYTES])
+    return UrlTokenClaims(
+        parent_id, namespace, expires_at, is_key, prefix, content[:_SIGNATURE_BYTES]
+    )
 
 
 def _invalid() -> RequestError:

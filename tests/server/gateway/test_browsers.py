@@ -107,6 +107,25 @@ async def test_url_token_may_only_read_the_keys_with_its_prefix(short_tmp_path: 
         assert (await r.ask("GET", "/v1/words/g", token=token)).status == 401
 
 
+async def test_url_token_for_a_key_opens_no_longer_key(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path, node_runs=False) as r:
+        for key in (b"invoice/1", b"invoice/10"):
+            r.writer.put(key, b"1")
+        token = await url_token(r, "&key=invoice/1")
+        for target, status in (
+            ("/invoice/1?", 200),
+            ("/invoice%2F1?raw&", 200),
+            ("/invoice/10?", 403),
+            ("?key=invoice/10&", 403),
+            ("?prefix=invoice/1&", 403),
+            ("?watch&prefix=invoice/1&", 403),
+        ):
+            reply = await r.ask("GET", f"/v1/words{target}token={token}", token=None)
+            assert reply.status == status, target
+        for query, status in (("key=a", 200), ("key=", 400), ("key=a&prefix=", 400)):
+            assert (await r.ask("POST", f"/v1/words?{query}&url_token")).status == status, query
+
+
 async def test_plus_is_a_space_in_a_query_and_a_plus_in_a_path(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         for path in ("my%20docs/a%20b", "my+docs/a+b"):

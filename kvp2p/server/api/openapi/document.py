@@ -103,7 +103,10 @@ _NATIVE: Final = {
         "Write atomically", schemas.WRITTEN, schemas.ATOMIC_WRITE, **_WRITE
     ),
     "POST /v1/{namespace}?url_token": RequestForm(
-        "Create a URL token. This has no body", schemas.URL_TOKEN, None, "prefix expires_in"
+        "Create a URL token. This has no body",
+        schemas.URL_TOKEN,
+        None,
+        "prefix key.token expires_in",
     ),
     "PUT /v1/{namespace}": RequestForm(
         "Create namespace", schemas.NAMESPACE, statuses=(200, 201), **_WRITE

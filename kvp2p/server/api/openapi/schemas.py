@@ -80,6 +80,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "values": (bool, "Also send small values."),
     "preview": (_number(0, 10**9 - 1), "Also send so many bytes of values."),
     "key": (_list(_KEY, limits.BULK_GET_KEYS_MAX), "Keys that do not exist are left out."),
+    "key.token": (_KEY, "The only key that the token opens. It excludes `prefix`."),
     "raw": (bool, "Send the stored headers only in KV-Headers, so that no library acts on them."),
     "recursive": (bool, "Also if it has keys. Without this, such a namespace gets 409."),
     "skip_existing": (bool, "Send only changes."),

@@ -1,6 +1,6 @@
 """Requests that create a URL token, and requests that use one (`server/tokens/url_tokens.py`).
 
-Decides: what a URL token may do: read and list the keys with its prefix, and watch them.
+Decides: what a URL token may do: get its key, or get, list and watch the keys with its prefix.
 The functions raise RequestError and StoreError.
 """
 
@@ -16,29 +16,37 @@ from kvp2p.core.limits import (
     URL_TOKEN_SECONDS_MAX,
     URL_TOKEN_SECONDS_MIN,
 )
-from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.native.get import prefix_query
+from kvp2p.server.gateway.current_view import READ, CurrentView
 from kvp2p.server.gateway.request.exchange import Exchange, Route
 from kvp2p.server.gateway.request.query import (
     flag_of,
+    parse_query,
     prefix_of,
 )
 from kvp2p.server.gateway.response.responses import NO_STORE, json_response
 from kvp2p.server.http.json_text import ascii_json
-from kvp2p.server.tokens.url_tokens import UrlTokenClaims
+from kvp2p.server.http.path_decoding import decode_key, require_key
+from kvp2p.server.tokens.token_check import KEYS_LATER
+from kvp2p.server.tokens.url_tokens import UrlTokenClaims, parse_url_token
 
-_PARAMETERS: Final = frozenset({b"url_token", b"prefix", b"expires_in"})
+_PARAMETERS: Final = frozenset({b"url_token", b"prefix", b"key", b"expires_in"})
 _ROUTES: Final = frozenset({Route.KEY, Route.KEYS, Route.NAMESPACE, Route.WATCH, Route.FLAG_EVENTS})
 
 
 def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
     """Answer `POST /v1/{namespace}?url_token`."""
     parent = view.token(exchange.authorization)
-    namespace, query = prefix_query(view, exchange, _PARAMETERS)
+    namespace = view.authorize(exchange.authorization, exchange.namespace, READ, KEYS_LATER)
+    query = parse_query(exchange.query, _PARAMETERS)
+    is_key = b"key" in query
+    if is_key and b"prefix" in query:
+        raise RequestError("bad_query", "a URL token has a key or a prefix; send only one of them")
+    opened = require_key(query[b"key"]) if is_key else prefix_of(query)
+    view.require_keys(exchange.authorization, [opened])
     flag_of(query, b"url_token")  # rejects an invalid value
     if exchange.body_bytes:  # it may have a prefix, or an atomic write
         raise RequestError(
-            "bad_request", "this request takes no body; send prefix and expires_in in the query"
+            "bad_request", "this request takes no body; send its parameters in the query"
         )
     text = query.get(b"expires_in", b"%d" % URL_TOKEN_SECONDS_DEFAULT)
     seconds = int(text) if text.isdigit() and len(text) <= 9 else 0
@@ -52,12 +60,17 @@ def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
     now_s = min(time.time(), view.replica.now() + LEADER_SKEW_MS_MAX / 1_000)
     expires_at = int(now_s) + seconds
     expires_at = min(expires_at, parent.expires_at or expires_at)
-    made = UrlTokenClaims(bytes.fromhex(parent.token_id), namespace, expires_at, prefix_of(query))
+    made = UrlTokenClaims(bytes.fromhex(parent.token_id), namespace, expires_at, is_key, opened)
     document = {"token": made.text(view.open(), parent), "expires_at": expires_at}
     return json_response(ascii_json(document), lines=NO_STORE)
 
 
-def require_allowed_by_url_token(exchange: Exchange) -> None:
-    """Raise RequestError if a route is not for URL tokens. Its handler checks the token itself."""
+def require_allowed_by_url_token(exchange: Exchange, text: bytes) -> None:
+    """Raise RequestError if a route is not for a URL token. Its handler checks the signature."""
     if exchange.method not in {b"GET", b"HEAD"} or exchange.route not in _ROUTES:
         raise RequestError("forbidden", "a URL token may only get, list and watch keys")
+    claims = parse_url_token(text)
+    if not (isinstance(claims, UrlTokenClaims) and claims.is_key):
+        return
+    if exchange.route is not Route.KEY or decode_key(exchange.key) != claims.prefix:
+        raise RequestError("forbidden", "this URL token may only get the key for which it was made")

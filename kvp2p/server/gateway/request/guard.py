@@ -49,7 +49,7 @@ class DataPortGuard:
             self.policy.count_received(request, len(exchange.head) + exchange.fields.content_length)
             exchange.count_body = partial(self._count_request, request, exchange)
         if authorization and authorization.startswith(IN_URL) and exchange.route not in REST:
-            require_allowed_by_url_token(exchange)
+            require_allowed_by_url_token(exchange, authorization.removeprefix(IN_URL))
 
     def _count_request(self, request: GuardedRequest, exchange: Exchange) -> None:
         self.policy.count_received(request, len(exchange.head) + exchange.body_bytes)

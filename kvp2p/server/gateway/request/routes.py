@@ -32,7 +32,7 @@ _FIXED: Final = {
     b"/v1": Route.NAMESPACES,
     **dict.fromkeys((b"/", b"/console", b"/kvp2p.js", b"/metrics", b"/openapi.json"), Route.ADMIN),
 }
-# Query parameters that select another route.
+# Query parameters that select another route. Of several, the first in its table counts.
 _KEY_ROUTES: Final = {b"history": Route.HISTORY, b"version": Route.VERSION}
 _NAMESPACE_ROUTES: Final = {
     b"watch": Route.WATCH,
@@ -136,8 +136,8 @@ def _read_native_query(exchange: Exchange, query: bytes, routes: dict[bytes, Rou
     parts = query.split(b"&")
     if exchange.method not in {b"PUT", b"DELETE"}:  # `?deleted=false` must not delete a namespace
         parts = [one for one in parts if one.lower() not in _SWITCHED_OFF]
-    names = (part.partition(b"=")[0] for part in parts)
-    exchange.route = next((routes[name] for name in names if name in routes), exchange.route)
+    names = {part.partition(b"=")[0] for part in parts}
+    exchange.route = next((routes[name] for name in routes if name in names), exchange.route)
     exchange.query = b"&".join(parts) if parts else None
     if exchange.route is Route.URL_TOKEN:
         exchange.is_write = False  # a POST, but nothing is stored
