@@ -23,6 +23,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from kvp2p.cli.commands import (
+    access,
     archive,
     backups,
     bucket,
@@ -141,6 +142,7 @@ _add_command(app, "undo", undo.undo)
 _add_command(app, "import", import_export.import_file)
 _add_command(app, "export", import_export.export, only_reads=True)
 _add_command(app, "status", cluster.status, only_reads=True)
+_add_command(app, "access", access.access, only_reads=True)
 
 group = _add_group("archive", "Keep all data in an object store, to restore it as of any time.")
 _add_command(group, "start", archive.start)

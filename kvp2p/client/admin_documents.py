@@ -446,6 +446,29 @@ class TokenList(Struct, kw_only=True):
     tokens: list[TokenInfo]
 
 
+class Grant(Struct, kw_only=True):
+    """Something that has access to the cluster.
+
+    `created_by` and `changed_by` end with the id of the token that has created, or last changed it.
+    The other ids are its ancestors, tokens of earlier changes, and the join token of a machine.
+    """
+
+    kind: str  # member, archive, bucket, token, join-token or edge
+    id: str  # for an edge its name, and for the archive and the bucket their URLs
+    name: str = ""
+    scope: str  # what it may use, as a text for people
+    expires_at: int | None = None  # unix seconds
+    created_by: tuple[str, ...]
+    changed_by: tuple[str, ...] = ()
+    end_command: str
+
+
+class AccessList(Struct, kw_only=True):
+    """The grants of a cluster, ordered by their kind."""
+
+    grants: list[Grant]
+
+
 class JournalRow(Struct, kw_only=True):
     """A row of the journal, and what a merge does with it."""
 

@@ -82,7 +82,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
     assert set(reading(typer.main.get_command(app), "")) == {
         *("serve", "config", "scrub", "get", "list", "export", "status"),
         *(f"{group} list" for group in groups),
-        *("watch", "history", "token url", "deploy"),
+        *("watch", "history", "token url", "deploy", "access"),
         *("cluster ca", "archive status", "archive verify", "bucket status"),
     }
 

@@ -130,6 +130,19 @@ def test_revoke_names_the_children_and_can_take_them_along(cli: Cli) -> None:
     assert "unknown or revoked token" in cli("namespace", "list", token=grandchild).err
 
 
+def test_revocation_lists_the_bucket_that_the_token_has_changed(cli: Cli, tmp_path: Path) -> None:
+    stolen = printed(cli("token", "create", "stolen", "-p", "admin"))
+    stolen_id, url = id_of(cli, "stolen"), (tmp_path / "foreign").as_uri()
+    printed(cli("bucket", "set", (tmp_path / "own").as_uri()))
+    printed(cli("bucket", "set", url, token=stolen))
+    printed(cli("join-token", "create", token=stolen))
+    lines = printed(cli("access", "--granted-by", stolen_id)).splitlines()
+    assert [line.split()[0] for line in lines] == ["KIND", "bucket", "join-token"]
+    left = json.loads(printed(cli("token", "revoke", stolen_id, "--json")))["access_left"]
+    assert [(grant["id"], grant["changed_by"][-1]) for grant in left] == [(url, stolen_id)]
+    assert "16 hex digits" in cli("access", "--granted-by", "stolen").err
+
+
 def test_join_token_has_no_more_than_its_parent(cluster: Cluster, cli: Cli, tmp_path: Path) -> None:
     def join_token(**limits: Any) -> tuple[dict[str, Any], dict[str, Any]]:
         fields = {"name": "joiner", "permissions": ["admin"], **limits}

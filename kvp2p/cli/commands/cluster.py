@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final, NoReturn
 
 import typer
 
+from kvp2p.cli.commands.access import describe_left, grants_left_by
 from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, Failure, usage
 from kvp2p.cli.nodes import Node, ask_cluster, ask_members, find_member, leader_session
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
@@ -148,7 +149,14 @@ def list_members(session: Session) -> None:
 
 
 @with_session
-def remove_member(session: Session, node: Node, yes: Yes = False) -> None:
+def remove_member(
+    session: Session,
+    node: Node,
+    drop_journal: Annotated[
+        bool, typer.Option("--drop-journal", help="Also if it reports lost writes, as a thief may.")
+    ] = False,
+    yes: Yes = False,
+) -> None:
     """Remove a node from the cluster for good, for example because its machine is lost.
 
     The other nodes forget the node, and no longer wait for it. If it still runs, or returns
@@ -166,7 +174,8 @@ def remove_member(session: Session, node: Node, yes: Yes = False) -> None:
     if node in session.status().unseen_members:
         members.append(ListedMember(node_id=node, name="the unknown node"))
     chosen = find_member(members, node)
-    _require_empty_journal(session, chosen)
+    if not drop_journal:
+        _require_empty_journal(session, chosen)
     # A node cannot remove itself, so ask the leader to do it.
     is_itself = chosen.node_id == session.health.node_id
     asked = leader_session(session) if is_itself else session
@@ -194,7 +203,8 @@ def _require_empty_journal(session: Session, member: ListedMember) -> None:
             REFUSED,
             "bad_request",
             f"the journal of {name} has {counted(rows, 'row')}; nothing was removed",
-            f"First run `kvp2p leader journal {name}` with --merge or --discard.",
+            f"First run `kvp2p leader journal {name}` with --merge or --discard. "
+            "If a thief has the node, use --drop-journal.",
         )
 
 
@@ -312,7 +322,8 @@ def revoke_join_token(
 ) -> None:
     """Revoke a join token. The machines that have joined with it stay in the cluster.
 
-    If the token was stolen, also look for machines that you do not know: kvp2p edge list
+    This command lists them. If the token was stolen, remove those that you do not know.
+    For a token that has expired: kvp2p access --granted-by ID
 
     Example:
       kvp2p join-token revoke 3f9a1c07d2b4e856
@@ -320,7 +331,12 @@ def revoke_join_token(
     if not re.fullmatch("[0-9a-f]{16}", token_id):
         usage("the id of a join token has 16 hex digits; `kvp2p join-token list` shows it")
     session.api("DELETE", f"/join-tokens/{token_id}")
-    report(session, {"revoked": token_id}, f"Revoked the join token {token_id}.")
+    grants = grants_left_by(session, token_id)
+    if session.as_json:
+        print_json({"revoked": token_id, "access_left": grants})
+        return
+    for line in (f"Revoked the join token {token_id}.", *describe_left(grants, token_id)):
+        say(line)
 
 
 @with_session

@@ -21,6 +21,7 @@ from urllib.parse import quote
 
 import typer
 
+from kvp2p.cli.commands.access import NAMED_MAX, describe_left, grants_left_by
 from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.commands.local_node import Directory
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
@@ -38,7 +39,6 @@ CONNECT_SECONDS: Final = 5.0
 # than this time never accepts the token.
 EXPIRES_IN_S_MIN: Final = 60
 WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARENT
-NAMED_MAX: Final = 20  # descendants that `revoke` names without --json
 
 
 @with_session
@@ -189,6 +189,9 @@ def revoke(
     for a token that is revoked already. If your own token descends from the revoked one, it
     stays, with its own descendants.
 
+    Members, edges, an archive and a bucket that these tokens have added or changed go on. This
+    command lists them, with the command that ends each one.
+
     The last admin token of the cluster cannot be revoked. Create another one first.
     Examples:
       kvp2p token revoke 3f2a9c0d11e84b57
@@ -210,10 +213,13 @@ def revoke(
         lines.append(f"Not revoked: {_named(left)}")
     if left and not with_children:
         lines.append(f"To revoke them too: kvp2p token revoke {token_id} --with-children")
+    grants = grants_left_by(session, token_id)
+    lines += describe_left(grants, token_id)
     document = {
         "revoked": token_id,
         "descendants_revoked": [one.id for one in taken],
         "descendants_left": [one.id for one in left],
+        "access_left": grants,
     }
     if session.as_json:
         print_json(document)

@@ -9,9 +9,7 @@ In and out: typed values in, (key, compact JSON) out, and back. An invalid row c
 
     tls/authority        {"certificate", "sealed_key", "bridges", "previous"}
                          The certificate authority, see `net/tls/authority.py`.
-    admitted/{32 hex}    {"key", "no_vote"?}: the public key of a member, as the SHA-256 hash of its
-                         SubjectPublicKeyInfo (64 hex). With `no_vote`, the leader never makes the
-                         member a voter.
+    admitted/{32 hex}    `AdmittedRow`: a member.
     join/{64 hex}        `JoinTerms`: a join token, as the SHA-256 hash of its secret. The row
                          expires with the token: see `join_token_use`.
 """
@@ -25,9 +23,10 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, structs
 
-from kvp2p.core.data.edges import EdgeTerms
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_expires_at, row_version
+from kvp2p.core.data.edges import EdgeTerms, decode_row_value
+from kvp2p.core.data.entry import row_expires_at, row_version
 from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.system_rows import decode_value, encode_value, node_in_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 
@@ -49,9 +48,16 @@ class _AuthorityValue(Struct):
     previous: tuple[_Pem, ...]
 
 
-class _AdmittedValue(Struct, omit_defaults=True):
+class AdmittedRow(Struct, omit_defaults=True):
+    """A member that the cluster has admitted.
+
+    key      its public key, as the SHA-256 hash of its SubjectPublicKeyInfo
+    no_vote  the leader never makes it a voter
+    """
+
     key: _Hex
     no_vote: bool = False
+    provenance: Provenance = NO_PROVENANCE
 
 
 class JoinTerms(Struct, frozen=True, omit_defaults=True):
@@ -128,9 +134,15 @@ def admitted_node(key: bytes) -> NodeId | None:
     return node_in_key(key, ADMITTED_PREFIX)
 
 
-def admission(node: NodeId, public_key: bytes, *, no_vote: bool = False) -> Put:
+def admission(
+    node: NodeId,
+    public_key: bytes,
+    *,
+    no_vote: bool = False,
+    provenance: Provenance = NO_PROVENANCE,
+) -> Put:
     """Return the write that admits a node with its public key (SubjectPublicKeyInfo in DER)."""
-    value = encode_value(_AdmittedValue(key_hash(public_key).hex(), no_vote))
+    value = encode_value(AdmittedRow(key_hash(public_key).hex(), no_vote, provenance))
     return Put(SYSTEM_NAMESPACE, admitted_key(node), value, condition=Condition.ABSENT)
 
 
@@ -144,25 +156,24 @@ def admitted_with(row: bytes | None) -> bytes | None:
 
     Return None if the row is missing or invalid.
     """
-    admitted = _decode_admitted(row)
+    admitted = decode_row_value(row, AdmittedRow)
     return None if admitted is None else bytes.fromhex(admitted.key)
 
 
 def has_no_vote(row: bytes | None) -> bool:
     """Return whether a row under `admitted/` says that its member must not become a voter."""
-    admitted = _decode_admitted(row)
+    admitted = decode_row_value(row, AdmittedRow)
     return admitted is not None and admitted.no_vote
-
-
-def _decode_admitted(row: bytes | None) -> _AdmittedValue | None:
-    if row is None or not is_value(row):
-        return None
-    return decode_value(row[ROW_HEAD_BYTES:], _AdmittedValue)
 
 
 def join_token_key(secret: bytes) -> bytes:
     """Return the key of the row of a join token."""
     return JOIN_PREFIX + sha256(secret).hexdigest().encode()
+
+
+def join_token_id(key: bytes) -> str:
+    """Return the id of the join token whose row has this key: the first 16 digits of its hash."""
+    return key.removeprefix(JOIN_PREFIX)[:16].decode("ascii", "replace")
 
 
 def join_token_creation(

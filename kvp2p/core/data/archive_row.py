@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.system_rows import decode_value, encode_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 
@@ -73,6 +74,7 @@ class ArchiveRow(Struct, frozen=True, omit_defaults=True):
     key_place: str = ""
     uploader: _Hex = ""
     progress: ArchiveProgress = ArchiveProgress()
+    provenance: Provenance = NO_PROVENANCE
 
 
 @lru_cache(maxsize=8)  # each batch reads the row, and it changes once a second at most

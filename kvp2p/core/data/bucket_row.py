@@ -21,6 +21,7 @@ from msgspec import Meta, Struct
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, ValueObject, is_value
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.system_rows import decode_value, encode_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, Version, version_epoch
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_DEFAULT
@@ -82,6 +83,7 @@ class BucketRow(Struct, frozen=True, omit_defaults=True):
     progress: BucketProgress = BucketProgress()
     marker: str = ""
     is_used: bool = False
+    provenance: Provenance = NO_PROVENANCE
 
 
 @lru_cache(maxsize=8)  # each write and each fetch of an object reads the row

@@ -26,6 +26,7 @@ from msgspec import Meta, Struct, structs
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Condition, Delete, Put
+from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, EpochId, NamespaceId, NodeId, Version
 from kvp2p.core.limits import (
@@ -75,6 +76,7 @@ class EdgeRow(Struct, frozen=True, omit_defaults=True):
     is_writable: bool = False
     forget_after_s: Annotated[int, Meta(ge=0)] = 0
     generation: Annotated[int, Meta(ge=0)] = 0
+    provenance: Provenance = NO_PROVENANCE
 
 
 class EdgeTerms(Struct, frozen=True, omit_defaults=True):
@@ -84,10 +86,16 @@ class EdgeTerms(Struct, frozen=True, omit_defaults=True):
     is_writable: bool = False
     forget_after_s: Annotated[int, Meta(ge=0)] = 0
 
-    def row(self, public_key: bytes, site: str | None, generation: int) -> EdgeRow:
+    def row(
+        self,
+        public_key: bytes,
+        site: str | None,
+        generation: int,
+        provenance: Provenance = NO_PROVENANCE,
+    ) -> EdgeRow:
         """Return the row of a new edge."""
         terms = (self.is_writable, self.forget_after_s)
-        return EdgeRow(public_key, self.namespaces, site, "", *terms, generation)
+        return EdgeRow(public_key, self.namespaces, site, "", *terms, generation, provenance)
 
 
 class Succession(Struct, frozen=True, array_like=True):

@@ -176,6 +176,11 @@ class Token:
     ancestors: tuple[Ancestor, ...] = ()  # the last one is its parent
     prefixes: tuple[bytes, ...] = ()  # it may use only keys with one of these. Empty: all keys
 
+    @property
+    def lineage(self) -> tuple[str, ...]:
+        """The ids of its ancestors, and then its own."""
+        return (*(ancestor.token_id for ancestor in self.ancestors), self.token_id)
+
     def descends_from(self, token_id: str) -> bool:
         """Return whether the token with this id has created this one, or one of its ancestors."""
         return any(one.token_id == token_id for one in self.ancestors)

@@ -24,6 +24,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
 from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.server.api import console_files
+from kvp2p.server.api.admin.access import AdminAccess
 from kvp2p.server.api.admin.accounts import AdminAccounts, account_info, all_accounts
 from kvp2p.server.api.admin.archive import AdminArchive, archive_samples, archive_status
 from kvp2p.server.api.admin.authority import AdminAuthority
@@ -95,7 +96,7 @@ class Api:
         cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
         authority, archive = AdminAuthority(permissions, node), AdminArchive(permissions, node)
         namespaces, bucket = AdminNamespaces(permissions, node), AdminBucket(permissions, node)
-        join_tokens = AdminJoinTokens(permissions, node)
+        join_tokens, access = AdminJoinTokens(permissions, node), AdminAccess(permissions, node)
         nodes = AdminNodes(
             permissions,
             self._status,
@@ -196,6 +197,7 @@ class Api:
                 "/admin/v1/join-tokens/{token_id}",
                 DELETE=(join_tokens.revoke, audit_log.REVOKE_JOIN_TOKEN),
             ),
+            route("/admin/v1/access", GET=(access.list, audit_log.LIST_TOKENS)),
             route("/admin/v1/authority", GET=(authority.show, SHOW_CLUSTER)),
             route(
                 "/admin/v1/authority/rotate", POST=(authority.rotate, audit_log.ROTATE_AUTHORITY)

@@ -29,6 +29,7 @@ _ROUTES_OF_EDGES = ("/admin/v1/status", "/admin/v1/self")
 # The query parameters of administration. Others are rejected: with a misspelt `with_children`, the
 # children of a token would stay valid.
 _QUERY_PARAMETERS = {
+    "/admin/v1/access": ("granted_by",),
     "/admin/v1/edges": ("site", "search", "limit"),
     "/admin/v1/leader/journal": ("after",),
     "/admin/v1/nodes/{node_id}/{route:path}": ("after",),

@@ -26,6 +26,7 @@ from kvp2p.core.data.admission import (
     admission,
     admitted_key,
     decode_authority,
+    join_token_id,
     join_token_key,
     join_token_use,
 )
@@ -41,6 +42,7 @@ from kvp2p.core.data.edges import (
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, Tokens, refused
+from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.system_rows import decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
@@ -74,7 +76,7 @@ _FINAL_CODES: Final = frozenset(
 
 Submit = Callable[[tuple[Operation, ...], Tokens], Awaitable[Outcome]]
 # Returns the row of the new machine, or None if it has one already. Raises RequestError.
-_Admission = Callable[[ReadTransaction, JoinTerms], Put | None]
+_Admission = Callable[[ReadTransaction, JoinTerms, Provenance], Put | None]
 
 log = structlog.get_logger("kvp2p.admissions")
 
@@ -95,12 +97,12 @@ class Admissions:
     ) -> None:
         """Admit a new member."""
 
-        def row(txn: ReadTransaction, terms: JoinTerms) -> Put:
+        def row(txn: ReadTransaction, terms: JoinTerms, provenance: Provenance) -> Put:
             if terms.edge is not None:
                 raise RequestError("unauthorized", "the join token admits only edges")
             if txn.row(SYSTEM_NAMESPACE, admitted_key(node)) is not None:
                 raise RequestError("bad_request", "the cluster has a node with this id already")
-            return admission(node, public_key, no_vote=terms.no_vote)
+            return admission(node, public_key, no_vote=terms.no_vote, provenance=provenance)
 
         await self._admit(secret, row, remote, node.hex(), is_edge=False)
         log.info("node_admitted", node_id=node.hex(), remote=remote)
@@ -108,7 +110,7 @@ class Admissions:
     async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> bytes:
         """Admit a new edge, and return its `Enrolment` in JSON."""
 
-        def row(txn: ReadTransaction, terms: JoinTerms) -> Put | None:
+        def row(txn: ReadTransaction, terms: JoinTerms, provenance: Provenance) -> Put | None:
             if terms.edge is None:
                 raise RequestError("unauthorized", "the join token admits only members")
             generation = _enrolment(txn).key.generation  # it must not fail after the write
@@ -122,7 +124,8 @@ class Admissions:
                     f"the cluster has {'an edge' if known else 'a member'} with the name "
                     f"{edge.name} already. Choose another name with --name{hint}",
                 )
-            return edge_put(edge.name, terms.edge.row(edge.public_key, edge.site, generation), None)
+            admitted = terms.edge.row(edge.public_key, edge.site, generation, provenance)
+            return edge_put(edge.name, admitted, None)
 
         await self._admit(secret, row, remote, edge.name, is_edge=True)
         log.info("edge_admitted", edge=edge.name, remote=remote)
@@ -197,11 +200,11 @@ class Admissions:
                 why = "unknown: it has expired, was revoked, or is damaged"
                 why = why if stored is None or is_value(stored) else "revoked"
                 raise RequestError("unauthorized", f"the join token is {why}. {_CREATE}")
-            self._check_parent(txn, bytes.fromhex(terms.parent), address)
+            lineage = self._parent_lineage(txn, bytes.fromhex(terms.parent), address)
             if not terms.is_for(_fingerprint(txn)):
                 message = "the join token is from before `kvp2p cluster rotate-ca`"
                 raise RequestError("unauthorized", f"{message}. {_CREATE}")
-            admitted = row(txn, terms)
+            admitted = row(txn, terms, Provenance((join_token_id(key), *lineage)))
         if admitted is None:
             return None
         if terms.used >= terms.uses:
@@ -211,10 +214,12 @@ class Admissions:
         tokens = (bytes.fromhex(terms.parent),) if terms.parent else ()
         return join_token_use(key, stored, terms, admitted), tokens
 
-    def _check_parent(self, txn: ReadTransaction, token_hash: bytes, address: str) -> None:
-        """Raise RequestError unless the parent of a join token could be used now from there."""
+    def _parent_lineage(
+        self, txn: ReadTransaction, token_hash: bytes, address: str
+    ) -> tuple[str, ...]:
+        """Return the lineage of a join token's parent, if that could be used now from there."""
         if not token_hash:
-            return
+            return ()
         row = txn.row(SYSTEM_NAMESPACE, token_key(token_hash))
         try:
             parent = decode_token(token_key(token_hash), (row or b"")[ROW_HEAD_BYTES:])
@@ -228,6 +233,7 @@ class Admissions:
                 f"the token that created the join token must not be used from {address}. "
                 "Create the join token with a token that this machine may use",
             )
+        return parent.lineage
 
 
 def _fingerprint(txn: ReadTransaction) -> bytes:

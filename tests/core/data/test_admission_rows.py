@@ -18,6 +18,8 @@ from kvp2p.core.data.admission import (
     encode_authority,
     encode_credentials,
     join_token_creation,
+    join_token_id,
+    join_token_key,
     join_token_use,
     key_hash,
 )
@@ -94,3 +96,7 @@ def test_join_token_holds_only_under_its_authority() -> None:
     assert terms.is_for(bytes(32))
     assert not terms.is_for(b"x" * 32)
     assert not terms.is_for(b"")
+
+
+def test_id_of_a_join_token_is_the_start_of_its_hash() -> None:
+    assert join_token_id(join_token_key(b"")) == "e3b0c44298fc1c14"

@@ -232,4 +232,5 @@ def test_leader_row_names_its_node_unless_it_is_invalid() -> None:
 def test_token_descends_from_each_of_its_ancestors_but_not_from_itself() -> None:
     ancestors = (Ancestor("a" * 16), Ancestor("b" * 16, 5))
     token = Token(bytes(32), "c" * 16, "t", ACCOUNT, frozenset(), None, 0, 0, ancestors=ancestors)
+    assert token.lineage == ("a" * 16, "b" * 16, "c" * 16)
     assert [token.descends_from(digit * 16) for digit in "abc"] == [True, True, False]

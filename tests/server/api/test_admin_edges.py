@@ -23,7 +23,8 @@ from kvp2p.core.data.edges import (
 )
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Put
-from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value
+from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value, hash_token
 from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport
 from kvp2p.core.edges.messages import BEYOND_FORK
 from kvp2p.core.edges.signatures import next_signing_row
@@ -175,7 +176,8 @@ async def test_only_a_change_of_rights_revokes_the_certificates_of_an_edge(
         for change in ({"writable": True}, {"namespaces": ["a", "b*"]}):
             assert (await client.put(f"{EDGES}/till", json=change)).status_code == 200
             revocations.append(mesh.row(revoked))
-        expected = EdgeRow(bytes(32), ("a", "b*"), "berlin", "", True, 60)
+        provenance = Provenance(changed_by=(hash_token(mesh.rest.token).hex()[:16],))
+        expected = EdgeRow(bytes(32), ("a", "b*"), "berlin", "", True, 60, provenance=provenance)
         assert decode_row_value(mesh.row(edge_key("till")), EdgeRow) == expected
         assert (await client.delete(f"{EDGES}/till")).status_code == 204
         assert (revocations[0], len({*revocations, mesh.row(revoked)})) == (None, 4)

@@ -51,7 +51,7 @@ async def test_each_native_form_accepts_exactly_its_query_parameters(short_tmp_p
             method, path = plain.format(namespace="words", key="k").split()
             selectors = {one.partition("?")[2] for one in FORMS if f"{plain.split()[1]}?" in one}
             accepted = set()
-            for word in words - selectors:
+            for word in words - (selectors - set(names_in(line))):
                 # The last parameter is unknown, so that no watch starts.
                 query = f"{selector}=true&{word}&?" if selector else word
                 async with rest.wire() as wire:

@@ -28,6 +28,7 @@ from kvp2p.core.bucket.promised_times import change_archive, shortening
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
 from kvp2p.core.data.bucket_row import MARKER_PREFIX
 from kvp2p.core.data.operations import Acknowledge, Delete, Operation
+from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ArchiveError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, version_ms
@@ -75,13 +76,15 @@ class AdminArchive:
         """Start the archive, or change its retention. Return its status."""
         from kvp2p.server.bucket.object_store import archive_key_of, checked_url, sealed_archive_key
 
-        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+        with self._permissions.view(request, Permission.ADMIN) as (view, caller):
             cluster, credentials = view.transaction.identity.cluster, view.transaction.credentials
         assert credentials is not None, "`kvp2p init` has created them"
 
         def changed(txn: ReadTransaction) -> list[Operation]:
             archive = archive_of(txn)
             require_apart(url, bucket.url if (bucket := bucket_of(txn)) else None)
+            lineage = caller.lineage
+            provenance = archive.provenance.changed(lineage) if archive else Provenance(lineage)
             if archive is None:
                 sealed = sealed_archive_key(credentials.cluster_key, key)
                 archive = ArchiveRow(url, sealed, ARCHIVE_RETENTION_SECONDS_DEFAULT)
@@ -92,7 +95,9 @@ class AdminArchive:
                     "`kvp2p archive stop` first, and use a new prefix"
                 )
             retention_s = asked.retention_s or archive.retention_s
-            archive = structs.replace(archive, retention_s=retention_s, key_place=asked.key_place)
+            archive = structs.replace(
+                archive, retention_s=retention_s, key_place=asked.key_place, provenance=provenance
+            )
             return change_archive(txn, archive, may_shorten=asked.may_shorten)
 
         try:

@@ -32,6 +32,7 @@ from kvp2p.core.data.bucket_row import (
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
 from kvp2p.core.data.operations import Operation
+from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import ArchiveError, BucketError, RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
@@ -96,7 +97,7 @@ class AdminBucket:
         """Set the bucket, or change how long unused objects stay. Return its status."""
         from kvp2p.server.bucket.object_store import checked_url
 
-        self._permissions.require(request, Permission.ADMIN)
+        lineage = self._permissions.require(request, Permission.ADMIN).lineage
         asked = await _read(request, BucketRequest, "settings of a bucket")
         await self._node.read_index()
         with self._replica.view() as view:
@@ -108,7 +109,10 @@ class AdminBucket:
             if (bucket.marker, bucket.is_used) != (probed.marker, probed.is_used):
                 raise ArchiveError("another request has changed the bucket meanwhile; try again")
             keep_s = asked.keep_s or bucket.keep_s
-            bucket = structs.replace(bucket, url=url, marker=marker, keep_s=keep_s)
+            provenance = bucket.provenance.changed(lineage) if bucket.url else Provenance(lineage)
+            bucket = structs.replace(
+                bucket, url=url, marker=marker, keep_s=keep_s, provenance=provenance
+            )
             return change_bucket(txn, bucket, may_shorten=asked.may_shorten)
 
         try:

@@ -352,12 +352,14 @@ class AdminEdges:
 
     async def change(self, request: Request) -> Response:
         """Change the fields of an edge that the request contains, and return all of them."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        caller = self._permissions.require(request, Permission.ADMIN)  # before reading the body
         fields, name = await read_object(request), request.path_params["edge"]
         guarded(request).subject = f"{name} {json.dumps(fields)}"
         changes = _parse_change(fields)
         known = await self._find(request, name)
         row = structs.replace(known.row, **changes)
+        if row != known.row:
+            row = structs.replace(row, provenance=row.provenance.changed(caller.lineage))
         if (row.namespaces, row.is_writable) != (known.row.namespaces, known.row.is_writable):
             require_acked(await self._write(request, edge_change(name, row, known.version)))
         elif row != known.row:  # its certificates stay valid

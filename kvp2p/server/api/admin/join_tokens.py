@@ -26,6 +26,7 @@ from kvp2p.core.data.admission import (
     JOIN_TOKEN_SECONDS,
     JoinTerms,
     join_token_creation,
+    join_token_id,
 )
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value, matches
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_expires_at
@@ -42,15 +43,16 @@ from kvp2p.core.limits import (
     MEMBERS_MAX,
     NAMESPACE_TITLE_CHARS_MAX,
 )
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.transaction.store_port import system_rows_under
 from kvp2p.net.joining import SECRET_BYTES, JoinToken, fingerprint_of
 from kvp2p.server.api.admin.authority import authority_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import submit_write
 from kvp2p.server.api.json_responses import json_response, parse_object, read_body, require_acked
 from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.store.reads.replica import View
 
-_ID_DIGITS: Final = 16  # the id of a join token is the start of its hash
+_ID_DIGITS: Final = 16  # the id of a token is the start of its hash
 
 
 class JoinTokenRequest(Struct, forbid_unknown_fields=True):
@@ -98,7 +100,7 @@ class AdminJoinTokens:
         expires_at = int(time.time()) + wanted.expires_in
         created = NewJoinToken(
             join_token=token.text,
-            id=_id_of(creation.key),
+            id=join_token_id(creation.key),
             expires_at=min(expires_at, parent.expires_at or expires_at),
             unmatched=unmatched,
         )
@@ -107,8 +109,7 @@ class AdminJoinTokens:
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
         """List the join tokens that can still be used, by their expiry."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            fingerprint = fingerprint_of(authority_of(view)[0].certificate)
-            found = sorted(_usable(view.transaction, fingerprint), key=lambda one: one.expires_at)
+            found = sorted(usable_join_tokens(view), key=lambda one: one.expires_at)
         return json_response(JoinTokenList(join_tokens=found))
 
     async def revoke(self, request: Request) -> Response:
@@ -121,7 +122,7 @@ class AdminJoinTokens:
             keys = [
                 key
                 for key, row in rows
-                if _id_of(key) == wanted and decode_row_value(row, JoinTerms)
+                if join_token_id(key) == wanted and decode_row_value(row, JoinTerms)
             ]
         if not keys:
             raise RequestError(
@@ -133,11 +134,9 @@ class AdminJoinTokens:
         return json_response({"revoked": wanted})
 
 
-def _id_of(key: bytes) -> str:
-    return key.removeprefix(JOIN_PREFIX)[:_ID_DIGITS].decode("ascii", "replace")
-
-
-def _usable(txn: ReadTransaction, fingerprint: bytes) -> Iterator[JoinTokenInfo]:
+def usable_join_tokens(view: View) -> Iterator[JoinTokenInfo]:
+    """Yield the join tokens that can still admit a machine."""
+    txn, fingerprint = view.transaction, fingerprint_of(authority_of(view)[0].certificate)
     for key, row in system_rows_under(txn, JOIN_PREFIX):
         terms = decode_row_value(row, JoinTerms)
         if terms is None or terms.used >= terms.uses or not terms.is_for(fingerprint):
@@ -154,7 +153,7 @@ def _usable(txn: ReadTransaction, fingerprint: bytes) -> Iterator[JoinTokenInfo]
         if expires_at > time.time():
             edge = terms.edge
             yield JoinTokenInfo(
-                id=_id_of(key),
+                id=join_token_id(key),
                 parent=terms.parent[:_ID_DIGITS],
                 uses=terms.uses,
                 used=terms.used,

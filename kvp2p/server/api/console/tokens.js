@@ -177,5 +177,25 @@ async function revoke(token, tokens) {
     isDangerous: true,
     submit: (form) => admin("DELETE", `tokens/${token.id}?with_children=${form.has("children")}`),
   });
-  if (isRevoked) toast("Revoked.");
+  if (!isRevoked) return;
+  toast("Revoked.");
+  if (token.id !== session.token.id) await showAccessLeft(token);
+}
+
+async function showAccessLeft(token) {
+  const title = `Access that ${token.name} has granted goes on`;
+  const command = `\`kvp2p access --granted-by ${token.id}\``;
+  const list = await admin("GET", `access?granted_by=${token.id}`).catch(() => null);
+  if (!list) return inform(title, note(`It cannot be listed now. Use ${command}.`));
+  const grants = list.grants.filter(({ kind }) => kind !== "token");
+  if (grants.length === 0) return;
+  const columns = {
+    Kind: ({ kind }) => kind,
+    Name: ({ id, name }) => clamped(name || id),
+    Access: ({ scope }) => clamped(scope),
+    "To end it": (grant) => el("code", {}, grant.end_command),
+  };
+  const more = grants.length > NAMED_MAX && note(`${command} lists all ${grants.length}.`);
+  const body = [table("Access", grants.slice(0, NAMED_MAX), columns), more];
+  await inform(title, body, { isWide: true });
 }

@@ -171,6 +171,7 @@ _ADMIN: Final = {
         "Create join token", admin.NewJoinToken, JoinTokenRequest, statuses=(201,)
     ),
     "DELETE join-tokens/{token_id}": RequestForm("Revoke join token", schemas.REVOKED),
+    "GET access": RequestForm("List access", admin.AccessList, None, "granted_by"),
     "GET authority": RequestForm("Get authority", admin.AuthorityInfo),
     "POST authority/rotate": RequestForm("Rotate authority", admin.AuthorityInfo),
     "PUT archive": RequestForm("Start archive", schemas.ARCHIVE, ArchiveRequest),

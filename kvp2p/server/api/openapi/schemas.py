@@ -51,6 +51,7 @@ def _list(kind: Any, most: int | None = None) -> Any:
     return _with(list[kind], min_length=most and 1, max_length=most)
 
 
+_TOKEN_ID: Final = _with(str, pattern="^[0-9a-f]{16}$")
 ID: Final = _with(str, pattern="^[0-9a-f]{32}$")
 VERSION: Final = _with(str, pattern="^[0-9a-f]{40}$")
 _EPOCH: Final = _with(str, pattern="^[0-9a-f]{8}$")
@@ -66,7 +67,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "key.path": (_KEY, "It may contain slashes."),
     **dict.fromkeys(("account_id", "namespace_id", "node_id"), (ID, "")),
     "at_node": (ID, "The id of the member that shall answer."),
-    "token_id": (_with(str, pattern="^[0-9a-f]{16}$"), ""),
+    "token_id": (_TOKEN_ID, ""),
     "edge": (_with(str, min_length=1), "Its name."),
     **dict.fromkeys(("history", "watch", "deleted", "url_token"), (bool, "Selects this form.")),
     "prefix": (_with(str, max_length=limits.KEY_BYTES_MAX), "Only keys that begin with it."),
@@ -92,6 +93,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "site": (str, "Only the edges of this site."),
     "search": (str, "A part of a name or a site."),
     "limit.edges": (_number(0, 999_999), "Edges that need attention come first."),
+    "granted_by": (_TOKEN_ID, "Only what this token or its descendants have granted."),
     "with_children": (bool, "Also revoke all descendants."),
     "KV-Consistency": (Literal["local", "linearizable"], "The latter shows all earlier writes."),
     "KV-Min-Version": (VERSION, "Wait until the node has this version."),

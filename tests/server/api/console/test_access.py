@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import Error, Page, expect
 
+from kvp2p.server.supervisor.data_directory import create_edge
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import USUAL, Node
 from tests.server.api.console.person import (
@@ -144,6 +146,18 @@ def test_revocation_names_the_children_and_takes_them_along(page: Page, node: No
     dialog(page).get_by_label("Also revoke 1 descendant: offspring").check()
     confirm(page, "Revoke")
     expect(row_with(page, "offspring")).to_have_count(0)
+
+
+def test_revocation_shows_the_edge_that_goes_on(page: Page, node: Node, tmp_path: Path) -> None:
+    headers = {"Authorization": f"Bearer {node.create_token('installer', 'admin')}"}
+    fields = {"edge": True, "namespaces": ["*"]}
+    created = node.http.post("/admin/v1/join-tokens", json=fields, headers=headers).json()
+    create_edge(tmp_path / "edge", "planted", created["join_token"])
+    sign_in(page, node.data_url, node.token, "tokens")
+    button(page, "Revoke installer").click()
+    dialog(page).get_by_role("button", name="Revoke").click()
+    expect(row_with(page, "planted")).to_contain_text("kvp2p edge remove planted")
+    assert node.http.delete("/admin/v1/edges/planted").status_code == 204
 
 
 def test_unreachable_node_is_reported_until_it_answers(

@@ -1,0 +1,91 @@
+"""`kvp2p access`, and what a revocation says about the access that is left."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated, Final
+from urllib.parse import quote
+
+import typer
+
+from kvp2p.cli.failures import Failure
+from kvp2p.cli.output import print_table, shown
+from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.client.admin_documents import AccessList, Grant
+
+NAMED_MAX: Final = 20  # grants that a revocation names without --json
+
+
+@with_session
+def access(
+    session: Session,
+    granted_by: Annotated[
+        str | None,
+        typer.Option(
+            help="Only what this token, its descendants or this join token have created or "
+            "changed. It may be revoked.",
+            metavar="ID",
+        ),
+    ] = None,
+) -> None:
+    """List all access to the cluster, and the tokens that have granted it.
+
+    These are the members, the archive, the bucket, tokens, join tokens and edges. The list is
+    always current, so it needs a leader. With --json, it also has all ancestors of each
+    creator, and the command that ends each grant.
+
+    The cluster does not store these, so they are not listed: URL tokens, backups, and what
+    a node allows on its own machine, which is its data directory and --bind-namespace.
+
+    Examples:
+      kvp2p access
+      kvp2p access --granted-by 3f2a9c0d11e84b57
+    """
+    document = _ask(session, granted_by)
+    if session.as_json:
+        print_json(document)
+        return
+    rows = [
+        (grant.kind, grant.id, _described(grant), _last(grant.created_by), _last(grant.changed_by))
+        for grant in document.grants
+    ]
+    print_table(("KIND", "ID", "ACCESS", "CREATED BY", "CHANGED BY"), rows, folds="ACCESS")
+
+
+def grants_left_by(session: Session, token_id: str) -> list[Grant] | None:
+    """Return what a revoked token has granted, except tokens. None if that cannot be listed."""
+    try:
+        return [grant for grant in _ask(session, token_id).grants if grant.kind != "token"]
+    except Failure:  # the command may have revoked its own token
+        return None
+
+
+def describe_left(grants: list[Grant] | None, token_id: str) -> list[str]:
+    """Return the lines that a revocation prints for the result of `grants_left_by`."""
+    command = f"kvp2p access --granted-by {token_id}"
+    if grants is None:
+        return [f"Machines and archives that it has added go on. To list them: {command}"]
+    if not grants:
+        return []
+    lines = ["It has granted this access, which goes on until you end it:"]
+    for grant in grants[:NAMED_MAX]:
+        lines += [f"  {grant.kind} {grant.id}: {_described(grant)}", f"    {grant.end_command}"]
+    if len(grants) > NAMED_MAX:
+        lines.append(f"  and {len(grants) - NAMED_MAX} more: {command}")
+    if any(grant.kind in {"member", "archive"} for grant in grants):
+        lines.append("If a thief has added a member or the archive, follow SECURITY.md.")
+    return [shown(line) for line in lines]  # a thief may have chosen these texts
+
+
+def _ask(session: Session, granted_by: str | None) -> AccessList:
+    query = "" if granted_by is None else f"?granted_by={quote(granted_by, safe='')}"
+    return session.ask(AccessList, "GET", f"/access{query}")
+
+
+def _described(grant: Grant) -> str:
+    text = f"{grant.name} ({grant.scope})" if grant.name else grant.scope
+    return f"{text}, expired" if grant.expires_at and grant.expires_at <= time.time() else text
+
+
+def _last(token_ids: tuple[str, ...]) -> str:
+    return token_ids[-1] if token_ids else "-"

@@ -1,0 +1,38 @@
+"""Which tokens have given a member, an edge, the archive or the bucket its access.
+
+Decides: the token ids that the system rows of these four record.
+Keeps true: a row names all ancestors of a token. So a search for a stolen token finds the row, also
+if the thief has used a child of that token, and has then revoked the child.
+In and out: `Token.lineage` in; a field of a system row out. `server/api/admin/access.py` lists it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from kvp2p.core.limits import PROVENANCE_IDS_MAX
+
+
+class Provenance(Struct, frozen=True, omit_defaults=True):
+    """The ids of tokens, with those of their ancestors.
+
+    created_by  the last one has created the row. For a machine, the first one is its join token.
+                Empty after `kvp2p init` and `kvp2p restore`
+    changed_by  those of the latest changes. The last one has made the last change
+    """
+
+    created_by: tuple[str, ...] = ()
+    changed_by: tuple[str, ...] = ()
+
+    def changed(self, lineage: tuple[str, ...]) -> Provenance:
+        """Return the provenance after a change by the token with this lineage.
+
+        A thief cannot push out the id of the stolen token: each of its changes adds that id again.
+        """
+        earlier = [token_id for token_id in self.changed_by if token_id not in lineage]
+        return Provenance(self.created_by, (*earlier, *lineage)[-PROVENANCE_IDS_MAX:])
+
+
+NO_PROVENANCE: Final = Provenance()

@@ -1,0 +1,195 @@
+"""Each thief of SECURITY.md uses what has leaked, and the operator takes the documented steps."""
+
+import json
+import re
+import secrets
+import shlex
+import socket
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from kvp2p import Client, Replica
+from kvp2p.core.data.system_rows import hash_token
+from kvp2p.core.errors import ConfigError, KvError
+from kvp2p.server.supervisor.data_directory import create_edge, create_member
+from scripts.programs.cluster.ports import choose_ports
+from tests.system.disks.nodes import ROOT, request
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+TABLE = (ROOT / "SECURITY.md").read_text().partition("| leaked | do |\n| --- | --- |\n")[2]
+STEPS = dict(re.findall(r"^\| (.*) \| (.*) \|$", TABLE, re.MULTILINE))
+ASKS_FIRST = ("member remove", "edge remove", "archive stop")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
+    with edge_cluster(tmp_path_factory.mktemp("thieves")) as cluster:
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def no_access_is_left(cluster: EdgeCluster) -> Iterator[None]:
+    before = cluster.admin.admin("GET", "/access")
+    yield
+    assert cluster.admin.admin("GET", "/access") == before
+
+
+def run(cluster: EdgeCluster, command: str) -> str:
+    consent = ["--yes"] if command.startswith(ASKS_FIRST) else []
+    done = cluster.member.command(*shlex.split(command), *consent)
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+def follow(cluster: EdgeCluster, leaked: str, **values: object) -> str:
+    """Run the commands of a row, and those that they list. Return what they print."""
+    printed = ""
+    for step in re.findall(r"`kvp2p (.*?)`", STEPS[leaked]):
+        said = run(cluster, re.sub(r"[A-Z]+", lambda found: str(values[found[0]]), step))
+        for listed in re.findall(r"^    kvp2p (.*)", said, re.MULTILINE):
+            run(cluster, listed)
+        printed += said
+    return printed
+
+
+def id_of(token: str) -> str:
+    return hash_token(token).hex()[:16]
+
+
+def is_refused(cluster: EdgeCluster, token: str) -> bool:
+    return request("GET", cluster.member.url + "/v1/menu", token).status == 401
+
+
+def assert_cut_off(cluster: EdgeCluster, *stolen: Served) -> None:
+    key = secrets.token_hex(8)
+    cluster.admin.put("menu", key, "later")
+    for node in stolen:
+        wait_until(lambda: b"removed" in node.ask("GET", "/readyz").body)  # noqa: B023
+        node.stop()
+        with Replica(node.directory) as replica:
+            assert replica.get("menu", key) is None
+
+
+def assert_not_trusted(cluster: EdgeCluster, impostor: Served) -> None:
+    """Check that a client with the present `ca.pem` accepts the cluster, and not the impostor."""
+    context = ssl.create_default_context(cadata=run(cluster, "cluster ca"))
+
+    def is_trusted(node: Served) -> bool:
+        with socket.create_connection(("127.0.0.1", node.config.data_port)) as connected:
+            try:
+                context.wrap_socket(connected, server_hostname="127.0.0.1").close()
+            except ssl.SSLCertVerificationError:
+                return False
+        return True
+
+    wait_until(lambda: is_trusted(cluster.member))
+    assert not is_trusted(impostor)
+
+
+def assert_archive_is_useless(cluster: EdgeCluster, place: Path) -> None:
+    """Restore the archive as its thief: it has no later write, and cannot pose as the cluster."""
+    cluster.admin.put("menu", place.name, "later")
+    ports = "--data-port {} --mesh-port {}".format(*choose_ports(2))
+    run(cluster, f"restore file://{place}/archive {place}/copy --key file:{place}/key {ports}")
+    copy = Served(place / "copy", cluster.token)
+    try:
+        copy.start()
+        assert copy.ask("GET", f"/v1/menu/{place.name}").code == "key_not_found"
+        assert_not_trusted(cluster, copy)
+    finally:
+        copy.stop()
+
+
+def start_archive(caller: Served, place: Path) -> None:
+    done = caller.command("archive", "start", f"file://{place}/archive", f"--key=file:{place}/key")
+    assert done.returncode == 0, done.stderr
+
+
+def test_each_row_of_the_table_is_played() -> None:
+    source = Path(__file__).read_text()
+    assert [leaked for leaked in STEPS if f'"{leaked}"' not in source] == []
+
+
+def test_thief_of_a_token_loses_it_and_its_url_tokens(cluster: EdgeCluster) -> None:
+    stolen = cluster.new_token("read")
+    with Client(cluster.member.url, stolen) as thief:
+        url = f"{thief.url}/v1/menu?token={thief.url_token('menu').token}"
+    assert httpx.get(url, trust_env=False).status_code == 200
+    assert follow(cluster, "a token", ID=id_of(stolen)) == "Revoked.\n"
+    assert is_refused(cluster, stolen)
+    assert httpx.get(url, trust_env=False).status_code == 401
+
+
+def test_thief_of_an_admin_token_loses_all_that_it_has_added(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    stolen, widened = cluster.new_token("admin"), cluster.add_edge("widened")
+    with Client(cluster.member.url, stolen) as thief:
+        fields = {"name": "backup", "permissions": ["admin"]}
+        kept, used = (thief.admin("POST", "/tokens", fields) for _ in range(2))
+        as_child = Served(cluster.member.directory, used["token"])
+        with as_child.client() as child:
+            edge = cluster.add_edge("planted", admin=child)
+            child.admin("PUT", "/edges/widened", {"namespaces": ["*"]})
+        member = cluster.add_member("planted", as_child)
+        start_archive(as_child, tmp_path)
+        thief.admin("DELETE", f"/tokens/{used['id']}")  # to hide who has done all this
+        unused = thief.admin("POST", "/join-tokens", {})["join_token"]
+    cluster.admin.admin("PUT", "/edges/widened", {"writable": True})
+    assert f"edge\tplanted\tread: menu*\t{used['id']}\t-\n" in run(cluster, "access")
+
+    follow(cluster, "an admin token", ID=id_of(stolen))
+    assert is_refused(cluster, kept["token"])
+    with pytest.raises(ConfigError):
+        create_member(tmp_path / "late", "late", unused)
+    assert_not_trusted(cluster, member)
+    assert_cut_off(cluster, edge, widened, member)
+    assert_archive_is_useless(cluster, tmp_path)
+
+
+def test_thief_of_a_join_token_loses_its_machines(cluster: EdgeCluster, tmp_path: Path) -> None:
+    for create, options in ((create_member, ""), (create_edge, "--edge --namespace menu")):
+        stolen = json.loads(run(cluster, f"join-token create --uses 2 --json {options}"))
+        create(tmp_path / create.__name__, "sleeper", stolen["join_token"])
+        assert " remove " in follow(cluster, "a join token", ID=stolen["id"])
+        with pytest.raises(ConfigError, match="revoked"):
+            create(tmp_path / "late", "late", stolen["join_token"])
+
+
+def test_thief_of_an_edge_gets_no_more_data(cluster: EdgeCluster) -> None:
+    edge, seen = cluster.add_edge("till"), cluster.new_token("read")
+    follow(cluster, "the disk of an edge", NAME="till", ID=id_of(seen))
+    assert is_refused(cluster, seen)
+    assert_cut_off(cluster, edge)
+
+
+def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    start_archive(cluster.member, tmp_path)
+    member = cluster.add_member("n2", cluster.member)
+    follow(cluster, "the disk or a backup of a member, not encrypted", NODE="n2")
+    follow(cluster, "the key of the archive")
+    assert_not_trusted(cluster, member)
+    assert_cut_off(cluster, member)
+    assert_archive_is_useless(cluster, tmp_path)
+
+
+def test_thief_of_a_master_key_cannot_open_the_disk(cluster: EdgeCluster, tmp_path: Path) -> None:
+    directory, stolen, new = cluster.member.directory, tmp_path / "stolen", tmp_path / "new"
+    for path in (stolen, new):
+        path.touch(0o600)
+        path.write_text(secrets.token_hex(32))
+    run(cluster, f"encrypt --dir {directory} --master-key file:{stolen}")
+    follow(cluster, "a master key", DIR=directory, NEW=f"file:{new}")
+    own = new.read_text()
+    new.write_text(stolen.read_text())
+    with pytest.raises(KvError, match="master key"), Replica(directory) as replica:
+        replica.namespaces()
+    new.write_text(own)
