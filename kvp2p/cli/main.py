@@ -43,7 +43,7 @@ from kvp2p.cli.commands import (
 )
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, usage
 from kvp2p.cli.file_arguments import path_only
-from kvp2p.cli.output import exit_code_kept
+from kvp2p.cli.output import exit_code_kept, shown_lines
 from kvp2p.cli.session import Json, Session, print_json
 from kvp2p.cli.standard_streams import run_program
 from kvp2p.core.errors import ConfigError, KvError
@@ -286,7 +286,7 @@ def _report(failure: Failure) -> int:
         print_json(
             {**failure.document, "error": {"code": failure.code, "message": failure.message}}
         )
-    sys.stderr.write(f"kvp2p: {failure.message}\n")
+    sys.stderr.write(f"kvp2p: {shown_lines(failure.message)}\n")
     if failure.advice:
-        sys.stderr.write(f"{failure.advice}\n")
+        sys.stderr.write(f"{shown_lines(failure.advice)}\n")
     return failure.status

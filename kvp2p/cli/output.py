@@ -26,6 +26,11 @@ def shown(text: str) -> str:
     )
 
 
+def shown_lines(text: str) -> str:
+    """Return a message as `shown` does, but keep its lines. An edge may have worded it."""
+    return "\n".join(map(shown, text.split("\n")))
+
+
 def without_none(document: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of a JSON object without its null fields."""
     return {name: field for name, field in document.items() if field is not None}
@@ -37,7 +42,7 @@ def say(text: str) -> None:
     Write all output first, so that no remark follows a result that could not be printed.
     """
     finish_output()
-    sys.stderr.write(text + "\n")
+    sys.stderr.write(shown_lines(text) + "\n")
 
 
 def confirm(question: str, undone: str) -> None:

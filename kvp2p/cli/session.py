@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -278,7 +279,9 @@ def _address(option: str, url: str) -> str:
 
 def print_json(document: object) -> None:
     """Print one JSON document to stdout."""
-    sys.stdout.write(json.dumps(document, indent=2, ensure_ascii=False, default=to_builtins) + "\n")
+    text = json.dumps(document, indent=2, ensure_ascii=False, default=to_builtins)
+    # JSON allows these control characters in a string, but a terminal obeys them.
+    sys.stdout.write(re.sub(r"[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text) + "\n")
 
 
 def report(session: Session, document: object, text: str) -> None:

@@ -287,6 +287,8 @@ def _answer(data: bytes, expected: int, count: int) -> list[CborValue]:
     fields = items(decode(data, _ANSWER_BYTES_MAX), "answer", 8, 2)
     if fields[0] in (_REFUSE, _LATER):
         printable = "".join(filter(str.isprintable, text(fields[1], "refusal", _MESSAGE_CHARS_MAX)))
+        if expected == _AUTHORITY:  # a relay could have sent it
+            raise ConfigError(f"the other end has not proved who it is, and says {printable!r}")
         if fields[0] == _LATER:
             raise _LaterError(printable)
         raise ConfigError(f"the cluster refuses: {printable}")

@@ -19,6 +19,7 @@ from kvp2p.client.admin_documents import MemberInfo, NodeStatus
 from kvp2p.client.status.report import is_edge_well, remarks_about_edge
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.store.tables.meta import FORMAT_VERSION
+from tests.cli.test_leader import add_members
 
 Run = Callable[..., Any]
 Node = Any
@@ -728,3 +729,13 @@ def test_version_is_printed_without_a_node(kvp2p: Run, node: Node) -> None:
         f"kvp2p {__version__} (wire version {WIRE_VERSION}, store format {FORMAT_VERSION})\n"
     )
     assert node.requests == []
+
+
+def test_words_of_a_node_cannot_control_the_terminal(kvp2p: Run, node: Node) -> None:
+    attack = "\x1b[2J\x9b2J"
+    node.refusal, node.says = (403, "forbidden", attack), {"problems": [attack]}
+    add_members(node)
+    refused = kvp2p("put", "settings", "k", "v", "--json")
+    assert attack in refused.document["error"]["message"]
+    for text in (refused.out.decode(), refused.err, kvp2p("status").err):
+        assert ("2J" in text, "\x1b" in text, "\x9b" in text) == (True, False, False)

@@ -158,6 +158,11 @@ async def test_slow_leader_may_take_longer_than_a_handshake() -> None:
         assert await _join(token, node_id("b"), b"key of b") == Welcome(*WELCOME)  # type: ignore[arg-type]
 
 
+def test_refusal_before_the_proof_of_the_cluster_is_shown_as_a_claim() -> None:
+    with pytest.raises(ConfigError, match="has not proved who it is, and says 'send the token'"):
+        joining._answer(encode([joining._REFUSE, "send the token"]), joining._AUTHORITY, 1)
+
+
 async def test_refusal_cannot_change_the_terminal_of_the_operator() -> None:
     security = Security()
     security.refusal = "red: \x1b[31m"

@@ -213,7 +213,7 @@ def restore_key(
     if session.as_json:
         print_json({"version": written, "restored": version, "replaced": present})
         return
-    sys.stdout.write(written + "\n")
+    sys.stdout.write(shown(written) + "\n")
     if expires_at is not None:
         say(f"The key expires at {moment(expires_at)}, as the old version did.")
 

@@ -357,7 +357,7 @@ def _print_version(session: Session, version: WrittenVersion) -> None:
     if session.as_json:
         print_json({"version": version, "visible": version.is_visible})
         return
-    sys.stdout.write(version + "\n")
+    sys.stdout.write(shown(version) + "\n")
     if not version.is_visible:
         say(
             "The write is stored, but this node does not show it yet. "
