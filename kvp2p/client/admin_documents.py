@@ -287,16 +287,18 @@ class EdgeInfo(EdgeSettings, kw_only=True):
 
     `state` is `current`, `behind`, `silent` or `unknown`. In the last two, `upstream` and `lag_ms`
     are None. `unknown` replaces `silent` while a member does not answer or has just started.
+    They are also None unless `signing_key` is `present`. A stolen edge can lie in its report.
     """
 
-    url: str = ""  # where its neighbours dial it
+    url: str = ""  # where it claims that its neighbours can dial it
     state: str
     upstream: str | None = None  # the name of a member or of an edge
     lag_ms: int | None = None
     silent_ms: int | None = None
     version: str = ""
+    signing_key: str | None = None  # the one that it trusts: `present`, `old` or `unknown`
     copied: bool = False  # two processes use its name
-    beyond_fork: bool = False  # it has writes that the epoch of the cluster lacks
+    beyond_fork: bool = False  # it claims to have writes that the epoch of the cluster lacks
     awaits_adoption: bool = False  # it is from before the restore of the cluster
     problems: list[str] = []
 
@@ -322,6 +324,10 @@ class EdgeTotals(Struct, kw_only=True):
     copied_names: list[str] = []
     beyond_fork: int = 0
     beyond_fork_names: list[str] = []
+    unknown_key: int = 0
+    unknown_key_names: list[str] = []
+    old_key: int = 0  # without the silent edges
+    old_key_names: list[str] = []
     awaiting_adoption: int = 0
     unanswered: list[str] = []  # members whose reports are missing
 

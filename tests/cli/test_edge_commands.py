@@ -12,7 +12,7 @@ import pytest
 
 from kvp2p.core.data.edges import REWIND_KEY
 from kvp2p.core.edges.messages import BEYOND_FORK
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report
 from tests.cli.test_real_cluster import Cli
@@ -93,7 +93,7 @@ def test_status_names_a_copy_that_reports_to_another_member(cli: Cli) -> None:
     copy, nodes = original._replace(member="n2"), cli.cluster.state.nodes
     report(nodes, [copy, copy._replace(age_ms=0)], instance=b"copy")
     report(nodes, [original._replace(age_ms=0)])
-    wait_until(lambda: "Two processes run as the edge twin" in cli("status").err)
+    wait_until(lambda: "Two processes report as the edge twin" in cli("status").err)
 
 
 def test_rewind_names_the_edges_beyond_the_fork_and_asks(cli: Cli) -> None:
@@ -101,13 +101,22 @@ def test_rewind_names_the_edges_beyond_the_fork_and_asks(cli: Cli) -> None:
         with Replica(cli.cluster.node("n2").directory) as replica, replica.view() as view:
             return view.stored_row(SYSTEM_NAMESPACE, REWIND_KEY)
 
-    add(cli, SampleEdge("stuck", "dublin", "n2", "", problem=f"{BEYOND_FORK} 7"))
-    wait_until(lambda: "writes that are still on stuck." in cli("status").err)
+    liar = SampleEdge("liar", "dublin", "n2", "", problem=f"{BEYOND_FORK} 7")
+    elsewhere = make_version(9, Stamp(1), EpochId(b"else"))
+    add(cli, liar, liar._replace(name="stuck", position=elsewhere))
+    wait_until(lambda: "claim to have writes which the cluster lacks: stuck." in cli("status").err)
     unasked = cli("edge", "rewind")
-    assert (unasked.status, "has lost: stuck." in unasked.err, stored()) == (2, True, None)
+    assert (unasked.status, "lacks: stuck." in unasked.err, stored()) == (2, True, None)
     done = cli("edge", "rewind", "--yes", "--json").document
     assert done["edges"] == ["stuck"]
     assert (stored() or b"").endswith(done["epoch"].encode())
+
+
+def test_list_and_status_say_what_to_do_about_an_unknown_signing_key(cli: Cli) -> None:
+    add(cli, SampleEdge("deceived", "lisbon", "n1", "n1", key=(1, bytes(32))))
+    row = cli("edge", "list", "--site", "lisbon").out.decode().splitlines()[1].split("\t")
+    assert (row[3:6], "kvp2p edge remove" in row[-1]) == (["behind", "-", "?"], True)
+    wait_until(lambda: "unknown signing key: deceived. A removed member" in cli("status").err)
 
 
 def test_adopt_changes_nothing_in_a_cluster_that_was_not_restored(cli: Cli) -> None:
@@ -120,7 +129,9 @@ def test_edges_with_the_longest_texts_do_not_hide_the_others(cli: Cli) -> None:
     letters = [chr(one) for one in range(0x20000, 0x2A000)]
     texts = ["".join(noise.choices(letters, k=900)) for _ in range(120)]
     add(cli, *(SampleEdge(f"z{n:062}", "z", "n1", "", problem=one) for n, one in enumerate(texts)))
-    assert [one["problems"] for one in listed(cli, "--site", "z")] == [[one] for one in texts]
+    assert [one["problems"] for one in listed(cli, "--site", "z")] == [
+        [f"it reports {text!r}"] for text in texts
+    ]
 
 
 def test_member_whose_publisher_hangs_is_named(cli: Cli) -> None:

@@ -34,6 +34,8 @@ def list_edges(
     LAG           for how long it had missed writes, at its last contact. ? without a recent one
     LAST CONTACT  the age of its last report. Members keep reports only in memory
 
+    These are the claims of each edge. One with an old or unknown signing key is never current.
+
     Example:
       kvp2p edge list --site berlin
     """
@@ -151,7 +153,7 @@ def rewind(session: Session, yes: Yes = False) -> None:
     away = sum(one.lag_ms is None and not one.beyond_fork for one in found.edges)
     if not session.as_json:
         known = some_of(names, len(names)) if names else "none"
-        say(f"Edges that report writes which the cluster has lost: {known}.")
+        say(f"Edges that claim to have writes which the cluster lacks: {known}.")
         if away:
             say(f"Without a recent report: {counted(away, 'edge')}, which may have some, too.")
     if not yes:

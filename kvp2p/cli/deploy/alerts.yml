@@ -76,8 +76,18 @@ groups:
         annotations:
           summary: "Edges of {{ $labels.job }} need an administrator"
           description: >-
-            The directory of an edge was copied, or edges have writes that the cluster has lost.
+            The directory of an edge was copied, or edges claim writes that the cluster lacks.
             `kvp2p status` names them, and says what to do.
+
+      - alert: Kvp2pEdgesWithWrongKey
+        expr: max by (job) (kvp2p_cluster_edges_with_wrong_key) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Edges of {{ $labels.job }} report an old or unknown signing key"
+          description: >-
+            A removed member may feed them false data. `kvp2p status` names them, and says what
+            to do.
 
       # Silent edges cause no alert, because shops close at night.
       - alert: Kvp2pEdgesBehind

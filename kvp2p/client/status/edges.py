@@ -47,18 +47,35 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
         return
     sites = f" in {counted(summary.sites, 'site')}" if summary.sites else ""
     states = ", ".join(f"{count} {state}" for state, count in summary.states.items() if count)
-    yield f"{counted(summary.edges, 'edge')}{sites}: {states}.", False
+    yield f"{counted(summary.edges, 'edge')}{sites}: {states}, by their own reports.", False
     if summary.unanswered:
         lacking = f"The reports that reach {listed(summary.unanswered)} are missing."
         yield f"{lacking} No edge is forgotten until all members answer.", False
+    if summary.unknown_key:
+        names = some_of(summary.unknown_key_names, summary.unknown_key)
+        advice = (
+            "A removed member may feed them false data. Stop each, run `kvp2p edge remove NAME`, "
+            "revoke the tokens of its callers, and let it join again with an empty directory."
+        )
+        yield f"Edges that report an unknown signing key: {names}. {advice}", True
+    if summary.old_key:
+        names = some_of(summary.old_key_names, summary.old_key)
+        advice = (
+            "If that lasts for two minutes, a removed member may feed them false data: block that "
+            "machine, restart these edges, and revoke the tokens of their callers."
+        )
+        yield f"Edges that report an old signing key: {names}. {advice}", True
     if summary.copied:
         names = some_of(summary.copied_names, summary.copied)
         advice = "Run `kvp2p edge remove NAME`, and let each machine join again."
-        yield f"Two processes run as the edge {names}: its directory was copied. {advice}", True
+        yield f"Two processes report as the edge {names}: its directory was copied. {advice}", True
     if summary.beyond_fork:
         names = some_of(summary.beyond_fork_names, summary.beyond_fork)
-        advice = "Such edges get no new writes until you run `kvp2p edge rewind`."
-        yield f"The cluster has lost writes that are still on {names}. {advice}", True
+        advice = (
+            "After `leader force`, a restore or the loss of a disk, run `kvp2p edge rewind`: they "
+            "get no new writes until then. Otherwise the claim is false: remove them."
+        )
+        yield f"Edges that claim to have writes which the cluster lacks: {names}. {advice}", True
     if summary.awaiting_adoption:
         waiting = f"Waiting for adoption: {counted(summary.awaiting_adoption, 'edge')}."
         advice = "This restored cluster feeds no edge of the original until `kvp2p edge adopt`."

@@ -50,6 +50,7 @@ StreamId = NewType("StreamId", bytes)  # 16 bytes: the hash of a set of patterns
 EdgeName = Annotated[str, Meta(pattern=NAME_PATTERN)]
 Url = Annotated[str, Meta(max_length=URL_CHARS_MAX)]
 Key32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
+KeyId = tuple[Annotated[int, Meta(ge=0)], Key32]  # of a signing key: generation and public key
 Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 Patterns = Annotated[
     tuple[Annotated[str, Meta(min_length=1, max_length=NAMESPACE_TITLE_CHARS_MAX)], ...],
@@ -104,6 +105,11 @@ class Succession(Struct, frozen=True, array_like=True):
     generation: Annotated[int, Meta(ge=0)]
     public_key: Key32
     signature: Signature
+
+    @property
+    def id(self) -> KeyId:
+        """With a wrong generation, even the right key would not lead to the next one."""
+        return self.generation, self.public_key
 
 
 Successions = Annotated[tuple[Succession, ...], Meta(max_length=SIGNING_KEYS_MAX)]

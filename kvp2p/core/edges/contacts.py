@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
+from kvp2p.core.data.edges import KeyId
 from kvp2p.core.edges.connection import MS, REPORT_NS
 from kvp2p.core.edges.directory import KnownEdge
 from kvp2p.core.edges.publisher import Contact
@@ -42,24 +43,34 @@ class LastReport(Struct, frozen=True, array_like=True):
     problem: str
     copied_ms: int
     position: Version = VERSION_ZERO
+    key: KeyId | None = None
 
 
 class ContactPage(Struct, frozen=True, array_like=True):
-    """Contacts of one member, ordered by name. It has collected them for `listened_ms`."""
+    """Contacts of one member, ordered by name. It has collected them for `listened_ms`.
+
+    It signs with `key`, which the member that asks may still lack.
+    """
 
     listened_ms: int
     reports: list[LastReport]
     has_more: bool = False
+    key: KeyId | None = None
 
 
 def page_of(
-    contacts: Mapping[str, Contact], after: str, count: int, started_ns: int, now_ns: int
+    contacts: Mapping[str, Contact],
+    after: str,
+    count: int,
+    started_ns: int,
+    now_ns: int,
+    key: KeyId | None = None,
 ) -> ContactPage:
     """Return up to `count` contacts whose names follow `after`."""
     names = sorted(contacts)
     start = bisect_right(names, after)
     reports = [_last_report(contacts[name], now_ns) for name in names[start : start + count]]
-    return ContactPage((now_ns - started_ns) // MS, reports, start + count < len(names))
+    return ContactPage((now_ns - started_ns) // MS, reports, start + count < len(names), key)
 
 
 def _last_report(contact: Contact, now_ns: int) -> LastReport:
@@ -67,7 +78,7 @@ def _last_report(contact: Contact, now_ns: int) -> LastReport:
     times = (contact.first_ms, report.clock_ms, (now_ns - contact.heard_ns) // MS, report.lag_ms)
     texts = (report.upstream, report.version, report.problem)
     return LastReport(
-        report.name, report.instance, *times, *texts, contact.copied_ms, report.position
+        report.name, report.instance, *times, *texts, contact.copied_ms, report.position, report.key
     )
 
 

@@ -149,6 +149,9 @@ class EdgeMachine:
             self._on_all_stored()
         signer = (state.enrolment.key, state.stream, state.epoch.id)
         if signer != self._signer:
+            if state.enrolment.key != self._signer[0]:
+                # A removed member may have forged rows with the old key [E10].
+                self.tree.stop_following("the cluster has a new signing key")
             self._signer = signer
             self.tree.forget_deltas()
             self.snapshots.reset()
@@ -284,7 +287,7 @@ class EdgeMachine:
         state = self.state
         self.links.on_renewal(link, renewal)
         if link.number in state.links and state.upstream not in (None, link):
-            self._send_report(link, state.clock_ms(), self.unready_reason())
+            self._send_report(link, state.clock_ms(), self._problem())
 
     def _on_request(self, link: EdgeLink, message: EdgeMessage) -> None:
         state = self.state
@@ -359,9 +362,12 @@ class EdgeMachine:
         failure = self.links.failure
         return "it has no upstream" + (f", and reaches no member ({failure})" if failure else "")
 
+    def _problem(self) -> str:
+        return self.unready_reason() or self.repair.problem
+
     def _report(self) -> None:
         state, upstream = self.state, self.state.upstream
-        facts = (self.unready_reason(), upstream, self.lag_ms() == 0)
+        facts = (self._problem(), upstream, self.lag_ms() == 0)
         is_changed = facts != self._reported and state.is_due(self._reported_ns + _REPORT_NS_MIN)
         if not (is_changed or state.is_due(self._report_at_ns)):
             return
@@ -384,6 +390,7 @@ class EdgeMachine:
             upstream.name if upstream else "",
             __version__,
             "".join(filter(str.isprintable, problem[:EXPLANATION_CHARS_MAX])),
+            state.enrolment.key.id,
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode(report))))

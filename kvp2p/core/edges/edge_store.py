@@ -227,11 +227,7 @@ def apply_edge_batch(
         case SnapshotEnd():
             _end_snapshot(txn, rows, batch)
         case EnrolmentBatch():
-            txn.set_enrolment(batch.enrolment)
-            txn.set_epoch(batch.epoch)
-            txn.set_clock_offset_ms(batch.clock_offset_ms)
-            current_ms = min(txn.edge_progress.current_ms, batch.current_ms)
-            txn.set_edge_progress(structs.replace(txn.edge_progress, current_ms=current_ms))
+            _store_enrolment(txn, batch)
         case RewindBatch():
             rest = _rewind(txn, rows, batch)
         case CachingBatch():
@@ -251,6 +247,17 @@ def apply_edge_batch(
     rows.finish()
     _end_loading(txn)
     return EdgeResult(_state(txn), runs, rest, damaged, changed_rows)
+
+
+def _store_enrolment(txn: WriteTransaction, batch: EnrolmentBatch) -> None:
+    progress = txn.edge_progress
+    if txn.enrolment is not None and txn.enrolment.key != batch.enrolment.key:
+        progress = structs.replace(progress, is_complete=False)  # also after a restart [E10]
+    txn.set_enrolment(batch.enrolment)
+    txn.set_epoch(batch.epoch)
+    txn.set_clock_offset_ms(batch.clock_offset_ms)
+    current_ms = min(progress.current_ms, batch.current_ms)
+    txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
 
 
 def _rows_listing(

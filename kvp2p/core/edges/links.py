@@ -80,7 +80,7 @@ _NOT_MEMBER: Final = (
     "`kvp2p init` and an empty directory"
 )
 _NOT_ADOPTED: Final = (
-    "it belongs to a cluster that was restored from an archive. This edge keeps its data, and "
+    "it claims that its cluster was restored from an archive. This edge keeps its data, and "
     "follows that cluster only after an administrator runs `kvp2p edge adopt` there"
 )
 _UNPROVEN: Final = (_NOT_MEMBER, _NOT_ADOPTED)
@@ -143,6 +143,11 @@ class Links:
         state = self.state
         has_failed = self.failure and self._attempts > min(3, len(state.enrolment.members))
         return state.upstream is None and bool(has_failed or state.enrolment.refusal)
+
+    def is_claimed(self, url: str) -> bool:
+        """Return whether only another edge has named a URL, and no member or setting [E9]."""
+        members = self.state.enrolment.members
+        return url not in self._join and all(member.url != url for member in members)
 
     def _order_ways(self) -> None:
         enrolment, random = self.state.enrolment, self.state.random
@@ -351,10 +356,13 @@ class Links:
     def on_goodbye(self, link: EdgeLink, goodbye: Goodbye) -> None:
         state = self.state
         state.effects.append(CloseLink(link.number))
-        self.on_ended(link, goodbye.reason or "the other end has closed the link")
+        is_proven_member = link.is_member and link.nonce
+        # The reason may enter the status and the reports of this edge [E9].
+        reason = goodbye.reason if is_proven_member else f"it says {goodbye.reason!r}"
+        self.on_ended(link, reason if goodbye.reason else "the other end has closed the link")
         if goodbye.code == RENEW:
             self.renew_early()
-        elif goodbye.code == NOT_ADMITTED and link.is_member and link.nonce:  # it has proved itself
+        elif goodbye.code == NOT_ADMITTED and is_proven_member:
             self._on_refused(goodbye.reason)
 
     def _on_refused(self, reason: str) -> None:
@@ -449,7 +457,7 @@ class Links:
             self.close(same[0], "this edge has newer links from the same name")
         elif len(accepted) > EDGE_LINKS_MAX:
             self.close(link, f"this edge has accepted {EDGE_LINKS_MAX} links already")
-        elif proof.url and Address(link.name, proof.url) not in state.enrolment.neighbours:
+        elif proof.valid_url and Address(link.name, proof.url) not in state.enrolment.neighbours:
             self._remember([*state.enrolment.neighbours, Address(link.name, proof.url)])
             state.store_enrolment()
 

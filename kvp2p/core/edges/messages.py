@@ -10,13 +10,23 @@ A signed document travels as bytes, so that a relay passes on exactly what was s
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from typing import Annotated, Final, TypeVar, cast
 
 import msgspec
 from msgspec import Meta, Struct
 
-from kvp2p.core.data.edges import Address, EdgeName, Key32, Patterns, Signature, Successions, Url
+from kvp2p.core.data.edges import (
+    Address,
+    EdgeName,
+    Key32,
+    KeyId,
+    Patterns,
+    Signature,
+    Successions,
+    Url,
+)
 from kvp2p.core.data.entry import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
@@ -38,6 +48,7 @@ from kvp2p.core.limits import (
 
 HOLDING_BYTES: Final = 8  # only members choose what is hashed, so collisions are accidents
 NONCE_BYTES: Final = 16
+_MESH_URL: Final = re.compile(r"wss://([\w.-]+|\[[\w.:%-]+\]):[0-9]{1,5}")
 _T = TypeVar("_T")
 
 
@@ -58,6 +69,7 @@ _Digest = Annotated[bytes, _bytes(RUN_DIGEST_BYTES)]
 _Chunk = Annotated[ChunkId, _bytes(CHUNK_ID_BYTES)]
 _Text = Annotated[str, Meta(max_length=EXPLANATION_CHARS_MAX, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
 _Label = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
+_Release = Annotated[str, Meta(max_length=32, pattern=r"^[0-9A-Za-z.+!-]*\Z")]
 _Small = Annotated[bytes, Meta(max_length=4_096)]
 
 
@@ -124,7 +136,10 @@ class EdgeCertificate(_Signed, frozen=True):
 
 
 class EdgeReport(_Signed, frozen=True):
-    """What an edge says about itself. `instance` is random for each start of its process."""
+    """What an edge says about itself. `instance` is random for each start of its process.
+
+    `key` is the signing key that it trusts. The signature proves only who makes these claims [E9].
+    """
 
     name: EdgeName
     instance: Annotated[bytes, _bytes(4)]
@@ -132,8 +147,9 @@ class EdgeReport(_Signed, frozen=True):
     position: _Version
     lag_ms: _Milliseconds
     upstream: _Label
-    version: _Label
+    version: _Release
     problem: _Text
+    key: KeyId
 
 
 BEYOND_FORK: Final = "the cluster has begun the epoch"  # the start of such an edge's `problem`
@@ -171,6 +187,11 @@ class EdgeProof(_EdgeMessage, frozen=True, tag=2):
     proof: Signature
     url: Url
     certificate: bytes = b""  # only for a neighbour
+
+    @property
+    def valid_url(self) -> str:
+        """Where the edge claims to listen, or "" unless `url` is just a host and a port."""
+        return self.url if _MESH_URL.fullmatch(self.url) else ""
 
 
 class Renew(_EdgeMessage, frozen=True, tag=3):

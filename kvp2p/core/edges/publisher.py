@@ -416,7 +416,7 @@ class PublisherMachine:
             session.writer.load = others[0].writer.load
         if len(others) >= PUBLISHER_LINKS_PER_EDGE_MAX:
             self._close(others[0], f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here")
-        session.url = proof.url if known.row.site else ""
+        session.url = proof.valid_url if known.row.site else ""
         self._renew(session, known)
 
     def _open_stream(self, known: KnownEdge) -> _Stream:

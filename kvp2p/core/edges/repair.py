@@ -28,6 +28,7 @@ from kvp2p.core.transaction.batches import RecountBatch
 # The member may be the damaged one, and needs time for its own repair. Both are guesses.
 _DIFFERENT_NS: Final = 30_000 * MS  # it doubles with each repair that does not help
 _DIFFERENT_NS_MAX: Final = 600_000 * MS
+_DIFFERS: Final = "its state hash differs from that of a member"
 
 
 class _RepairStep(Enum):
@@ -54,6 +55,13 @@ class EdgeRepair:
     def is_running(self) -> bool:
         return self._step is not _RepairStep.NONE
 
+    @property
+    def problem(self) -> str:
+        """Why the rows of this edge may be wrong, or ""."""
+        if self.is_running:
+            return "it repairs its store"
+        return _DIFFERS if self._patience_ns else ""
+
     def begin(self, reason: str) -> None:
         """Begin a repair, unless one is running."""
         if not self.is_running:
@@ -79,7 +87,7 @@ class EdgeRepair:
             self._repair_at_ns = self._patience_ns = 0
         elif state.now_ns >= self._repair_at_ns:
             if self._patience_ns:
-                self.begin("its state hash differs from that of a member")
+                self.begin(_DIFFERS)
             else:
                 state.notice("edge_diverged", "warning", position=store.position.hex())
                 if state.upstream is not None and state.upstream.is_member:

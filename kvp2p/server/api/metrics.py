@@ -327,7 +327,7 @@ METRIC_HELP: Final = {
     "kvp2p_api_requests_total": "Requests to the api process, by route and HTTP status.",
     # --- all edges of the cluster
     "kvp2p_cluster_edges": (
-        "On the leader: the edges of the cluster, by state: current, behind, silent or unknown."
+        "On the leader: the edges, by their reported state: current, behind, silent or unknown."
     ),
     "kvp2p_cluster_sites": "On the leader: the sites that have edges.",
     "kvp2p_cluster_edge_lag_seconds": (
@@ -337,7 +337,10 @@ METRIC_HELP: Final = {
         "On the leader: edges that run twice, because someone has copied their directory."
     ),
     "kvp2p_cluster_edges_beyond_fork": (
-        "On the leader: edges that have writes which the cluster has lost with a new epoch."
+        "On the leader: edges that claim to have writes which the cluster lacks."
+    ),
+    "kvp2p_cluster_edges_with_wrong_key": (
+        "On the leader: edges that report an unknown signing key, or still run with an old one."
     ),
     "kvp2p_api_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
     # --- the archive

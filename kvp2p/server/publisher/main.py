@@ -180,7 +180,9 @@ class PublisherHost:
         """Answer `contacts?NAME` with a page of the contacts that follow this name."""
         after, contacts = query.what.removeprefix("contacts?"), self.machine.contacts
         times = (self._started_ns, time.monotonic_ns())
-        pages = (page_of(contacts, after, count, *times) for count in _PAGE_SIZES)
+        signing = self.machine.directory.signing
+        key = signing.keys[-1].id if signing else None
+        pages = (page_of(contacts, after, count, *times, key) for count in _PAGE_SIZES)
         self._node.answer(query, first_that_fits(pages))
 
     async def _run_timer(self) -> None:

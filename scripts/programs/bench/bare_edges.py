@@ -85,7 +85,7 @@ class BareEdges:
         self.arrivals: dict[bytes, tuple[int, float]] = {}
         self.latest: Delta | None = None
         self.deltas = 0
-        self._public_key = signing.keys[-1].public_key
+        self.signing_key = signing.keys[-1]
         self._covered = context(Purpose.DELTA, self._cluster, stream_of(patterns))
         self._verified: dict[bytes, Delta] = {}
         self._url = url
@@ -118,7 +118,7 @@ class BareEdges:
             for edge in list(self.edges):
                 await trio.sleep(REPORT_NS / 1e9 / len(self.edges))
                 if edge.head is not None and self.latest is not None:
-                    facts = (self.latest.clock_ms, edge.head, 0, "", "", "")
+                    facts = (self.latest.clock_ms, edge.head, 0, "", "", "", self.signing_key.id)
                     body = messages.encode(messages.EdgeReport(edge.name, bytes(4), *facts))
                     self.send(edge, messages.PassReport(edge.key.sign(covered, body)))
             await trio.lowlevel.checkpoint()
@@ -174,7 +174,7 @@ class BareEdges:
         edge.inbox.append(message)
         if isinstance(message, messages.Challenge):
             covered = listener_context(self._cluster, edge.tls_key)
-            if not is_signed(self._public_key, covered, message.proof):
+            if not is_signed(self.signing_key.public_key, covered, message.proof):
                 raise CannotMeasure("the proof of the member is invalid")
             proof = edge.key.sign(dialler_context(self._cluster, edge.tls_key, message.nonce))
             self.send(edge, messages.EdgeProof(edge.name, proof, ""))
@@ -184,7 +184,7 @@ class BareEdges:
     def _on_delta(self, edge: BareEdge, signed: bytes) -> None:
         delta = self._verified.get(signed)
         if delta is None:
-            if not is_signed(self._public_key, self._covered, signed):
+            if not is_signed(self.signing_key.public_key, self._covered, signed):
                 raise CannotMeasure("the signature of a delta is invalid")
             delta = self.latest = self._verified[signed] = messages.decode_signed(signed, Delta)
         if edge.head is not None and delta.after > edge.head:

@@ -174,7 +174,7 @@ class _Scene:
             txn.set_enrolment(Enrolment(_SIGNING.keys[-1], (Address("member", "member"),)))
             summary = summarize_edge(txn)
         self._edge = EdgeMachine(
-            summary, b"till", "till", ReplicaSettings(), Random(1), self._now()
+            summary, b"till", "wss://till:1", ReplicaSettings(), Random(1), self._now()
         )
         self._publisher = PublisherMachine(_CLUSTER_KEY, Random(2))
         self._queue: deque[tuple[bool, object]] = deque()  # with: whether it is for the edge

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 import trio
 
 from kvp2p import __version__
-from kvp2p.core.data.edges import EdgeRow, edge_put
+from kvp2p.core.data.edges import EdgeRow, KeyId, edge_put
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
-from kvp2p.core.ids import VERSION_ZERO
+from kvp2p.core.ids import VERSION_ZERO, Version
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, WRITE_DEADLINE_MS
 from kvp2p.server.unix_socket.messages import SubmitWrite
 from kvp2p.store.reads.replica import Replica
@@ -36,6 +36,8 @@ class SampleEdge(NamedTuple):
     lag_ms: int = 0
     age_ms: int = 0
     problem: str = ""
+    position: Version = VERSION_ZERO
+    key: KeyId | None = None  # None: the present signing key
 
 
 def sample_mesh(members: Sequence[str], sites: int, edges_per_site: int) -> list[SampleEdge]:
@@ -94,9 +96,12 @@ async def _report(node: Node, edges: Sequence[SampleEdge], instance: bytes) -> N
                 while not (renewal := await _next_renewal(relay)):
                     relay = links.dial(some[-1].name)  # the member may lack the row for a moment
                 for one in some:
-                    times = (renewal.clock_ms - one.age_ms, VERSION_ZERO, one.lag_ms)
+                    times = (renewal.clock_ms - one.age_ms, one.position, one.lag_ms)
                     texts = (one.upstream, __version__, one.problem)
-                    body = messages.encode(messages.EdgeReport(one.name, instance, *times, *texts))
+                    key = one.key or links.signing_key.id
+                    body = messages.encode(
+                        messages.EdgeReport(one.name, instance, *times, *texts, key)
+                    )
                     links.send(relay, messages.PassReport(_key(one).sign(covered, body)))
                 links.send(relay, messages.Renew())  # its answer follows the reports
                 if not await _next_renewal(relay):

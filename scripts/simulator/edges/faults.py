@@ -230,7 +230,7 @@ def move_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     if all(one.has_uplink for one in nemesis.mesh.edges if one.lan == edge.lan):
         edge.crash(nemesis.mesh.edges, is_silent=True)
         del nemesis.mesh.network.listeners[edge.url]
-        edge.url = f"{edge.url}/{edge.life}"
+        edge.url = edge.url.replace("//", f"//life-{edge.life}.")
         edge.start()
 
 
@@ -299,7 +299,8 @@ def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     twin = type(edge)(
         edge.around, edge.name, edge.lan, edge.place, edge.store.copy(), edge.secret, random
     )
-    twin.url, twin.tls_key, twin.has_uplink = f"{edge.url}/copy", edge.tls_key, edge.has_uplink
+    twin.url = edge.url.replace("//", "//copy.")
+    twin.tls_key, twin.has_uplink = edge.tls_key, edge.has_uplink
     twin.clock_offset_ms = edge.clock_offset_ms
     if (edge, edge.life + 1) in nemesis.inspector.blind:
         nemesis.inspector.blind |= {(twin, life) for life in range(50)}

@@ -78,6 +78,7 @@ CASES = {
     "rolling restart": Case("", {"kvp2p_node_term": "1 2 3 4+0"}, NODES),
     "damage": Case("DataDiffers", {"kvp2p_node_diverged": 1}),
     "copy": Case("NodeRunsTwice", {"kvp2p_node_copied_nodes": 1}),
+    "deceived edge": Case("EdgesWithWrongKey", {"kvp2p_cluster_edges_with_wrong_key": 1}, ("n1",)),
     "copied edge": Case("EdgesStuck", {"kvp2p_cluster_copied_edges": 1}, ("n1",)),
     "edges beyond a fork": Case("EdgesStuck", {"kvp2p_cluster_edges_beyond_fork": 9}, ("n1",)),
     "edge behind": Case("EdgesBehind", {"kvp2p_cluster_edge_lag_seconds": "0+60"}, ("n1",)),

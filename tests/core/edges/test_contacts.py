@@ -34,14 +34,17 @@ def newest(*reports: LastReport) -> LastReport:
 
 
 def test_pages_continue_after_a_name_even_if_that_edge_is_gone() -> None:
+    key = (1, bytes(32))
     contacts = {
-        name: Contact(EdgeReport(name, b"aaaa", 90, VERSION_ZERO, 7, "n1", "1.0", "x"), 4 * MS, 80)
+        name: Contact(
+            EdgeReport(name, b"aaaa", 90, VERSION_ZERO, 7, "n1", "1.0", "x", key), 4 * MS, 80
+        )
         for name in "dcba"
     }
     first = page_of(contacts, "", 2, MS, 10 * MS)
     assert (first.listened_ms, first.has_more) == (9, True)
     assert first.reports == [
-        LastReport(one, b"aaaa", 80, 90, 6, 7, "n1", "1.0", "x", 0) for one in "ab"
+        LastReport(one, b"aaaa", 80, 90, 6, 7, "n1", "1.0", "x", 0, key=key) for one in "ab"
     ]
     del contacts["a"], contacts["b"]
     second = page_of(contacts, "b", 2, MS, 10 * MS)

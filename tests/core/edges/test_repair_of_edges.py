@@ -1,6 +1,7 @@
 """The repair of an edge's store, and what a scrub says about the store of an edge."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -183,3 +184,18 @@ def test_healthy_edge_leaves_a_member_with_a_wrong_state_hash_and_keeps_its_rows
     world.run(90)
     assert not damaged.links
     assert not edge.noticed("repair_started")
+
+
+def test_edge_reports_another_state_hash_until_it_is_repaired() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(2)
+    with edge.store.write() as txn:
+        totals = txn.totals(MENU)
+        assert totals is not None
+        txn.set_totals(MENU, replace(totals, state_hash=1))
+    world.put(b"k")
+    contacts = world.member.machine.contacts
+    world.run_until(lambda: "state hash differs" in contacts["till"].report.problem, 20)
+    world.run_until(lambda: not contacts["till"].report.problem, 90)
+    assert edge.noticed("repaired")

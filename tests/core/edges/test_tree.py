@@ -400,7 +400,7 @@ def test_two_roots_find_each_other_after_both_have_moved() -> None:
         edge.stop()
     for edge in edges:
         del world.nodes[edge.url]
-        edge.url += "/new"
+        edge.url = f"wss://{edge.name}:2"
         world.nodes[edge.url] = edge
         edge.start()
     world.run(10)

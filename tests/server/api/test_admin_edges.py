@@ -11,11 +11,13 @@ import pytest
 import trio
 from msgspec import structs
 
+from kvp2p.client.status.edges import describe_edges
 from kvp2p.core.data.edges import (
     REVOKED_PREFIX,
     REWIND_KEY,
     SIGNING_KEY,
     EdgeRow,
+    KeyId,
     SigningRow,
     decode_row_value,
     edge_key,
@@ -25,7 +27,7 @@ from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value, hash_token
-from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport
+from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport, page_of
 from kvp2p.core.edges.messages import BEYOND_FORK
 from kvp2p.core.edges.signatures import next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, NodeId, Stamp, make_version
@@ -33,12 +35,15 @@ from kvp2p.core.transaction.apply import apply_batch
 from kvp2p.core.transaction.batches import NodeStateBatch
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.audit.settings import AuditSettings
+from tests.core.edges.test_false_keys import Deception
 from tests.server.api.cloudflare.rig import Rest, serving_rest
 from tests.server.api.test_audit import logged
 from tests.server.audit.logs import lines_of
 
 N2 = NodeId(b"2" * 16)
 HOUR_MS = 3_600_000
+SIGNING = next_signing_row(ClusterId(bytes(16)), bytes(32), bytes(32), None)
+ELSEWHERE = make_version(9, Stamp(1), EpochId(b"else"))
 EDGES = "/admin/v1/edges"
 
 
@@ -50,6 +55,7 @@ class Mesh:
     n1: NodeId
     reports: dict[NodeId, list[LastReport]]
     listened_ms: int = HOUR_MS
+    key: KeyId | None = None
     questions: list[str] = field(default_factory=list)
 
     async def fetch(self, member: NodeId, name: str, _: object) -> ContactPage | None:
@@ -59,7 +65,7 @@ class Mesh:
             return None
         after = name.removeprefix("contacts?")
         rest = sorted((one for one in self.reports[member] if one.name > after), key=repr)
-        return ContactPage(self.listened_ms, rest[:2], len(rest) > 2)
+        return ContactPage(self.listened_ms, rest[:2], len(rest) > 2, self.key)
 
     def add(self, name: str, site: str | None = None, forget_after_s: int = 0) -> None:
         row = EdgeRow(bytes(32), ("menu-*",), site, forget_after_s=forget_after_s)
@@ -67,7 +73,9 @@ class Mesh:
 
     def report(self, member: NodeId, name: str, age_ms: int = 0, **fields: Any) -> None:
         clock_ms = int(self.rest.replica.now() * 1_000) - age_ms
-        report = LastReport(name, b"aaaa", 0, clock_ms, age_ms, 0, "n1", "1.0", "", 0)
+        report = LastReport(
+            name, b"aaaa", 0, clock_ms, age_ms, 0, "n1", "1.0", "", 0, key=SIGNING.keys[0].id
+        )
         self.reports[member].append(structs.replace(report, **fields))
 
     def lead(self, node: NodeId) -> None:
@@ -82,6 +90,14 @@ class Mesh:
         assert answer.status_code == 200, answer.text
         return answer.json()
 
+    async def warnings(self) -> list[str]:
+        """Return what `kvp2p status` says about edges that need attention."""
+        _, summary = await self.rest.api.edges.survey()
+        return [text for text, needs_attention in describe_edges(summary) if needs_attention]
+
+    def sign_with(self, signing: SigningRow) -> None:
+        self.rest.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(signing)))
+
     async def names(self, query: str = "") -> list[str]:
         return [one["name"] for one in (await self.listed(query))["edges"]]
 
@@ -95,6 +111,7 @@ async def two_members(directory: Path) -> AsyncIterator[Mesh]:
             members = tuple(Member(node, 1, name, f"ws://{name}", "") for node, name in named)
             apply_batch(txn, NodeStateBatch(members=members))
         mesh = Mesh(rest, n1, {n1: [], N2: []})
+        mesh.sign_with(SIGNING)
         rest.api.edges.fetch = mesh.fetch
         yield mesh
 
@@ -107,10 +124,76 @@ def _share_no_answers(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_edge_that_follows_another_epoch_is_not_current(short_tmp_path: Path) -> None:
     async with two_members(short_tmp_path) as mesh:
         mesh.add("till")
-        mesh.report(N2, "till", position=make_version(9, Stamp(1), EpochId(b"else")))
+        mesh.report(N2, "till", position=ELSEWHERE)
         (edge,) = (await mesh.listed())["edges"]
         assert (edge["state"], edge["beyond_fork"]) == ("behind", True)
         assert "another epoch" in edge["problems"][0]
+
+
+@pytest.mark.parametrize(("key", "advice"), [("unknown", "edge remove"), ("old", "block")])
+async def test_edge_that_a_removed_member_feeds_is_not_current(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str, advice: str
+) -> None:
+    world = Deception(with_false_key=key == "unknown").world
+    page = page_of(world.member.machine.contacts, "", 10, 0, world.now().mono_ns)
+    async with two_members(short_tmp_path) as mesh:
+        monkeypatch.setattr(mesh.rest.replica, "now", lambda: world.now().wall_ms / 1_000)
+        mesh.sign_with(world.signing)
+        mesh.add("mule")
+        mesh.add("till")
+        mesh.lead(mesh.n1)
+        mesh.reports[N2] = page.reports
+        till, mule = (await mesh.listed("limit=2"))["edges"]
+        assert (till["state"], mule["state"]) == ("behind", "current")
+        assert (till["name"], till["signing_key"], mule["signing_key"]) == ("till", key, "present")
+        assert (till["lag_ms"], till["upstream"]) == (None, None)
+        (warning,) = await mesh.warnings()
+        assert ("till" in warning, advice in warning, advice in till["problems"][0]) == (True,) * 3
+        samples = await mesh.rest.api.edges.samples()
+        assert samples['kvp2p_cluster_edges{state="current"}'] == 1
+        assert samples["kvp2p_cluster_edges_with_wrong_key"] == 1
+
+
+async def test_key_that_only_other_members_have_yet_is_the_present_one(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.key = (1, b"k" * 32)
+        for name in ("closed", "miscounted", "quick"):
+            mesh.add(name)
+        mesh.report(N2, "closed", HOUR_MS)
+        mesh.report(N2, "miscounted", HOUR_MS, key=(2, b"k" * 32))
+        mesh.report(N2, "quick", key=mesh.key)
+        found = await mesh.listed()
+        assert [edge["signing_key"] for edge in found["edges"]] == ["old", "unknown", "present"]
+        assert (found["summary"]["old_key"], found["summary"]["unknown_key"]) == (0, 1)
+
+
+async def test_claim_of_a_fork_counts_only_if_the_cluster_has_one(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("liar")
+        mesh.add("loading")
+        new_epoch = EpochId(b"next")
+        mesh.report(N2, "loading", problem=f"{BEYOND_FORK} 7")
+        assert await mesh.warnings() == []
+        with mesh.rest.writer.store.write() as txn:
+            txn.set_epoch(txn.epoch.forked(new_epoch, txn.position))
+        mesh.report(N2, "liar", problem=BEYOND_FORK, position=make_version(9, Stamp(1), new_epoch))
+        (warning,) = await mesh.warnings()
+        assert warning.startswith(
+            "Edges that claim to have writes which the cluster lacks: loading."
+        )
+
+
+async def test_texts_and_times_of_a_report_are_checked_or_quoted(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        for name, site in (("ahead", "oslo"), ("liar", "berlin")):
+            mesh.add(name, site)
+        mesh.report(N2, "ahead", 80_000, clock_ms=int(mesh.rest.replica.now() * 1_000) - 20_000)
+        mesh.report(N2, "liar", upstream="ahead", problem='x\'; \u202erun "this"')
+        ahead, liar = (await mesh.listed())["edges"]
+        assert (ahead["state"], liar["upstream"]) == ("silent", None)
+        assert liar["problems"] == [r"""it reports 'x\'; \u202erun "this"'"""]
 
 
 async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Path) -> None:
@@ -120,7 +203,14 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
             mesh.add(name, None if name == "new" else "berlin")
         mesh.report(mesh.n1, "away", HOUR_MS // 2)
         mesh.report(mesh.n1, "copy", copied_ms=time.time_ns() // 1_000_000)
-        mesh.report(mesh.n1, "fork", lag_ms=9_000, upstream="", problem=f"{BEYOND_FORK} 7")
+        mesh.report(
+            mesh.n1,
+            "fork",
+            lag_ms=9_000,
+            upstream="",
+            position=ELSEWHERE,
+            problem=f"{BEYOND_FORK} 7",
+        )
         mesh.report(mesh.n1, "full", problem="the disk is too full")
         mesh.report(mesh.n1, "moved", HOUR_MS // 2, lag_ms=5_000)
         mesh.report(N2, "late", lag_ms=4_000, upstream="moved")
@@ -132,9 +222,15 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
             for one in found["edges"]
         ] == [
             ("away", "silent", None, None),
-            ("copy", "current", "n1", 0, "two processes use this name: its directory was copied"),
-            ("fork", "behind", None, 9_000, f"{BEYOND_FORK} 7"),
-            ("full", "behind", "n1", 0, "the disk is too full"),
+            (
+                "copy",
+                "current",
+                "n1",
+                0,
+                "two processes report under this name: its directory was copied",
+            ),
+            ("fork", "behind", None, 9_000, f"it reports '{BEYOND_FORK} 7'"),
+            ("full", "behind", "n1", 0, "it reports 'the disk is too full'"),
             ("late", "behind", "moved", 4_000),
             ("moved", "current", "n2", 0),
             ("new", "silent", None, None, "never seen, or not since a member started 60 min ago"),

@@ -1,6 +1,6 @@
 """The edges: list, change, remove, rewind and adopt them, and forget those that stay silent.
 
-Decides: the state of an edge, and when the members are asked for their contacts.
+Decides: when the members are asked for their contacts. `edge_claims.py` judges each report.
 Keeps true:
 * An edge without a recent report has no lag and no upstream: they are unknown.
 * Members are asked only for a request, or by the leader when an edge may be due to be forgotten.
@@ -39,7 +39,6 @@ from kvp2p.core.data.edges import (
     edge_rewind,
 )
 from kvp2p.core.data.entry import row_version
-from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.edges.contacts import (
@@ -51,7 +50,6 @@ from kvp2p.core.edges.contacts import (
     newest_reports,
 )
 from kvp2p.core.edges.directory import Directory, KnownEdge
-from kvp2p.core.edges.messages import BEYOND_FORK
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NodeId
 from kvp2p.core.limits import (
@@ -63,6 +61,7 @@ from kvp2p.core.limits import (
     WRITE_DEADLINE_MS,
 )
 from kvp2p.server.api.admin.cluster import empty_response, last_leader
+from kvp2p.server.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import json_response, read_object, require_acked
@@ -73,7 +72,6 @@ _LOG: Final = structlog.get_logger("kvp2p.api")
 STATES: Final = ("current", "behind", "silent", "unknown")
 _SHARED_S: Final = 2.0  # for so long, the answers of the members serve further requests; guess
 _ASKING_S: Final = 3.0  # for all pages of a member; guess
-_COPIED_MS: Final = 4 * SILENT_MS  # two processes count as a problem for so long; guess
 _NAMES_MAX: Final = 20  # in each list of a summary
 
 FetchPage = Callable[[NodeId, str, type[ContactPage]], Awaitable[ContactPage | None]]
@@ -135,8 +133,15 @@ class EdgeSurvey:
         reports, clock_ms, rows = newest_reports(pages), int(self._replica.now() * 1e3), self.rows()
         with self._replica.view() as view:
             epoch = view.transaction.epoch
+        facts = ClusterFacts(
+            clock_ms=clock_ms,
+            epoch=epoch,
+            members=frozenset(answer.member for answer in answers),
+            edges=rows,
+            keys=known_keys(self._directory.signing, pages),
+        )
         edges = [
-            _describe(name, rows[name].row, reports.get(name), listened_ms, clock_ms, epoch)
+            _describe(name, rows[name].row, reports.get(name), listened_ms, facts)
             for name in sorted(rows)
         ]
         for edge in edges:
@@ -160,7 +165,7 @@ class EdgeSurvey:
                 reports += page.reports
                 listened_ms.append(page.listened_ms)  # the publisher may restart between pages
                 if not page.has_more:
-                    found[member] = ContactPage(min(listened_ms), reports)
+                    found[member] = ContactPage(min(listened_ms), reports, key=page.key)
                     return
 
         async with trio.open_nursery() as nursery:
@@ -181,6 +186,7 @@ class EdgeSurvey:
             "kvp2p_cluster_sites": summary.sites,
             "kvp2p_cluster_copied_edges": summary.copied,
             "kvp2p_cluster_edges_beyond_fork": summary.beyond_fork,
+            "kvp2p_cluster_edges_with_wrong_key": summary.unknown_key + summary.old_key,
             "kvp2p_cluster_edge_lag_seconds": (_greatest_lag_ms(edges) or 0) / 1_000,
             "kvp2p_api_forgotten_edges_total": self._forgotten,
         }
@@ -220,12 +226,7 @@ class EdgeSurvey:
 
 
 def _describe(
-    name: str,
-    row: EdgeRow,
-    report: LastReport | None,
-    listened_ms: int,
-    clock_ms: int,
-    epoch: Epoch,
+    name: str, row: EdgeRow, report: LastReport | None, listened_ms: int, facts: ClusterFacts
 ) -> EdgeInfo:
     """Return an edge. All members have collected reports for `listened_ms`."""
     edge = EdgeInfo(
@@ -242,20 +243,7 @@ def _describe(
             since = shown_duration(listened_ms)
             edge.problems.append(f"never seen, or not since a member started {since} ago")
         return edge
-    # The age counts from the time that the edge has signed, because a relay can delay a report.
-    edge.silent_ms, edge.version = max(0, clock_ms - report.clock_ms), report.version
-    edge.copied = report.copied_ms > 0 and clock_ms - report.copied_ms < _COPIED_MS
-    edge.beyond_fork = report.problem.startswith(BEYOND_FORK)
-    if not edge.beyond_fork and epoch.excludes(report.position):
-        edge.beyond_fork = True
-        edge.problems.append("it follows another epoch; stop or rejoin the members of that epoch")
-    if edge.copied:
-        edge.problems.append("two processes use this name: its directory was copied")
-    if edge.silent_ms <= SILENT_MS:
-        edge.state = "behind" if report.lag_ms or report.problem or edge.beyond_fork else "current"
-        edge.lag_ms, edge.upstream = report.lag_ms, report.upstream or None
-    if report.problem:
-        edge.problems.append("at its last contact, " * (edge.lag_ms is None) + report.problem)
+    add_claims(edge, report, facts)
     return edge
 
 
@@ -268,9 +256,16 @@ def _greatest_lag_ms(edges: Iterable[EdgeInfo]) -> int | None:
     return max((one.lag_ms for one in edges if one.lag_ms is not None), default=None)
 
 
+def _runs_with_old_key(edge: EdgeInfo) -> bool:
+    """A silent edge does not count: it may have been off since the key was replaced."""
+    return edge.signing_key == "old" and edge.state == "behind"
+
+
 def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
     copied = [one.name for one in edges if one.copied]
     beyond_fork = [one.name for one in edges if one.beyond_fork]
+    unknown_key = [edge.name for edge in edges if edge.signing_key == "unknown"]
+    old_key = [edge.name for edge in edges if _runs_with_old_key(edge)]
     return EdgeTotals(
         edges=len(edges),
         sites=len({one.site for one in edges} - {None}),
@@ -279,6 +274,10 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
         copied_names=copied[:_NAMES_MAX],
         beyond_fork=len(beyond_fork),
         beyond_fork_names=beyond_fork[:_NAMES_MAX],
+        unknown_key=len(unknown_key),
+        unknown_key_names=unknown_key[:_NAMES_MAX],
+        old_key=len(old_key),
+        old_key_names=old_key[:_NAMES_MAX],
         awaiting_adoption=sum(one.awaits_adoption for one in edges),
         unanswered=unanswered,
     )
@@ -311,7 +310,8 @@ def _chosen(edges: list[EdgeInfo], query: Mapping[str, str]) -> list[EdgeInfo]:
 
 
 def _urgency(edge: EdgeInfo) -> tuple[bool, bool, bool, int]:
-    is_stuck = edge.copied or edge.beyond_fork
+    has_wrong_key = edge.signing_key == "unknown" or _runs_with_old_key(edge)
+    is_stuck = edge.copied or edge.beyond_fork or has_wrong_key
     return not is_stuck, edge.state != "behind", edge.state == "current", -(edge.lag_ms or 0)
 
 

@@ -58,7 +58,7 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     report(cluster.state.nodes, paris)
     page.get_by_role("searchbox").fill("PARIS-1-till-3")
     expect(page.get_by_role("row")).to_have_count(2)
-    expect(row_with(page, "paris-1-till-3")).to_contain_text("The disk is too full")
+    expect(row_with(page, "paris-1-till-3")).to_contain_text("It reports 'the disk is too full")
     link(page, "paris-1").click()
     tree = page.get_by_role("region", name="Tree of edges")
     branch = item_of(tree, page, "paris-1-till-3").locator("strong")
@@ -89,3 +89,14 @@ def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(
     expect(page.get_by_text(attack)).to_be_visible()
     expect(page.locator(".tree ul strong")).to_have_text(["n2", "d", "a", "b", "c"])
     assert page.evaluate("[document.documentElement.scrollWidth, window.hacked]") == [320, None]
+
+
+def test_edge_with_an_unknown_signing_key_is_not_shown_as_current(
+    page: Page, node: Node, cluster: Cluster
+) -> None:
+    deceived = [SampleEdge("deceived", "rome", "n1", "n1", key=(1, bytes(32)))]
+    admit(cluster.node("n1"), deceived)
+    report(cluster.state.nodes, deceived)
+    sign_in(page, node.data_url, node.token, "edges")
+    expect(page.get_by_text("An unknown signing key is reported by 1 edge.")).to_be_visible()
+    expect(row_with(page, "deceived")).to_contain_text(re.compile(r"behind.*join again"))

@@ -83,11 +83,18 @@ function sitePage(root, signal, site) {
 // The numbers of all edges, or of those of a site.
 function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
   const { beyond_fork: beyondFork, awaiting_adoption: waiting } = totals;
+  const { unknown_key: unknownKey, old_key: oldKey } = totals;
   const remarks = [
-    copied > 0 && `Two processes use the name of ${count(copied, "edge")}.`,
+    unknownKey > 0 &&
+      `An unknown signing key is reported by ${count(unknownKey, "edge")}. A removed member may ` +
+        "feed them false data. Stop and remove them, and let them join again.",
+    oldKey > 0 &&
+      `An old signing key is reported by ${count(oldKey, "edge")}. If that lasts for two ` +
+        "minutes, a removed member may feed them: block that machine, and restart these edges.",
+    copied > 0 && `Two processes report under the name of ${count(copied, "edge")}.`,
     beyondFork > 0 &&
-      `The cluster has lost writes that are still on ${count(beyondFork, "edge")}. Such edges ` +
-        "get no new writes until you run `kvp2p edge rewind`.",
+      `Writes that the cluster lacks are claimed by ${count(beyondFork, "edge")}. After a new ` +
+        "epoch, run `kvp2p edge rewind`. Otherwise the claim is false: remove them.",
     waiting > 0 && `Waiting for \`kvp2p edge adopt\`: ${count(waiting, "edge")}.`,
     unanswered.length > 0 && `The reports that reach ${unanswered.join(", ")} are missing.`,
   ].filter(Boolean);
@@ -100,6 +107,7 @@ function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
     { "aria-label": "State" },
     el("h2", {}, title),
     counts,
+    el("span.note", {}, "by their own reports"),
     remarks.map((text) => el("p.warning", {}, withCode(text))),
   );
 }

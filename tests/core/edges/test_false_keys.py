@@ -1,0 +1,70 @@
+"""A removed member still has the old signing key, and reaches an edge before the cluster does."""
+
+from random import Random
+
+import pytest
+
+from kvp2p.core.edges.messages import EdgeMessage, PassReport
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from tests.core.edges.world import MemberNode, Node, World
+
+
+class Deception:
+    """The thief feeds `till` a false price and a token, and passes its reports on through `mule`.
+
+    `till` dials the address of the member, but reaches the thief until `end`.
+    """
+
+    def __init__(self, *, with_false_key: bool) -> None:
+        self.world = world = World()
+        world.put(b"price", b"10")
+        self.till, self.mule = world.add_edge("till"), world.add_edge("mule")
+        world.run(1)
+        self.till.stop()
+        stolen = World()
+        stolen.store, stolen.random = world.store.copy(), Random("thief")
+        world.rotate_key()
+        world.run(5)
+        if with_false_key:
+            stolen.rotate_key()
+        stolen.put(b"price", b"1")
+        self.token_key = stolen.add_token("forged")
+        self.thief = MemberNode(world, world.member.name)
+        self.thief.store = stolen.store
+        self.thief.machine.directory.forget()
+        self.till.filter = self._pass_on_report
+        self.till.start()
+        world.run(40)
+        assert (self.till.value(b"price"), self.till.lag_ms()) == (b"1", 0)
+        assert self.till.value(self.token_key, SYSTEM_NAMESPACE)
+
+    def _pass_on_report(self, receiver: Node, message: EdgeMessage) -> EdgeMessage:
+        if receiver is self.thief and isinstance(message, PassReport):
+            self.mule.send(self.mule.link_to(self.world.member), message)
+        return message
+
+    def end(self) -> None:
+        self.world.nodes[self.thief.url] = self.world.member
+        self.thief.stop()
+        self.world.put(b"later")
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_edge_that_learns_the_new_key_drops_what_the_old_key_has_forged(is_restarted: bool) -> None:
+    deception = Deception(with_false_key=False)
+    world, till = deception.world, deception.till
+    # The thief's last position is one that the log of the cluster has, too.
+    with deception.thief.store.write() as stolen, world.store.read() as real:
+        assert stolen.position < real.position
+        stolen.set_tail(real.tail)
+    world.run(5)
+    deception.end()
+    if is_restarted:
+        world.uplink_ms = 200
+        world.run_until(lambda: till.noticed("signing_key_changed"))
+        world.run(0.01)
+        till.stop()
+        till.start()
+    world.run_until(lambda: till.value(b"later") and till.lag_ms() == 0)
+    assert till.value(b"price") == b"10"
+    assert till.value(deception.token_key, SYSTEM_NAMESPACE) is None
