@@ -71,6 +71,16 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" if address is None else address.is_loopback
 
 
+def local_scope(host: str) -> str:
+    """Return "loopback" or "link-local" for such an IP address, and "" for any other host."""
+    address = _ip_address(host)
+    if address is None:
+        return ""
+    if address.is_loopback or address.is_unspecified:  # Linux connects both to this machine
+        return "loopback"
+    return "link-local" if address.is_link_local else ""
+
+
 def parse_url(url: str, scheme: str, expected: str) -> tuple[str, int | None]:
     """Return the host and the port of a URL, such as `http://10.0.0.1:8787`.
 

@@ -51,6 +51,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.places import Places
 from kvp2p.net.addresses import plain_address
+from kvp2p.net.claimed_addresses import ClaimedAddresses
 from kvp2p.net.link_security import place_in, reject_http_client
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import (
@@ -128,14 +129,16 @@ class EdgeLinks:
         certificate: tuple[str, str] | None = None,
         ways: Ways | None = None,
         dial_from: str | None = None,
+        claims: ClaimedAddresses | None = None,
         data_url: str = "",
         handshakes_max: int = EDGE_LINKS_MAX,
         first_bytes_max: int = EDGE_FIRST_BYTES_MAX,
     ) -> None:
         self.counters = LinkCounters()
-        self.tunnels = None if ways is None else Tunnels(ways, dial_from)
+        self.tunnels = None if ways is None else Tunnels(ways, dial_from, claims)
         self._nursery = nursery
         self._on_event = on_event
+        self._claims = claims
         self._dial_from = dial_from
         self._data_url = data_url
         self._first_bytes_max = first_bytes_max
@@ -199,7 +202,10 @@ class EdgeLinks:
             with link.reading, trio.move_on_after(OPENING_SECONDS):
                 try:
                     plain = await open_way(
-                        dial.url, is_tunnel=dial.is_tunnel, dial_from=self._dial_from
+                        dial.url,
+                        is_tunnel=dial.is_tunnel,
+                        dial_from=self._dial_from,
+                        claims=self._claims,
                     )
                     address, stream = _address_of(plain), TcpStream(plain)
                     tls_key = await _upgrade_dialled(link, stream)

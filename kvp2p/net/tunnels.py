@@ -31,6 +31,7 @@ from kvp2p.core.errors import LinkClosed
 from kvp2p.core.limits import NEW_TUNNELS_MAX, TUNNEL_HOPS_MAX, TUNNELS_MAX
 from kvp2p.core.places import Places
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
+from kvp2p.net.claimed_addresses import ClaimedAddresses
 from kvp2p.net.link_security import place_in
 from kvp2p.net.tcp import TcpSockets, TcpStream
 
@@ -57,20 +58,41 @@ class RelayBusy(LinkClosed):
 
 
 async def open_way(
-    url: str, *, is_tunnel: bool, dial_from: str | None = None, hops: int = TUNNEL_HOPS_MAX
+    url: str,
+    *,
+    is_tunnel: bool,
+    dial_from: str | None = None,
+    hops: int = TUNNEL_HOPS_MAX,
+    claims: ClaimedAddresses | None = None,
 ) -> trio.SocketStream:
     """Connect to a mesh port. With `is_tunnel`, go on through this edge to some member.
 
     Raises LinkClosed. The caller limits the time.
     """
     try:
-        stream = await TcpSockets().dial(*parse_mesh_url(url), dial_from)
+        stream = await _connect(url, dial_from, claims)
     except (OSError, ValueError) as error:
         raise LinkClosed(connection_failure(error)) from error
-    assert isinstance(stream, trio.SocketStream), "real sockets were dialled"
     if is_tunnel:
         try:
             await _ask(stream, hops)
+        except BaseException:
+            await trio.aclose_forcefully(stream)
+            raise
+    return stream
+
+
+async def _connect(
+    url: str, dial_from: str | None, claims: ClaimedAddresses | None
+) -> trio.SocketStream:
+    host, port = parse_mesh_url(url)
+    if claims is not None:
+        await claims.check(url, host)
+    stream = await TcpSockets().dial(host, port, dial_from)
+    assert isinstance(stream, trio.SocketStream), "real sockets were dialled"
+    if claims is not None:
+        try:  # the name server may have given the dial another answer
+            await claims.check(url, stream.socket.getpeername()[0])
         except BaseException:
             await trio.aclose_forcefully(stream)
             raise
@@ -107,10 +129,13 @@ async def _read_head(stream: trio.SocketStream) -> bytes:
 class Tunnels:
     """The tunnels that an edge keeps open for others. `count` is their number."""
 
-    def __init__(self, ways: Ways, dial_from: str | None) -> None:
+    def __init__(
+        self, ways: Ways, dial_from: str | None, claims: ClaimedAddresses | None = None
+    ) -> None:
         self._open = Places[trio.CancelScope](TUNNELS_MAX, patience_seconds=math.inf)
         self._ways = ways
         self._dial_from = dial_from
+        self._claims = claims
 
     @property
     def count(self) -> int:
@@ -162,7 +187,13 @@ class Tunnels:
         async def attempt(url: str, is_tunnel: bool, failed: trio.Event) -> None:
             try:
                 opened.append(
-                    await open_way(url, is_tunnel=is_tunnel, dial_from=self._dial_from, hops=hops)
+                    await open_way(
+                        url,
+                        is_tunnel=is_tunnel,
+                        dial_from=self._dial_from,
+                        hops=hops,
+                        claims=self._claims,
+                    )
                 )
                 nursery.cancel_scope.cancel()
             except LinkClosed as error:

@@ -27,6 +27,7 @@ from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.core.transaction.apply import state_of
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.net.claimed_addresses import ClaimedAddresses
 from kvp2p.net.edge_links import EdgeLinks
 from kvp2p.server.cache.slice_server import SliceServer
 from kvp2p.server.cache.value_cache import ValueCache
@@ -96,6 +97,7 @@ async def _serve(
             certificate=(certificate.credentials.certificate, certificate.credentials.private_key),
             ways=lambda: machine.links.ways,
             dial_from=config.mesh.dial_from,
+            claims=ClaimedAddresses(config.mesh_url, machine.links.is_claimed),
             data_url=config.data_url,
         )
         driver.slices = SliceServer(nursery, str(config.directory), driver.links.perform)

@@ -1,0 +1,34 @@
+"""A real edge meets a neighbour that claims a loopback address, and a new signing key."""
+
+import socket
+from pathlib import Path
+
+import pytest
+
+from kvp2p.server.config import CONFIG_FILE
+from tests.system.edges.rig import edge_cluster
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+
+def test_edge_dials_no_claimed_loopback_address_and_follows_a_new_key(tmp_path: Path) -> None:
+    with edge_cluster(tmp_path) as cluster:
+        admin, liar = cluster.admin, cluster.add_edge("liar", site="shop")
+        wait_until(lambda: admin.edges().edges[0].url)
+        liar.stop()
+        till = cluster.add_edge("till", site="shop")
+        till.stop()
+        settings = till.directory / CONFIG_FILE
+        settings.write_text('advertise = "192.0.2.1"\n' + settings.read_text())
+        with socket.create_server(("127.0.0.1", liar.config.mesh_port)) as service:
+            till.start()
+            wait_until(lambda: "neighbour_not_dialled" in till.log())
+            service.setblocking(False)
+            with pytest.raises(BlockingIOError):
+                service.accept()
+
+        admin.admin("POST", "/authority/rotate")
+        wait_until(lambda: "snapshot_finished" in till.log().partition("signing_key_changed")[2])
+        wait_until(lambda: admin.edges().edges[1].state == "current")
+        assert [edge.signing_key for edge in admin.edges().edges] == ["old", "present"]
