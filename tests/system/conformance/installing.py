@@ -28,14 +28,22 @@ NPM = "npm"
 AXE = "axe"  # checks the accessibility of the console
 STORES = "stores"  # Consul and etcd, whose dumps `kvp2p import` reads
 SEAWEEDFS = "seaweedfs"  # an S3 server
+S3_SERVERS = "s3-servers"  # Garage and MinIO
+AZURITE = "azurite"  # emulates Azure Blob Storage
 SCHEMATHESIS = "schemathesis"  # tests a node against its /openapi.json
 OPENAPI_GENERATOR, GO = "openapi-generator", "go"  # make and compile clients from that document
-CONDA_FILES = {STORES: "conda-stores.txt", SEAWEEDFS: "conda-seaweedfs.txt", GO: "conda-go.txt"}
+CONDA_FILES = {
+    STORES: "conda-stores.txt",
+    SEAWEEDFS: "conda-seaweedfs.txt",
+    S3_SERVERS: "conda-s3-servers.txt",
+    GO: "conda-go.txt",
+}
 SSE_NPM, SSE_PYTHON = "sse-npm", "sse-python"  # libraries that read server-sent events
 OPENFEATURE_NPM, OPENFEATURE_PYTHON = "openfeature-npm", "openfeature-python"
 NPM_FOLDERS = {
     OPENFEATURE_NPM: HERE.parents[1] / "server/flags",
     NPM: HERE,
+    AZURITE: HERE.parent / "object_stores",
     AXE: HERE.parents[1] / "server/api/console",
     SSE_NPM: HERE.parents[1] / "client/event_readers",
 }

@@ -1,0 +1,1 @@
+"""Real nodes with Azurite, Garage and MinIO."""
