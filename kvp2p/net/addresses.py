@@ -13,17 +13,15 @@ import re
 import socket
 import ssl
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 URL_DEFAULT: Final = "http://127.0.0.1:8787"  # where commands and clients look for a node
 CONSOLE_PATH: Final = "/console/"
 
 _IPV4_NOWHERE: Final = ipaddress.IPv4Network("0.0.0.0/8")  # RFC 1122, section 3.2.1.3
 _IPV4_BROADCAST: Final = ipaddress.IPv4Address("255.255.255.255")
-# The path under which a proxy serves a node: segments that need no escapes, without "." and "..".
-_BASE_PATH: Final = re.compile(
-    r"(/(?!\.\.?(/|$))([\w.~!$&'()*+;=:@-]|%[0-9A-Fa-f]{2})+)*", re.ASCII
-)
+# The path under which a proxy serves a node: segments that need no escapes.
+_BASE_PATH: Final = re.compile(r"(/([\w.~!$&'()*+;=:@-]|%[0-9A-Fa-f]{2})+)*", re.ASCII)
 _OWN_PATH: Final = re.compile(r"/(v1|client/v4|admin/v1|console)(/.*)?")
 # What to tell people about errors of the TLS library, by a part of its message.
 _PROBLEMS: Final = (
@@ -111,9 +109,11 @@ def parse_data_url(url: str) -> tuple[str, int | None, str]:
     authority, slash, path = rest.partition("/")
     host, port = parse_url(scheme + mark + authority, "http", expected)
     path = (slash + path).rstrip("/")
-    if not _BASE_PATH.fullmatch(path):
+    decoded = unquote(path)
+    has_plain_segments = {"", ".", ".."}.isdisjoint(decoded.split("/")[1:])
+    if not (_BASE_PATH.fullmatch(path) and has_plain_segments and decoded.isprintable()):
         raise ValueError(f"it must be {expected}")
-    if _OWN_PATH.fullmatch(path):
+    if _OWN_PATH.fullmatch(decoded):
         raise ValueError(f"it must be {expected}; leave out {path}")
     return host, port, path
 
@@ -177,8 +177,9 @@ def plain_address(name: object) -> str:
 
 def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Parse an IP address in any spelling that the system accepts. Return None for a host name."""
-    bare = host.partition("%")[0]
     try:
+        # Python does this before it connects. It turns wide dots and digits into ASCII.
+        bare = host.partition("%")[0].encode("idna").decode()
         if ":" not in bare:
             # This also accepts "0", "0x7f.1" and "127.1", as the system does when it connects.
             return ipaddress.IPv4Address(socket.inet_aton(bare))

@@ -96,3 +96,15 @@ def test_url_for_clients_may_have_the_path_of_a_proxy() -> None:
     for own in ("/v1", "/v1/settings", "/client/v4", "/console"):
         with pytest.raises(ValueError, match=f"leave out {own}"):
             parse_data_url(f"http://a.example{own}/")
+
+
+@pytest.mark.parametrize("path", ["/a/%2e%2E/b", "/%2e", "/a%2f..", "/a%00", "/%761"])
+def test_path_of_a_proxy_is_checked_after_it_is_decoded(path: str) -> None:
+    with pytest.raises(ValueError, match="it must be the URL of a data port"):
+        parse_data_url(f"http://a.example{path}")
+
+
+def test_address_is_checked_as_the_resolver_reads_it() -> None:
+    host = "\N{IDEOGRAPHIC FULL STOP}".join("0000")
+    assert socket.getaddrinfo(host, 1, flags=socket.AI_NUMERICHOST)
+    assert dial_problem(host) == ALL_ADDRESSES
