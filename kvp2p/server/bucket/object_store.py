@@ -1,6 +1,6 @@
 """A bucket in an object store, and the encryption of objects that have no key of their own.
 
-Decides: which URLs name a bucket, how long a request may take, and the next step after each error.
+Decides: which URLs name a bucket, how long a request may take, and which servers are trusted.
 Keeps true
 * Nothing leaves unencrypted. An object can be read only under its own name, so swapped objects are
   noticed like changed ones.
@@ -26,7 +26,7 @@ from datetime import timedelta
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote
 
 import msgspec
 import zstandard
@@ -39,6 +39,8 @@ from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
 from kvp2p.core.limits import URL_CHARS_MAX, VALUE_BYTES_MAX, WRITE_TIMEOUT_MS_MAX
+from kvp2p.server.bucket.folder_listing import list_directory, list_server
+from kvp2p.server.bucket.store_errors import DELETE, explained
 from kvp2p.store.atomic_file import sync_directory
 
 # A request may take this long, and a second more for each _SLOWEST_BYTES_PER_SECOND. Guesses.
@@ -50,27 +52,7 @@ _FORMAT: Final = b"\x01"
 _HEAD_BYTES: Final = 33
 _NONCE: Final = bytes(12)
 _URL: Final = re.compile(r"(s3|gs|az)://[\w.-]+(/[\w.=+-]+)*|file://(/[^/?#]+)+", re.ASCII)
-_CREDENTIALS: Final = (
-    "Check the credentials in the environment, such as AWS_ACCESS_KEY_ID and "
-    "AWS_SECRET_ACCESS_KEY. They need the rights to list, read, write and delete objects"
-)
-# Errors that do not pass by themselves: a pattern in the text of obstore, and the next step.
-_REFUSALS: Final = (
-    ("NoSuchBucket|InvalidBucketName|ContainerNotFound", "Create the bucket, or correct the URL"),
-    (
-        "AuthorizationHeaderMalformed|PermanentRedirect|Received redirect|IllegalLocation",
-        "Set AWS_REGION to the region of the bucket",
-    ),
-    ("RequestTimeTooSkewed", "Correct the clock of this machine"),
-    (
-        "[Qq]uota ?([Ee]xceeded|is reached)|No space|StorageFull|code: 507",
-        "Make room in the bucket, or raise its quota",
-    ),
-    ("code: 40[13]|latest/api/token|token request", _CREDENTIALS),
-    ("InvalidUri", "Set AWS_ENDPOINT_URL to a URL such as https://HOST:PORT"),
-    ("InvalidHeaderValue", "Remove the line breaks from the credentials in the environment"),
-    ("Permission denied|Read-only", "Let the user of kvp2p write to this directory"),
-)
+_FILE: Final = "file://"
 _T = TypeVar("_T")
 
 
@@ -94,22 +76,27 @@ class Bucket(Protocol):
 
 
 def checked_url(url: str) -> str:
-    """Return the URL of a bucket without a slash at its end. Raises ArchiveError."""
+    """Return the URL of a bucket in one spelling, so URLs can be compared. Raises ArchiveError."""
     url = url.rstrip("/")
-    has_dots = not {".", ".."}.isdisjoint(url.split("/"))
-    if not _URL.fullmatch(url) or has_dots or not url.isprintable() or len(url) > URL_CHARS_MAX:
+    scheme, _, place = unquote(url, errors="surrogateescape").partition("://")
+    has_plain_segments = {"", ".", ".."}.isdisjoint(place.removeprefix("/").split("/"))
+    is_valid = _URL.fullmatch(url) and has_plain_segments and place.isprintable()
+    if is_valid and scheme == "file":
+        url = _FILE + quote(place)
+    if not is_valid or len(url) > URL_CHARS_MAX:
         # Do not show the URL: it could have a password.
         raise ArchiveError(
             "invalid URL of a bucket; use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, "
             f"az://CONTAINER/PREFIX or file:///ABSOLUTE/PATH, with at most {URL_CHARS_MAX} "
-            "characters. Credentials and the address of the server belong in the environment"
+            "printable characters, and no segment . or .. in it. Credentials and the address of "
+            "the server belong in the environment"
         )
     return url
 
 
 def directory_of(url: str) -> Path | None:
-    """Return the directory that a `file://` URL names, or None for any other URL."""
-    return Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
+    """Return the directory that a checked `file://` URL names, or None for any other URL."""
+    return Path(unquote(url.removeprefix(_FILE))) if url.startswith(_FILE) else None
 
 
 def create_directory(url: str) -> None:
@@ -198,25 +185,22 @@ class ObjectStoreBucket:
 
     def list(self, folder: str) -> FolderListing:
         with self._store("list") as store:
-            found = store.list_with_delimiter(folder or None)
-        sizes = {one["path"]: one["size"] for one in found["objects"]}
-        return FolderListing([f"{one}/" for one in found["common_prefixes"]], sizes)
+            if self._directory is not None:
+                return list_directory(self._directory, folder)
+            return list_server(store, folder)
 
     def delete(self, names: Sequence[str]) -> None:
-        with self._store("delete from") as store:
-            try:
-                store.delete(list(names))
-            except FileNotFoundError:  # some stores end at the first missing object
+        with self._store(DELETE) as store:
+            if not _delete_all(store, names):
                 for name in names:
-                    with suppress(FileNotFoundError):
-                        store.delete(name)
+                    _delete_all(store, [name])
         if self._directory is not None:
             for folder in {Path(name).parent for name in names} - {Path()}:
                 with suppress(OSError):  # it is not empty
                     (self._directory / folder).rmdir()
 
-    def probe(self) -> None:
-        """Write, read and delete an object. Raises ArchiveError."""
+    def probe(self, *, deletes: bool = True) -> None:
+        """Write and read an object. With `deletes`, delete it again. Raises ArchiveError."""
 
         def put() -> str:
             self.put(name := f"probe-{secrets.token_hex(8)}", name.encode())
@@ -224,7 +208,8 @@ class ObjectStoreBucket:
 
         name = repeated(put)
         is_stored = self.get(name, 0) == name.encode()
-        self.delete([name])
+        if deletes:
+            self.delete([name])
         if not is_stored:
             message = f"{self.url} does not return what was stored. Use another object store"
             raise ArchiveError(message)
@@ -250,7 +235,7 @@ class ObjectStoreBucket:
             is_panic = type(error).__name__ == "PanicException"
             if not (is_panic or isinstance(error, BaseError | OSError | ValueError)):
                 raise
-            raise _explained(f"cannot {verb} {self.url}", str(error)) from error
+            raise explained(verb, self.url, str(error)) from error
 
     def _open(self, seconds: int | None) -> Any:
         if self._directory is not None:
@@ -259,29 +244,37 @@ class ObjectStoreBucket:
         options: Any = {"allow_http": True, "timeout": timedelta(seconds=seconds or 3_600)}
         if seconds is None:
             options["read_timeout"] = timedelta(seconds=REQUEST_SECONDS)
+        if self.url.startswith("s3:") and (bundle := os.environ.get("AWS_CA_BUNDLE")):
+            options["root_certificate"] = _read_authorities(bundle)
         return from_url(self.url, client_options=options, retry_config={"max_retries": 0})
 
 
-def _explained(what: str, text: str) -> BucketError:
-    """Return the error for a text of obstore: the cause in a few words, and the next step."""
-    head = text.partition("\n\nDebug source")[0]
-    status = re.search(r"status code: (\d+ [\w ]+)", head)
-    code = re.search(r"<Code>(\w+)</Code>", head)
-    system = re.search(r'\bmessage: "([^"\n]+)"', text)
-    if status:
-        cause = f"the answer is {status[1]}" + (f" ({code[1]})" if code else "")
-    elif "latest/api/token" in head:
-        cause = "no credentials were found"
-    elif "kind: Timeout" in text:
-        cause = "the request has timed out"
-    else:
-        cause = system[1] if system else " ".join(head.split())[:200]
-    for pattern, advice in _REFUSALS:
-        if re.search(pattern, f"{head} {cause}"):
-            return BucketRefused(f"{what}: {cause}. {advice}")
-    if status:
-        return BucketError(f"{what}: {cause}. The object store has a fault, or is overloaded")
-    return BucketError(f"{what}: {cause}. Check the network and the endpoint (AWS_ENDPOINT_URL)")
+def _read_authorities(file: str) -> bytes:
+    """Return the certificates in AWS_CA_BUNDLE, a variable that obstore does not know."""
+    advice = "Set it to a PEM file with the certificate of the store's authority"
+    try:
+        content = Path(file).read_bytes()
+    except OSError as error:
+        message = f"AWS_CA_BUNDLE, {Path(file).absolute()}, cannot be read: {error.strerror}"
+        raise BucketRefused(f"{message}. {advice}") from error
+    if b"-----BEGIN CERTIFICATE-----" not in content:
+        raise BucketRefused(f"AWS_CA_BUNDLE, {file}, has no certificate. {advice}")
+    return content
+
+
+def _delete_all(store: Any, names: Sequence[str]) -> bool:
+    """Delete objects. Return False if the store may have stopped at a missing one."""
+    try:
+        store.delete(list(names))
+    except FileNotFoundError as error:
+        if "?delete" in str(error):  # the store does not know this request, or the bucket
+            raise
+        return False
+    except BaseError as error:
+        if "(code: NoSuchKey)" not in str(error):  # as Garage reports it
+            raise
+        return False
+    return True
 
 
 # --- encryption

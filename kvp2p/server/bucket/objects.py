@@ -111,7 +111,7 @@ class BucketObjects:
         if bucket.get(marker, 0) is None:
             raise BucketRefused(
                 f"{bucket.url} lacks the object {marker}, so this member may see another bucket "
-                "than the others. Check its mounts and AWS_ENDPOINT_URL. If the object was "
+                "than the others. Check its mounts and its endpoint. If the object was "
                 "deleted, create an empty one of that name"
             )
         self._marker = marker, time.monotonic() + _MARKER_SECONDS

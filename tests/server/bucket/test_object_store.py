@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
+from kvp2p.core.limits import ARCHIVE_PROBLEM_CHARS_MAX
 from kvp2p.server.bucket import object_store as bucket_module
 from kvp2p.server.bucket.object_store import ObjectStoreBucket, checked_url, seal, unseal
 from scripts.programs.cluster.ports import choose_ports
@@ -42,12 +43,31 @@ def test_directory_stores_lists_and_deletes_objects(tmp_path: Path) -> None:
         "http://host/kv",
         "s3://user:password@bucket",
         "s3://b/../x",
+        *(
+            f"file:///a/{part}/b"
+            for part in ("%2e%2e", ".%2E", "c%2f..", "%2f", "%00", "%0a", "%ff")
+        ),
     ],
 )
 def test_invalid_url_is_refused_without_being_shown(url: str) -> None:
     with pytest.raises(ArchiveError, match="use s3://BUCKET/PREFIX") as raised:
         checked_url(url)
     assert "password" not in str(raised.value)
+
+
+def test_directory_has_one_url_and_is_decoded_once() -> None:
+    for url in ("file:///a/my kv", "file:///a%2Fmy%20%6bv/"):
+        assert checked_url(url) == "file:///a/my%20kv"
+    twice = checked_url(checked_url("file:///a/%252e%252e"))
+    assert bucket_module.directory_of(twice) == Path("/a/%2e%2e")
+
+
+def test_directory_is_listed_whatever_else_is_in_it(tmp_path: Path) -> None:
+    for name in ("own", "own#1", "Icon\r", "Latin-1 \udce9"):
+        (tmp_path / name).touch()
+    (tmp_path / "loop").symlink_to("loop")
+    (tmp_path / "broken").symlink_to("nowhere")
+    assert ObjectStoreBucket(tmp_path.as_uri()).list("") == ([], {"own": 0})
 
 
 def test_object_is_compressed_and_can_be_read_only_with_its_key_and_name() -> None:
@@ -64,18 +84,26 @@ class Failing(BaseHTTPRequestHandler):
     """Answers with the status and the code that name the bucket, such as `403-AccessDenied`."""
 
     released = threading.Event()
+    message = ""
 
     def do_PUT(self) -> None:
-        status, code = self.path.split("/")[1].split("-")
+        status, code = self.path.partition("?")[0].split("/")[1].split("-")
         self.rfile.read(int(self.headers["Content-Length"]))
         if code == "hangs":
             self.released.wait()
             return
-        body = f"<Error><Code>{code}</Code></Error>".encode()
+        body = f"<Error><Code>{code}</Code><Message>{self.message}</Message></Error>".encode()
         self.send_response(int(status))
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
+
+    def do_POST(self) -> None:
+        self.do_PUT()
+
+    def do_DELETE(self) -> None:
+        self.send_response(204)
+        self.end_headers()
 
     def log_message(self, *_: object) -> None:
         pass
@@ -115,6 +143,41 @@ def test_error_of_the_server_names_the_next_step(name: str, advice: str, may_pas
     assert "\n" not in str(raised.value)
 
 
+@pytest.mark.usefixtures("failing_server")
+@pytest.mark.parametrize(
+    ("message", "shown"),
+    [
+        ("Object Lock needs Content-MD5", 'needs Content-MD5". Set AWS_CHECKSUM_ALGORITHM=SHA256'),
+        (
+            "Use &apos;KMS&apos;\n\x1b {now}.",
+            "Use 'KMS'  {now}\". Check the settings of the bucket",
+        ),
+        ("x" * 999, 'x". Check the settings of the bucket'),
+    ],
+    ids=["lock", "escapes", "long"],
+)
+def test_refusal_has_the_words_of_the_server(
+    message: str, shown: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Failing, "message", message)
+    with pytest.raises(BucketError) as raised:
+        ObjectStoreBucket("s3://400-InvalidRequest").put("name", b"content")
+    assert shown in str(raised.value)[:ARCHIVE_PROBLEM_CHARS_MAX]
+
+
+@pytest.mark.usefixtures("failing_server")
+@pytest.mark.parametrize(
+    "name", ["501-NotImplemented", "405-MethodNotAllowed", "400-InvalidArgument", "404-NotFound"]
+)
+def test_server_without_bulk_delete_works_with_the_setting_that_its_error_names(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(BucketRefused, match="set AWS_DISABLE_BULK_DELETE=true"):
+        ObjectStoreBucket(f"s3://{name}").delete(["a", "b"])
+    monkeypatch.setenv("AWS_DISABLE_BULK_DELETE", "true")
+    ObjectStoreBucket(f"s3://{name}").delete(["a", "b"])
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("failing_server")
 def test_put_that_hangs_ends_at_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,6 +202,8 @@ def test_wrong_endpoint_is_an_error_that_names_its_variable(
     ("variable", "value", "advice"),
     [
         ("AWS_ENDPOINT_URL", "127.0.0.1:1", "to a URL such as https://HOST:PORT"),
+        ("AWS_CA_BUNDLE", "/missing", "AWS_CA_BUNDLE, /missing, cannot be read"),
+        ("AWS_CA_BUNDLE", "/dev/null", "has no certificate. Set it to a PEM file"),
         ("AWS_ACCESS_KEY_ID", "id\r", "Remove the line breaks from the credentials"),
     ],
 )
