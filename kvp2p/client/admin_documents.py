@@ -120,6 +120,7 @@ class ArchiveStatus(Struct, kw_only=True):
     epoch: str = ""
     key_place: str = ""
     retention_s: int = 0
+    is_append_only: bool = False  # objects stay after the retention
     uploader: str = ""  # the name of a member
     earliest_ms: int = 0
     latest_ms: int = 0

@@ -20,7 +20,7 @@ from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.standard_streams import Stderr
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.wording import shown_time
-from kvp2p.core.errors import BucketError, StoreFull
+from kvp2p.core.errors import BucketError, StoreCorrupt, StoreFull
 from kvp2p.core.transaction.backlog import archive_of
 from kvp2p.server.archiver import restore
 from kvp2p.server.bucket.object_store import ObjectStoreBucket
@@ -294,6 +294,37 @@ def test_verify_finds_that_the_last_object_is_missing(kvp2p: Run, archived: Arch
         last.write_bytes(content)
     assert done.status == 1
     assert "For a new snapshot, run `kvp2p archive stop`" in done.err
+
+
+def test_verify_fails_if_the_last_step_of_a_restore_does(
+    kvp2p: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fails = Mock(side_effect=StoreCorrupt("the restored data lacks the keys"))
+    monkeypatch.setattr(restore, "found_restored_cluster", fails)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    done = kvp2p("archive", "verify")
+    assert (done.status, "lacks the keys" in done.err, list(tmp_path.iterdir())) == (1, True, [])
+
+
+def test_verify_names_the_epoch_if_a_restore_would_ask(kvp2p: Run, archived: Archived) -> None:
+    (own,) = (archived.folder / "bucket").iterdir()
+    (other := own.with_name(f"{own.name[:-1]}1")).mkdir()
+    try:
+        done = kvp2p("archive", "verify")
+    finally:
+        other.rmdir()
+    assert (done.status, f"needs --epoch {own.name}" in done.err) == (0, True)
+
+
+def test_escapes_in_a_url_get_past_no_check_of_the_node(archived: Archived) -> None:
+    for rest, message in (
+        ("a/%2e%2e/b", b"invalid URL"),
+        ("a%00", b"invalid URL"),
+        ("%62ucket/values", b"overlaps"),
+    ):
+        body = json.dumps({"url": f"{archived.folder.as_uri()}/{rest}"}).encode()
+        answer = archived.node.ask("PUT", "/admin/v1/bucket", body)
+        assert (answer.status, message in answer.body) == (400, True)
 
 
 def test_headers_survive_history_undo_export_archive_and_import(

@@ -1,8 +1,8 @@
 """`kvp2p archive`: start, check and stop the archive. Also what other commands need to read it.
 
 Decides: `archive start` creates a key file that does not exist. No other command does.
-Keeps true: only `archive start` sends the key to a node. `archive verify` reads the bucket from
-this machine, with the operator's key, as a restore would.
+Keeps true: only `archive start` sends the key to a node. `archive verify` takes each step of a
+restore, on this machine and with the operator's key.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvp2p.cli.times import parse_time
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.archive import archive_problem, describe_archive
 from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
-from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, MasterKeyError
+from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, MasterKeyError, StoreCorrupt
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX
 
@@ -42,7 +42,7 @@ _START_SECONDS_MAX: Final = 60.0  # for the check of the bucket, and again for t
 _STOP_SECONDS_MAX: Final = 3.0  # for the upload of the last writes
 _CLOCK_ERROR_MS_MAX: Final = 60_000  # between a leader and this machine; guess
 _KEY_FORMS: Final = "file:PATH|environment:NAME|command:TEXT"
-_RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and `start` with --retention-days."
+_RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and `start` with the same options."
 COPIES_OBJECTS: Final = (
     "Some values are in the bucket, so the members need its credentials. The new epoch copies "
     "their objects into a folder of its own. `kvp2p bucket status` shows the progress. If the "
@@ -74,6 +74,13 @@ def start(
             help="How far back a restore can go. [default: 30 for a new archive, or unchanged]",
         ),
     ] = None,
+    is_append_only: Annotated[
+        bool | None,
+        typer.Option(
+            "--append-only/--no-append-only",
+            help="Delete no object, however old. [default: no for a new archive, or unchanged]",
+        ),
+    ] = None,
     yes: Yes = False,
 ) -> None:
     """Upload all data to an object store, and then each write within about a second.
@@ -100,6 +107,7 @@ def start(
         "key": _read_key(key).hex(),
         "key_place": key_place(key),
         "retention_s": retention_days and retention_days * _DAY_SECONDS,
+        "is_append_only": is_append_only,
     }
     patient = replace(session, timeout_s=_START_SECONDS_MAX)
     try:
@@ -171,7 +179,7 @@ def verify(
       kvp2p archive verify
     """
     from kvp2p.core.archive.replay import NEWEST_MS
-    from kvp2p.server.archiver.restore import open_archive
+    from kvp2p.server.archiver.restore import rehearse_restore
 
     found = _status(session, needs_leader=True)
     if found.needs_snapshot:
@@ -180,20 +188,20 @@ def verify(
     stored = None if found.key_place.startswith("command:") else found.key_place
     reader = _open_reader(found.url, key or stored)
     upto = Version(bytes.fromhex(found.position))
-    folder = f"{session.health.cluster_id}-{found.epoch}/"
     ends = [found.earliest_ms, *(end for gap in found.gaps for end in gap), found.latest_ms]
     spans = zip(ends[::2], ends[1::2], strict=True)
     try:
+        epoch = f"{session.health.cluster_id}-{found.epoch}" if len(reader.epochs()) > 1 else None
+        folder = reader.choose_epoch(epoch, NEWEST_MS)
         reader.check_key(folder)
         with count_progress("checking", None) as advance:
             reader.check_times(folder, spans, reads_all=reads_all, advance=advance)
         with exiting_on_signals(), byte_progress("restoring") as on_progress:
-            replica, state = open_archive(reader, folder, NEWEST_MS, on_progress, upto)
+            state = rehearse_restore(reader, folder, upto, on_progress)
     except BucketError:
         raise
-    except ArchiveError as error:
+    except (ArchiveError, StoreCorrupt) as error:
         raise Failure(DAMAGED, "damaged", str(error), archive_problem(found) or _RENEW) from error
-    replica.close()
     # A member that is still catching up records no hash. The restore has then compared the last one
     # that the log has.
     if state.position != upto or found.data_hash not in ("", state.data_hash):
@@ -211,6 +219,8 @@ def verify(
     if problem := archive_problem(found):
         message = f"the archive is right up to {shown_time(found.latest_ms)}, but not current"
         raise Failure(NOT_WELL, "behind", message, problem)
+    if epoch:
+        say(f"{found.url} has several epochs. A restore of this one needs --epoch {epoch}.")
     if state.uses_bucket:
         say("The values in the bucket are not in the archive. `kvp2p scrub --bucket` checks them.")
     report(

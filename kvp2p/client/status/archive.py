@@ -38,7 +38,8 @@ def describe_archive(archive: ArchiveStatus) -> Iterator[tuple[str, str]]:
     yield "to", f"{shown_time(archive.latest_ms)}  ({age})" if archive.latest_ms else "-"
     for before_ms, after_ms in archive.gaps:
         yield "gap", f"between {shown_time(before_ms)} and {shown_time(after_ms)}"
-    yield "size", f"about {shown_size(archive.stored_bytes)}"
+    grows = "  (append-only: nothing is deleted)" if archive.is_append_only else ""
+    yield "size", f"about {shown_size(archive.stored_bytes)}{grows}"
     if archive.uses_bucket:
         yield "lacks", "the values that are in the bucket; see `kvp2p bucket status`"
     yield "uploader", archive.uploader or "-"

@@ -57,6 +57,7 @@ PARTS: Final = "parts/"
 SNAPSHOTS: Final = "snapshots/"
 RANDOM_BYTES: Final = 8
 _EPOCH_FOLDER: Final = re.compile(r"([0-9a-f]{32})-([0-9a-f]{8})/")
+_HOUR_FOLDER: Final = re.compile(r".*/[0-9]{7,}/")
 _NAME: Final = re.compile(r".*/([0-9a-f]{40})-([0-9a-f]{40})-[0-9a-f]{16}")
 _HOUR_MS: Final = 3_600_000
 _DAMAGED: Final = "the store has a damaged chunk; run `kvp2p scrub`"
@@ -142,6 +143,11 @@ def epoch_folders(listing: FolderListing) -> dict[str, tuple[str, str]]:
 def hour_folder(kind: str, position: Version) -> str:
     """Return the folder below `kind`, LOG or PARTS, for the objects at a position."""
     return f"{kind}{version_ms(position) // _HOUR_MS:07}/"
+
+
+def hour_folders(listing: FolderListing) -> list[str]:
+    """Return the folders of hours in a listing in order, without those of other programs."""
+    return sorted(filter(_HOUR_FOLDER.fullmatch, listing.folders))
 
 
 def object_name(folder: str, after: Version, position: Version, random: bytes) -> str:

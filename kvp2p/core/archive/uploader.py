@@ -6,6 +6,7 @@ Keeps true (`DESIGN.md` has the rules)
 * A3: the manifest of a snapshot follows its parts, and the log up to its end.
 * A4: progress is recorded only after the PUT has succeeded.
 * A6: objects are removed only below a floor that the leader has committed.
+* A8: an append-only archive gets no request to delete.
 In and out: `handle(event, now, txn)` returns effects. The host sends `UploaderTick` several times a
 second. It answers each request exactly once, in any order and within a time limit.
 
@@ -34,6 +35,7 @@ from kvp2p.core.archive.objects import (
     StoreOrigin,
     data_hash,
     hour_folder,
+    hour_folders,
     objects_in,
     read_segment,
 )
@@ -231,7 +233,7 @@ class ArchiveUploader:
         if archive.uploader and not recorded.problem:
             self._has_resigned = False
         is_uploader = archive.uploader == txn.identity.node.hex() and recorded is archive.progress
-        settings = (archive.url, archive.sealed_key, archive.retention_s)
+        settings = (archive.url, archive.sealed_key, archive.retention_s, archive.is_append_only)
         purpose = (txn.epoch.id, settings if is_uploader else version)
         if purpose == self._tasks_are_for:
             return
@@ -375,8 +377,8 @@ class ArchiveUploader:
     def _follow_log(self, start: Version) -> _Task[Version]:
         """Return how far the listed segments lead from a position. Report those of another log."""
         reached, first = start, self._folder + hour_folder(LOG, start)
-        hours = (yield from self._list(self._folder + LOG)).folders
-        for hour in sorted(one for one in hours if one >= first):
+        hours = hour_folders((yield from self._list(self._folder + LOG)))
+        for hour in [hour for hour in hours if hour >= first]:
             for position, after, _, _ in objects_in((yield from self._list(hour))):
                 while version_stamp(self._txn.position) < version_stamp(position):
                     yield None  # another member may be ahead of this one
@@ -446,7 +448,8 @@ class ArchiveUploader:
                 self._advance(gap_since_ms=since_ms, gaps=(), earliest_ms=0, snapshot="")
             elif newest:
                 yield from self._raise_floor(snapshots)
-            if floor := self._archive.progress.floor:  # only a committed floor counts [A6]
+            floor = self._archive.progress.floor  # only a committed floor counts [A6]
+            if floor and not self._archive.is_append_only:
                 yield from self._remove_before(Version(bytes.fromhex(floor)), snapshots)
             yield from self._sleep(self.settings.check_ms, is_hurried=False)
 
@@ -478,7 +481,7 @@ class ArchiveUploader:
         yield from self._delete([one for one in snapshots if one.after < floor])
         for kind in (LOG, PARTS):
             last = self._folder + hour_folder(kind, floor)
-            for folder in sorted((yield from self._list(self._folder + kind)).folders):
+            for folder in hour_folders((yield from self._list(self._folder + kind))):
                 if folder <= last:
                     found = objects_in((yield from self._list(folder)))
                     yield from self._delete([one for one in found if one.position < floor])

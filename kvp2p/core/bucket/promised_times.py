@@ -58,10 +58,16 @@ def change_archive(
 ) -> list[Operation]:
     """Return the write that starts the archive, or stores its new settings."""
     present, bucket = archive_of(txn), bucket_of(txn)
+    if present and present.is_append_only and not archive.is_append_only and not may_shorten:
+        raise shortening(
+            "the archive would no longer be append-only. States that are older than "
+            f"{_shown(archive.retention_s)} are then removed for good"
+        )
     if present and archive.retention_s < present.retention_s and not may_shorten:
+        fate = "no longer checked" if archive.is_append_only else "removed for good"
         raise shortening(
             f"the archive would reach back {_shown(archive.retention_s)} instead of "
-            f"{_shown(present.retention_s)}. Older states are then removed for good"
+            f"{_shown(present.retention_s)}. Older states are then {fate}"
         )
     return _write_both(txn, bucket and _keeping_for(archive, bucket), archive)
 

@@ -39,6 +39,7 @@ from kvp2p.core.machine.events import Notice
 
 _TASK: Final = "the sweep"
 _SWEEPS_PER_HOLD: Final = 30  # so the row knows about as many names of lists
+_FOLDER: Final = re.compile(r".*/objects/[0-9a-f]{7}/")
 _OBJECT: Final = re.compile(r".*/objects/([0-9a-f]{7})/(\1[0-9a-f]{25})")
 _LIST: Final = re.compile(r".*/([0-9a-f]{12}-[0-9a-f]{16})-\d+")
 _CONFLICT: Final = f"{'f' * 12}-{'f' * 16}-0"  # a list that no row knows
@@ -178,7 +179,8 @@ class _Sweep:
         # With a long hold, not each sweep writes lists. So the row stays small.
         latest_ms = state.counted_ms - hold_ms_of(state) // _SWEEPS_PER_HOLD
         may_list = all(_time_of(one) <= latest_ms for one in state.progress.lists)
-        for folder in (yield from self._request(ListFolder(f"{self._folder}objects/"))).folders:
+        listing: FolderListing = yield from self._request(ListFolder(f"{self._folder}objects/"))
+        for folder in filter(_FOLDER.fullmatch, listing.folders):
             sizes = iter((yield from self._request(ListFolder(folder))).sizes.items())
             while part := list(islice(sizes, settings.slice_items)):
                 for name, size in part:

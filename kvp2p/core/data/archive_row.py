@@ -66,6 +66,8 @@ class ArchiveRow(Struct, frozen=True, omit_defaults=True):
     sealed_key  the key of the archive, encrypted with the cluster's key
     key_place   where the operator has this key, such as `file:/etc/archive.key`, or ""
     uploader    the id of the member that uploads, or "" until a member claims that role
+
+    If it `is_append_only`, the objects below the floor stay in the bucket.
     """
 
     url: str
@@ -75,6 +77,7 @@ class ArchiveRow(Struct, frozen=True, omit_defaults=True):
     uploader: _Hex = ""
     progress: ArchiveProgress = ArchiveProgress()
     provenance: Provenance = NO_PROVENANCE
+    is_append_only: bool = False
 
 
 @lru_cache(maxsize=8)  # each batch reads the row, and it changes once a second at most

@@ -31,6 +31,7 @@ from kvp2p.core.archive.objects import (
     data_hash,
     epoch_folders,
     hour_folder,
+    hour_folders,
     objects_in,
 )
 from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePlan, plan_restore
@@ -126,7 +127,9 @@ class ArchiveReader:
 
         Raises ArchiveError.
         """
-        url, found = self.bucket.url, self.epochs()
+        # The whole name of a folder needs no listing of the prefix, whatever else is stored there.
+        named = epoch_folders(FolderListing([f"{epoch}/"], {}))
+        url, found = self.bucket.url, named or self.epochs()
         begun = {
             folder: version_ms(snapshots[0].position)
             for folder in found
@@ -160,7 +163,7 @@ class ArchiveReader:
         )
 
     def _newest_ms(self, folder: str) -> int:
-        hours = sorted(self._list(folder + LOG).folders)
+        hours = hour_folders(self._list(folder + LOG))
         segments = objects_in(self._list(hours[-1])) if hours else []
         return max(version_ms(one.position) for one in (*segments, *self._snapshots(folder)))
 
@@ -322,7 +325,7 @@ class ArchiveReader:
         return objects_in(self._list(folder + SNAPSHOTS))
 
     def _segments(self, folder: str, upto: Version, after: Version) -> Iterator[StoredObject]:
-        hours = sorted(self._list(folder + LOG).folders)
+        hours = hour_folders(self._list(folder + LOG))
         for hour in hours:
             if hour < folder + hour_folder(LOG, after):
                 continue

@@ -21,8 +21,11 @@ from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
 
+from msgspec import structs
+
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.archive.objects import StoreOrigin
+from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
 from kvp2p.core.data.operations import Delete, Operation, Put
 from kvp2p.core.data.system_rows import encode_value
@@ -87,6 +90,7 @@ def restore_archive(
     settings: Mapping[str, object],
     key_place: str | None,
     on_progress: OnProgress | None = None,
+    upto: Version = LAST_POSITION,
 ) -> RestoredState:
     """Create the first node of a restored cluster, as `create_cluster` does for a new one.
 
@@ -100,7 +104,7 @@ def restore_archive(
     master = None if config.master_key is None else read_master_key(config.master_key, directory)
     place = directory.with_name(f".{directory.name}.restoring")
     with _unfinished(place, at_ms, master) as workplace:
-        state = reader.restore(folder, at_ms, workplace.open, on_progress)
+        state = reader.restore(folder, at_ms, workplace.open, on_progress, upto)
         with data_directory.new_directory(directory) as new:
             data_directory.write_settings(new / CONFIG_FILE, name, given)
             with (
@@ -115,6 +119,7 @@ def restore_archive(
                         return [Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY)]
                     sealed = sealed_archive_key(cluster_key, reader.key)
                     row = ArchiveRow(reader.bucket.url, sealed, retention_s, key_place)
+                    row = structs.replace(row, is_append_only=bool(old and old.is_append_only))
                     return [Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(row))]
 
                 txn.set_identity(replace(txn.identity, name=name))
@@ -152,12 +157,24 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
         raise ConfigError(f"{place} cannot be written: {error.strerror}") from error
 
 
+def rehearse_restore(
+    reader: ArchiveReader, folder: str, upto: Version, on_progress: OnProgress | None = None
+) -> RestoredState:
+    """Run `restore_archive` up to a position in a temporary directory, and remove the new node."""
+    with _temporary_directory() as place:
+        try:
+            return restore_archive(
+                reader, folder, NEWEST_MS, place / "node", "rehearsal", {}, "", on_progress, upto
+            )
+        except BucketError as error:
+            raise BucketError(str(error.__cause__)) from error  # without the advice to continue
+
+
 def open_archive(
     reader: ArchiveReader,
     folder: str,
     at_ms: int,
     on_progress: OnProgress | None = None,
-    upto: Version = LAST_POSITION,
 ) -> tuple[Replica, RestoredState]:
     """Return a reader of the state at a time, and that state. The caller closes the reader.
 
@@ -165,14 +182,20 @@ def open_archive(
     its files are removed as soon as they are open. Readers see the keys as of that time, even those
     that have expired since.
     """
+    with _temporary_directory() as place:
+        workplace = _Workplace(place, at_ms)
+        state = reader.restore(folder, at_ms, workplace.open, on_progress)
+        now_s = min(at_ms / 1_000, time.time())
+        return Replica(workplace.store_path, now=lambda: now_s), state
+
+
+@contextmanager
+def _temporary_directory() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="kvp2p-archive-") as place:
-        workplace = _Workplace(Path(place), at_ms)
         try:
-            state = reader.restore(folder, at_ms, workplace.open, on_progress, upto)
+            yield Path(place)
         except StoreFull as error:
             raise StoreFull(
                 f"the disk of {Path(place).parent} is full. Set TMPDIR to a directory with room "
                 "for all data of the cluster"
             ) from error
-        now_s = min(at_ms / 1_000, time.time())
-        return Replica(workplace.store_path, now=lambda: now_s), state

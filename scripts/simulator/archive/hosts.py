@@ -14,6 +14,7 @@ from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.archive.uploader import (
     ArchiveUploader,
     BucketAction,
+    DeleteObjects,
     ListFolder,
     UploaderRequest,
     UploaderResult,
@@ -94,6 +95,8 @@ class ArchiverHost:
             event = UploaderResult(request.number, result)
             self._schedule.after(0, lambda: self._handle(machine, event))
 
+        if isinstance(request.action, DeleteObjects) and request.archive.is_append_only:
+            raise MachineFailed(f"{self.host.name} deletes from an append-only archive [A8]")
         if isinstance(request.action, Put):
             self.write(request.action, answer)
         else:

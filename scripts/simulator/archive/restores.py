@@ -85,6 +85,7 @@ class RestoreChecker:
         if earlier.sealed_key != archive.sealed_key:
             return  # after a stop and a start, the status shows only the new times
         is_shortened = archive.retention_s < earlier.retention_s
+        is_shortened |= earlier.is_append_only and not archive.is_append_only
         has_consent = archive.key_place != earlier.key_place
         if is_shortened and not has_consent and not self._ledger.may_branch(epoch):
             yield Problem("B11", "has shortened the retention without a question")

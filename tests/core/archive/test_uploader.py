@@ -397,6 +397,35 @@ def test_retention_keeps_all_that_a_restore_within_it_needs_and_removes_the_rest
     assert world.progress.stored_bytes == sum(map(len, world.bucket.objects.values()))
 
 
+def test_append_only_archive_keeps_all_states_until_it_may_delete_again() -> None:
+    world = started(retention_s=HOUR_S, replay_bytes_min=150_000)
+
+    def change(*, is_append_only: bool) -> None:
+        changed = structs.replace(world.archive, is_append_only=is_append_only)
+        world.log.write(Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(changed)))
+
+    change(is_append_only=True)
+    at_ms, rows = live_for(world, 5)[0]
+    assert at_ms < world.progress.earliest_ms
+    assert world.restored(at_ms) == rows
+    assert (world.bucket.requests["delete"], world.bucket.overwritten) == (0, [])
+    change(is_append_only=False)
+    world.until(lambda: world.bucket.requests["delete"])
+
+
+def test_folders_of_other_programs_are_neither_read_nor_emptied() -> None:
+    world = started(retention_s=HOUR_S, replay_bytes_min=150_000)
+    epoch = world.objects("snapshots")[0].name.partition("/")[0]
+    name = f"{'0' * 40}-{'0' * 40}-{'0' * 16}"
+    foreign = {f"{epoch}/log/{folder}/{name}": b"" for folder in (".copy", "copy")}
+    world.bucket.objects.update(foreign)
+    world.restart("a")
+    live_for(world, 5)
+    assert world.bucket.requests["delete"]
+    assert not any("copy" in str(action[0]) for action in world.sent)
+    assert world.restored() == world.rows()
+
+
 def test_idle_cluster_keeps_its_only_snapshot_for_ever() -> None:
     world = started(retention_s=HOUR_S)
     world.run(10 * HOUR_S, tick_ms=300_000)

@@ -58,6 +58,16 @@ def test_shorter_times_need_consent() -> None:
     assert promised_until_ms(log) == log.clock_ms + 200_000
 
 
+def test_append_only_archive_begins_to_delete_only_with_consent() -> None:
+    log = Log()
+    with log.store.read() as txn:
+        start = change_archive(txn, ArchiveRow("url", "", 200, is_append_only=True))
+    log.write(*start)
+    with pytest.raises(RequestError, match="would no longer be append-only"):
+        retain(log, 200)
+    log.write(*retain(log, 200, may_shorten=True))
+
+
 @pytest.mark.parametrize("exist", [False, True])
 def test_second_of_two_commands_at_once_must_look_again(exist: bool) -> None:
     for commands in permutations((keep, retain)):

@@ -41,6 +41,13 @@ def test_unused_objects_go_after_the_hold_and_all_others_stay() -> None:
     assert world.bucket.objects.keys() == {kept, *others}
 
 
+def test_folder_of_another_program_is_not_listed() -> None:
+    world = World()
+    world.bucket.objects[f"{world.folder}objects/notes/note"] = b""
+    seconds_until_gone(world, world.orphan())
+    assert ListFolder(f"{world.folder}objects/notes/") not in world.sent
+
+
 def test_row_cannot_name_an_upload_that_a_sweep_has_listed() -> None:
     world = World()
     _, late = world.upload(Put(SPACE, b"late", LARGE))

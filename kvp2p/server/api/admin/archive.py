@@ -2,7 +2,8 @@
 
 Decides: which buckets and keys `archive start` accepts.
 Keeps true
-* An archive starts only after this member has listed, written, read and deleted an object.
+* An archive starts only after this member has listed, written and read an object. It also deletes
+  this object, unless the archive is append-only.
 * Status and metrics come from the store. So they show the age even if no member uploads.
 * The key of the archive is in no response and in no log.
 """
@@ -61,6 +62,7 @@ class ArchiveRequest(Struct, forbid_unknown_fields=True):
     url: str
     key: Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}\Z")]
     retention_s: _Retention | None = None
+    is_append_only: bool | None = None
     key_place: Annotated[str, Meta(max_length=URL_CHARS_MAX)] = ""
     may_shorten: bool = False
 
@@ -80,6 +82,11 @@ class AdminArchive:
             cluster, credentials = view.transaction.identity.cluster, view.transaction.credentials
         assert credentials is not None, "`kvp2p init` has created them"
 
+        def is_append_only(txn: ReadTransaction) -> bool:
+            if asked.is_append_only is None and (archive := archive_of(txn)):
+                return archive.is_append_only
+            return bool(asked.is_append_only)
+
         def changed(txn: ReadTransaction) -> list[Operation]:
             archive = archive_of(txn)
             require_apart(url, bucket.url if (bucket := bucket_of(txn)) else None)
@@ -96,7 +103,11 @@ class AdminArchive:
                 )
             retention_s = asked.retention_s or archive.retention_s
             archive = structs.replace(
-                archive, retention_s=retention_s, key_place=asked.key_place, provenance=provenance
+                archive,
+                retention_s=retention_s,
+                is_append_only=is_append_only(txn),
+                key_place=asked.key_place,
+                provenance=provenance,
             )
             return change_archive(txn, archive, may_shorten=asked.may_shorten)
 
@@ -107,9 +118,10 @@ class AdminArchive:
             with self._permissions.replica.view() as view:
                 changed(view.transaction)  # refuse before a request reaches the bucket
                 is_new = archive_of(view.transaction) is None
+                deletes = not is_append_only(view.transaction)
                 folder = epoch_folder(cluster, view.transaction.epoch.id)
-            folders = await run_probe(partial(_probe, url, key, cluster))
-            if is_new and folder in folders and not asked.may_shorten:
+            folders = await run_probe(partial(_probe, url, key, cluster, deletes=deletes))
+            if is_new and deletes and folder in folders and not asked.may_shorten:
                 retention_s = asked.retention_s or ARCHIVE_RETENTION_SECONDS_DEFAULT
                 raise shortening(
                     f"{url} has an earlier archive of this cluster. Its states are removed for "
@@ -170,7 +182,7 @@ async def run_probe(probe: Callable[[], _T]) -> _T:
     raise ArchiveError("the bucket answers too slowly. Check the object store, and try again")
 
 
-def _probe(url: str, key: bytes, cluster: ClusterId) -> list[str]:
+def _probe(url: str, key: bytes, cluster: ClusterId, *, deletes: bool) -> list[str]:
     """Return the folders of epochs in a bucket. Raises ArchiveError if it cannot be used."""
     from kvp2p.server.archiver.reader import ArchiveReader
     from kvp2p.server.bucket import object_store
@@ -189,7 +201,7 @@ def _probe(url: str, key: bytes, cluster: ClusterId) -> list[str]:
                 "its data back, use `kvp2p restore`"
             )
         reader.check_key(folder)
-    bucket.probe()
+    bucket.probe(deletes=deletes)
     return list(epochs)
 
 
@@ -209,6 +221,7 @@ def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:
         epoch=progress.epoch,
         key_place=archive.key_place,
         retention_s=archive.retention_s,
+        is_append_only=archive.is_append_only,
         uploader=names.get(archive.uploader, ""),
         earliest_ms=progress.earliest_ms,
         latest_ms=progress.earliest_ms and (progress.gap_since_ms or version_ms(progress.uploaded)),
