@@ -1,7 +1,7 @@
 """Runs object stores on loopback. Meanwhile, the environment has their address and credentials.
 
 Each has something that SeaweedFS lacks. Azurite speaks Azure's protocol. Garage stores any name, as
-S3 does. MinIO demands checksums under Object Lock, and gives out credentials with a policy.
+S3 does. MinIO starts at once, with TLS, Object Lock and credentials that have a policy.
 The requests that obstore cannot send are signed here.
 """
 
@@ -74,7 +74,9 @@ def azurite(folder: Path) -> Iterator[Store]:
     command = [f"{installed(AZURITE)}/node_modules/.bin/azurite-blob", "--disableTelemetry"]
     command += ["--blobHost", HOST, "--blobPort", str(port), "--silent", "--inMemoryPersistence"]
     with _running(command, folder, variables, lambda: put("kvp2p", {}, restype="container")):
-        yield Store("az://kvp2p", lambda name: put(f"kvp2p/{name}", {"x-ms-blob-type": "BlockBlob"}))
+        yield Store(
+            "az://kvp2p", lambda name: put(f"kvp2p/{name}", {"x-ms-blob-type": "BlockBlob"})
+        )
 
 
 @contextmanager
