@@ -68,6 +68,7 @@ def _list_from_first_own_name(store: Any, folder: str) -> FolderListing:
 
     folders, sizes, pages = set(), {}, pages_after(folder + _BEFORE_OWN_NAMES)
     while page := next(pages, None):
+        name = rest = ""
         for stored in page:
             first, slash, rest = stored["path"].removeprefix(folder).partition("/")
             name = folder + first + slash
