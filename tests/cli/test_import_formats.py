@@ -1,4 +1,4 @@
-"""`kvp2p import --format`: the dumps of Consul and etcd.
+"""`kvp2p import --format`: the dumps of Consul and etcd, and the files of flagd.
 
 The long tests run the real servers, which micromamba installs from conda-forge.
 """
@@ -29,6 +29,16 @@ PORT = {"key": "YXBwL3BvcnQ=", "version": "1", "value": "ODA4MA=="}
 ETCD = HEADER | {"kvs": [PORT, {"key": "bG9jaw==", "lease": "75878"}], "count": "2"}
 
 
+def flagd_file(**shared: object) -> dict[str, Any]:
+    """Return a file whose flag uses the shared rule `staff`."""
+    rule = {"if": [{"$ref": "staff"}, "on"]}
+    flag = {"state": "ENABLED", "variants": {"on": True}, "targeting": rule, "metadata": {"v": 2}}
+    return {"flags": {"new": flag}, "$evaluators": shared, "metadata": {"team": "shop", "v": 1}}
+
+
+DOUBLING = {f"r{level}": [{"$ref": f"r{level + 1}"}] * 2 for level in range(40)}
+
+
 def imported(kvp2p: Run, dump: object, options: str = "") -> Any:
     raw = dump if isinstance(dump, bytes) else json.dumps(dump).encode()
     return kvp2p("import", "settings", "-", *options.split(), stdin=raw)
@@ -36,6 +46,15 @@ def imported(kvp2p: Run, dump: object, options: str = "") -> Any:
 
 def stored(node: Node) -> dict[str, bytes]:
     return {key.decode(): value for key, (value, _) in node.values.items()}
+
+
+def test_flag_of_flagd_gets_its_shared_rules_and_metadata(kvp2p: Run, node: Node) -> None:
+    file = flagd_file(staff={"!": {"$ref": "guest"}}, guest={"var": "guest"})
+    assert imported(kvp2p, file | {"$schema": "flags.json"}, "--format flagd").status == 0
+    assert json.loads(stored(node)["new"]) == file["flags"]["new"] | {
+        "targeting": {"if": [{"!": {"var": "guest"}}, "on"]},
+        "metadata": {"team": "shop", "v": 2},
+    }
 
 
 def test_value_of_consul_is_decoded(kvp2p: Run, node: Node) -> None:
@@ -58,6 +77,13 @@ def test_key_with_a_lease_is_skipped_kept_or_expires(
     ("dump", "options", "message"),
     [
         (CONSUL, "", "use --format consul"),
+        (flagd_file(), "", "use --format flagd"),
+        (flagd_file(), "--format flagd", "has no rule 'staff'"),
+        (flagd_file(staff={"$ref": "staff"}), "--format flagd", "leads to itself"),
+        (flagd_file(staff={"$ref": "r0"}, r40=1, **DOUBLING), "--format flagd", "over 32768 bytes"),
+        (flagd_file(staff={"vr": "x"}), "--format flagd", "unknown operator 'vr'"),
+        ({"flags": {"new": {}}}, "--format flagd", "has no variants"),
+        ([], "--format flagd", "a file of flagd is"),
         (ETCD, "", "use --format etcd"),
         (ETCD, "--format consul", "use --format etcd"),
         (ETCD, "--format etcd", "1 key with a lease"),

@@ -118,6 +118,9 @@ def import_file(
     The format etcd is the output of `etcdctl get -w json`. It does not say when a lease ends. So
     keys with a lease need --leases: skip them, keep them for ever, or let them expire in SECONDS.
 
+    The format flagd is a JSON file of flag definitions. Each flag becomes a key, and contains the
+    $evaluators that it uses.
+
     With --replace, the namespace then equals the file, or its keys with --prefix do. The command
     asks before it deletes keys.
 
@@ -129,6 +132,7 @@ def import_file(
       kvp2p export settings | kvp2p import copy -
       consul kv export app/ | kvp2p import settings - --format consul
       etcdctl get --prefix /app/ -w json | kvp2p import settings - --format etcd
+      kvp2p import features flags.flagd.json --format flagd
     """
     with open_spool() as spool:
         items = read_items(file, dump_format, leases, time.time(), spool)

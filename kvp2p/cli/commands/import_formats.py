@@ -1,4 +1,4 @@
-"""The files that `kvp2p import` reads: our own format, and the dumps of Consul and etcd.
+"""The files that `kvp2p import` reads: our own format, and those of Consul, etcd and flagd.
 
 Decides: which files are valid. The dumps are first translated to entries of our own format.
 Keeps true: no key, value or expiry is changed or dropped in silence. A field that the format does
@@ -11,6 +11,7 @@ In and out: `read_items` returns the items, reports what it skips, and raises Fa
     consul  [{"key", "flags", "value": base64}, ...]
     etcd    {"header", "count"?, "kvs"?: [{"key": base64, "value"?: base64, "lease"?, ...}, ...]}
             Fields that are 0 or empty are missing. etcd's HTTP API writes numbers as strings.
+    flagd   {"flags": {KEY: definition, ...}, "$evaluators"?, "metadata"?, "$schema"?}
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from kvp2p.cli.bulk_writes import KeyWrite
+from kvp2p.cli.commands.flagd_file import flags_of
 from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import open_input
@@ -44,6 +46,7 @@ class DumpFormat(StrEnum):
     KVP2P = "kvp2p"
     CONSUL = "consul"
     ETCD = "etcd"
+    FLAGD = "flagd"
 
 
 _FIELDS: Final = {
@@ -84,6 +87,8 @@ def read_items(
             entries = _from_etcd(document, leases)
         elif dump_format is DumpFormat.CONSUL:
             entries = _from_consul(document)
+        elif dump_format is DumpFormat.FLAGD:
+            entries = (("a flag", {"key": key, "value": flag}) for key, flag in flags_of(document))
         else:
             entries = _entries(document, dump_format)
         parsed = [_parse_item(where, entry, spool) for where, entry in entries]
@@ -134,6 +139,8 @@ def _foreign_format(document: object) -> DumpFormat | None:
             return DumpFormat.CONSUL
         case {"header": {"revision": _}}:
             return DumpFormat.ETCD
+        case {"flags": dict()}:
+            return DumpFormat.FLAGD
     return None
 
 
