@@ -382,7 +382,9 @@ def test_body_in_tiny_chunks_takes_little_more_memory_than_is_counted(chunk_byte
         parser.feed(request("PUT", "/k", token=None, headers={"Transfer-Encoding": "chunked"}))
         before_bytes = tracemalloc.get_traced_memory()[0]
         for _ in range(40):
-            parser.feed(some_chunks)
+            rest = parser.feed(some_chunks)
+            assert rest, "other connections run in between"
+            assert not parser.feed(rest)
         kept_bytes = tracemalloc.get_traced_memory()[0] - before_bytes
     finally:
         tracemalloc.stop()

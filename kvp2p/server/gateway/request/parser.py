@@ -34,7 +34,8 @@ from kvp2p.server.gateway.request.headers import KNOWN_STARTS, HeaderFields
 from kvp2p.server.gateway.request.routes import Resolver
 
 _LINES_MAX: Final = HTTP_HEADERS_MAX + 3  # with the request line, the empty line and the end
-_STEPS_MAX: Final = 200  # chunks and their headers that one call may read beyond its slice; guess
+# The chunks and their headers that one call reads. They take less time than a slow request.
+_STEPS_MAX: Final = 100
 _TEXT: Final = rb"[\t\x20-\x7e\x80-\xff]"
 # The header of a chunk, with the CRLF before it.
 _CHUNK: Final = re.compile(
@@ -72,8 +73,8 @@ class RequestParser:
         at, size, steps = 0, len(data), 0
         try:
             while at < size and not self.is_over:
-                if at >= HTTP_REQUESTS_BYTES_PER_SLICE and (
-                    self.body is None or steps > _STEPS_MAX
+                if steps > _STEPS_MAX or (
+                    at >= HTTP_REQUESTS_BYTES_PER_SLICE and self.body is None
                 ):
                     return data[at:]
                 if self.body is None:
