@@ -101,18 +101,16 @@ URL_TOKEN_SECONDS_MAX: Final = 3_600  # guess: URLs end up in logs
 
 FLAG_BYTES_MAX: Final = 32 * 1024  # so a flag is in its row, also at an edge that caches
 FLAG_LEVELS_MAX: Final = 48  # of a flag or a context. An operation takes two; guess
-# Each value in a rule counts once for each level above it. The compiler takes up to 2 µs and 70
-# bytes for each (measured). A flag that is full of ids of five digits fits.
-FLAG_WEIGHT_MAX: Final = 40_000
 FLAG_CONTEXT_BYTES_MAX: Final = 8 * 1024  # guess: a user with a hundred attributes
-# One evaluation. `tests/server/flags/test_evaluation.py` has the slowest rules that are known.
+# One evaluation. A step takes up to about 1 µs and 100 bytes (`scripts/fuzz flags`).
 FLAG_STEPS_MAX: Final = 20_000
-FLAG_WORK_BYTES_MAX: Final = 512 * 1024
 # An evaluation of all flags: its rows with tombstones, their bytes, and its CPU time. Guesses.
 FLAGS_MAX: Final = 5_000
 FLAGS_BYTES_MAX: Final = 1024 * 1024
 FLAGS_SECONDS_MAX: Final = 1.0
-FLAGS_CACHED_BYTES_MAX: Final = 4 * FLAGS_BYTES_MAX  # of the rows that a gateway keeps compiled
+# The memory of a gateway's compiled flags. FLAGS_MAX flags like that of the example fit.
+FLAGS_CACHED_BYTES_MAX: Final = 32 * 1024 * 1024
+FLAGS_CACHED_SECONDS: Final = 30.0  # an unused one is dropped after once or twice this time; guess
 # The leader checks so many bytes of flags in one group, as `checked_bytes` counts them. A full
 # write of usual flags fits. A small write always passes, so no client can block a switch.
 GROUP_FLAG_BYTES_MAX: Final = 512 * 1024
@@ -185,6 +183,10 @@ HTTP_REQUESTS_BYTES_PER_SLICE: Final = 8 * 1024
 # Lists may take half of a gateway's time. When they are this far ahead of that, further ones wait
 # until other requests have run. Guess.
 HTTP_LISTS_AHEAD_SECONDS_MAX: Final = 0.005
+# A request is slow if the gateway works on it for this long without a pause, which is the time of
+# about ten usual ones. The slow requests of a token may take the second time in one step. Guesses.
+HTTP_SLOW_REQUEST_SECONDS: Final = 0.0002
+HTTP_SLOW_STEP_SECONDS: Final = 0.002
 # Busy connections get time slices. One round, in which each has a slice, lasts this long. Guess:
 # with 50 busy connections, a single request on an idle connection waits about 15 ms.
 HTTP_ROUND_SECONDS: Final = 0.01

@@ -53,7 +53,8 @@ _CHANGING: Final = frozenset({b"PUT", b"POST", b"PATCH", b"DELETE"})
 _WITH_CONDITIONS: Final = NATIVE_WRITES | EVALUATIONS
 _NO_NODE: Final = "the node process of this machine is not running"
 _NO_ROUTE: Final = (
-    "this port serves /v1, /flags, /client/v4, /admin/v1, /console/, /metrics, /healthz and /readyz"
+    "this port serves /v1, /flags, /ofrep, /client/v4, /admin/v1, /console/, /metrics, /healthz "
+    "and /readyz"
 )
 _NO_ENVELOPE: Final = (
     "/proxy/{token}/{namespace} serves Miniflare's remote bindings, which send the header MF-URL; "
@@ -93,6 +94,7 @@ class Router:
     ) -> None:
         self._config, self._guard, self._node = config, guard, submitter.node
         self._view, self._unlimited = guard.view, guard.view.token_checker.unlimited
+        self._flags = flags
         self._origins = {origin.encode() for origin in config.http.cors_origins}
         writes, submit = WriteHandler(guard.view), submitter.handler
         costly, deleted = reads.delayed.costly, reads.history.deleted_keys
@@ -159,6 +161,8 @@ class Router:
                 raise RequestError("forbidden", _NO_PROXY)
             if operation is not None:
                 self._view.open()  # first, because this may clear `_unlimited`
+                if not exchange.namespace and exchange.route in EVALUATIONS:
+                    self._flags.choose_namespace(exchange)  # before the guard, which logs it
                 if is_logged or exchange.authorization not in self._unlimited:
                     self._guard.begin(exchange, operation)
             if not exchange.fields.is_usual and exchange.method in _CHANGING:

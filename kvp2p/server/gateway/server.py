@@ -42,6 +42,7 @@ from kvp2p.server.gateway.connection.context import (
 )
 from kvp2p.server.gateway.connection.forwarding import ApiProcess
 from kvp2p.server.gateway.connection.new_client import NewClient, RefusedClients
+from kvp2p.server.gateway.connection.slow_requests import SlowRequests
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.current_view import CurrentView, node_lag_s
 from kvp2p.server.gateway.flags.ofrep import OfrepHandler
@@ -132,6 +133,7 @@ class Gateway:
         submitter = Submitter(
             batch, node, pauses, bucket_writes, max(2, bucket_uploads // config.gateways)
         )
+        self._flags = OfrepHandler(values, self._watchers, node, wait_ms)
         router = Router(
             config,
             DataPortGuard(view, RequestPolicy(self._rules, audit)),
@@ -148,7 +150,7 @@ class Gateway:
             self._watchers,
             BindingHandler(view, values, node, Freshness(view), delayed),
             RestHandler(view, values, delayed),
-            OfrepHandler(values, self._watchers, node, wait_ms),
+            self._flags,
         )
         self.context = ConnectionContext(
             nursery=nursery,
@@ -164,6 +166,7 @@ class Gateway:
             router=router,
             submitter=submitter,
             resume_queue=resume_queue,
+            slow_requests=SlowRequests(nursery, view, self.streams.steps, resume_queue.resume_all),
             poll=ClientPoll(batch, pauses, counters),
         )
         self._listeners: dict[socket.socket, Resolver] = dict.fromkeys(listeners, resolve)
@@ -327,6 +330,7 @@ class Gateway:
         # one.
         self._replica.check()
         self._certificate.refresh()
+        self._flags.cache.drop_unused(monotonic())
         try:
             with suppress(StoreError):  # each request reports it
                 self._end_revoked()

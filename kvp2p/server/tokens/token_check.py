@@ -78,6 +78,7 @@ class TokenChecker:
         self._is_bootstrapped = self.is_edge = False
         self._tokens: dict[bytes, Token] = {}
         self._holders: dict[bytes, Holder] = {}  # of some of `_tokens`
+        self._only_flags: dict[bytes, NamespaceId | None] = {}  # likewise
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
         self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
         self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
@@ -110,6 +111,7 @@ class TokenChecker:
         self.permitted.clear()
         self._tokens.clear()
         self._holders.clear()
+        self._only_flags.clear()
         self.unlimited.intersection_update({None})
         self._first_expiry = 0
 
@@ -231,6 +233,13 @@ class TokenChecker:
         table = self._table(view)
         self._require_readable()
         return [one for one in table.values() if _sees(token, one)]
+
+    def only_namespace_of_flags(self, view: View, authorization: bytes) -> NamespaceId | None:
+        """Return the namespace of flags that a valid token sees, unless it sees none or several."""
+        if authorization not in self._only_flags and (token := self.find(view, authorization)):
+            found = [seen.namespace for seen in self.namespaces(view, token) if seen.has_flags]
+            self._only_flags[authorization] = found[0] if len(found) == 1 else None
+        return self._only_flags.get(authorization)
 
     def namespace(
         self,

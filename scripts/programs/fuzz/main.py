@@ -8,13 +8,14 @@
     scripts/fuzz connection --seconds 60    the first bytes of a connection to the mesh port
     scripts/fuzz certificate --seconds 60   the bytes of a certificate
     scripts/fuzz replica --seconds 60       one replica machine, with valid messages in random order
+    scripts/fuzz flags --seconds 60         the counted costs of rules, against time and memory
     scripts/fuzz storm --seconds 120        a real cluster, with hostile members and clients
     scripts/fuzz TARGET --file FILE...      feed saved inputs again
 
 An input that breaks its target is saved in tests/scripts/fuzz/corpus/TARGET, and from then on the
 tests use it. Give the file a name that says what it shows.
 
-All targets but replica and storm use the package atheris, which chooses inputs by code
+All targets but replica, flags and storm use the package atheris, which chooses inputs by code
 coverage. It is installed at the first use. If it does not exist for this version of Python, inputs
 are changed at random.
 
@@ -39,6 +40,7 @@ from kvp2p.cli.standard_streams import run_program
 from kvp2p.server.log_output import configure
 from scripts.programs import ROOT
 from scripts.programs.fuzz import replica_target
+from scripts.programs.fuzz.flag_costs import feed_flags
 from scripts.programs.fuzz.storm_trial import SLOWER_TIMES_MAX, measure_storm
 from scripts.programs.fuzz.storms import CLIENT_STORMS, MEMBER_STORMS, STRANGER_STORMS
 from scripts.programs.fuzz.targets import CORPUS, TARGETS, find_fault, find_first_fault
@@ -60,7 +62,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("target", choices=[*TARGETS, "replica", "storm"], help="what to test")
+    parser.add_argument(
+        "target", choices=[*TARGETS, "replica", "flags", "storm"], help="what to test"
+    )
     parser.add_argument(
         "--seconds", type=float, default=30, metavar="S", help="for how many seconds (default: 30)"
     )
@@ -76,7 +80,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         metavar="DIR",
         help="save inputs in DIR instead of tests/scripts/fuzz/corpus",
     )
-    return parser.parse_args(arguments)
+    parsed = parser.parse_args(arguments)
+    if parsed.target == "flags" and parsed.file:
+        parser.error("flags saves no files; repeat a seed with --first")
+    return parsed
 
 
 def feed_files(target: str, files: Sequence[Path]) -> int:
@@ -217,6 +224,8 @@ def main(arguments: Sequence[str]) -> int:
     if parsed.file:
         return int(feed_files(parsed.target, parsed.file) > 0)
     first = int(time.time()) if parsed.first is None else parsed.first
+    if parsed.target == "flags":
+        return int(feed_flags(parsed.seconds, first) > 0)
     directory: Path = parsed.keep or CORPUS / parsed.target
     directory.mkdir(parents=True, exist_ok=True)
     if parsed.target == "replica":

@@ -1,6 +1,7 @@
 """Which values are flags, and where the error of an invalid one is."""
 
 import json
+from typing import Any
 
 import pytest
 
@@ -16,12 +17,24 @@ def flag(targeting: object = None, **fields: object) -> bytes:
 X = {"var": "x"}
 HUNDRED = list(range(100))
 DEEP = json.loads("[" * 40 + "]" * 40)
+
+
+def around_quotes(operator: str) -> Any:
+    """Return a rule whose text doubles at each level, if lists are written as JSON."""
+    rule: Any = '"' * 3_000
+    for _ in range(14):
+        rule = {operator: [[rule], 0]}
+    return rule
+
+
 INVALID = {
-    "or nest them less": flag({"merge": [DEEP] * 47}),
-    "at $.targeting.==: a whole number": flag({"==": [X, 2**64]}),
-    "at $.targeting.in: a whole number": flag({"in": [X, [-(2**64)]]}),
+    "at $.targeting.substr[0]: it must be a string": flag(around_quotes("substr")),
+    "one type, not boolean and number": flag(variants={"on": True, "off": 0}),
+    "one type, not object and string": flag(variants={"on": {}, "off": ""}),
+    "at $.targeting.==: a whole number": flag({"==": [X, 2**53]}),
+    "at $.targeting.in[1]: a whole number": flag({"in": [X, [-(2**64)]]}),
     "JSON is malformed: invalid character (byte 6)": b'{"a": }',
-    "beyond 1e18": b"[1e300]",
+    "out of range": b"[1e999]",
     "UTF-8": b'"\xff"',
     "at $: a flag cannot be null": b"null",
     "at most 32768 bytes": b"1".ljust(32_769),
@@ -39,12 +52,9 @@ INVALID = {
     "at $.targeting.in: it has 1 arguments": flag({"in": [X]}),
     "at $.targeting.var: ": flag({"var": [[2], "x"]}),
     "at $.targeting.sem_ver[1]: ": flag({"sem_ver": [X, "==", "1.0.0"]}),
-    "at $.targeting.reduce[1]: ": flag({"reduce": [X, [{"var": "accumulator"}] * 2, 0]}),
     "at $.targeting.fractional[0]: a share": flag({"fractional": [["on", 0.5]]}),
     "at $.targeting.fractional[1]: a share": flag({"fractional": [["on", 2**30]] * 2}),
     "at $.targeting.fractional[1][0]: unknown": flag({"fractional": [X, ["of", 1]]}),
-    "at $.targeting.map: the rule may": flag({"map": [[[]] * 700, [[]] * 1_000]}),
-    "loop less": flag({"map": [HUNDRED, {"map": [HUNDRED, HUNDRED]}]}),
 }
 
 
@@ -53,9 +63,23 @@ def test_invalid_flag_is_refused_with_the_place_of_its_error(message: str) -> No
     assert message in why_not_a_flag(b"k", INVALID[message])
 
 
+def test_file_of_flagd_or_a_part_of_it_is_refused_with_the_command_that_imports_it() -> None:
+    for value in (
+        b'{"flags": {"a": %b}}' % flag(X),
+        b'{"flags": {"a": %b}}' % flag(X).ljust(40_000),
+        b'{"a": %b}' % flag(X, state="on"),
+        b"[%b]" % flag(X),
+        b'{"flags": {}, "$evaluators": {}}',
+        flag({"$ref": "staff"}),
+    ):
+        assert "import --format flagd" in why_not_a_flag(b"k", value)
+    assert not why_not_a_flag(b"k", b'{"flags": {"de": {"variants": ["civil", "state"]}}}')
+    assert not why_not_a_flag(b"k", flag(variants={"on": 0.5, "off": 0}))
+
+
 def test_plain_values_and_definitions_are_flags() -> None:
     for plain in (b"false", b'"blue"', b'{"state": "Texas"}', b"[[]," + b"[" * 47 + b"]" * 48):
-        assert parse_flag(plain)[0].variants == {"default": json.loads(plain)}
+        assert parse_flag(plain).variants == {"default": json.loads(plain)}
     split = {"fractional": [X, ["on"], ["off", X]]}
     for rule in (None, {"if": [{"some": [X, {"in": [X, HUNDRED * 50]}]}, "on", split]}):
         assert not why_not_a_flag(b"k", flag(rule))

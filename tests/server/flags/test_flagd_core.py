@@ -8,14 +8,17 @@ import json
 import os
 import subprocess
 from collections import Counter
+from itertools import product, starmap
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
-from kvp2p.core.data.flags import _ARGUMENTS
+from kvp2p.core.data.flags import ARGUMENT_COUNTS
 from kvp2p.server.gateway.flags.evaluation import Flag
+from kvp2p.server.gateway.flags.rule_values import RuleFailed, RuleRun, parse_value, value_of
+from kvp2p.server.gateway.flags.rules import Rule
 from tests.system.conformance.installing import OPENFEATURE_NPM, installed
 
 pytestmark = pytest.mark.long
@@ -158,27 +161,27 @@ def essence(answer: dict[str, Any]) -> tuple[object, ...]:
     return answer["reason"], answer.get("variant", ""), answer.get("value"), metadata
 
 
-def both_answers(cases: list[Any]) -> list[tuple[Any, Any]]:
-    """Return our answer and that of flagd-core for each key, flag and context."""
+def ask_flagd(script: str, question: object) -> Any:
     done = subprocess.run(
-        ["node", Path(__file__).with_name("flagd_core.cjs")],
-        input=json.dumps(cases).encode(),
+        ["node", Path(__file__).with_name(script)],
+        input=json.dumps(question).encode(),
         env={**os.environ, "NODE_PATH": str(installed(OPENFEATURE_NPM) / "node_modules")},
         stdout=subprocess.PIPE,
         check=True,
     )
-    ours = [
-        Flag(key.encode(), json.dumps(flag).encode()).evaluate({**context}, len(str(context)))[1]
-        for key, flag, context in cases
-    ]
-    pairs = zip(ours, json.loads(done.stdout), strict=True)
-    return [(essence(json.loads(one)), essence(other)) for one, other in pairs]
+    return json.loads(done.stdout)
+
+
+def our_answer(key: str, flag: object, context: object) -> tuple[object, ...]:
+    compiled = Flag(key.encode(), json.dumps(flag).encode())
+    return essence(json.loads(compiled.evaluate(parse_value(json.dumps(context).encode()))[1]))
 
 
 def test_ten_thousand_random_flags_get_the_answers_of_flagd_core() -> None:
     random = Generator(34)
     cases = [(f"flag-{number}", random.flag(), random.context()) for number in range(10_000)]
-    answers = both_answers(cases)
+    theirs = map(essence, ask_flagd("flagd_core.cjs", cases))
+    answers = list(zip(starmap(our_answer, cases), theirs, strict=True))
     different = [
         (*pair, case) for pair, case in zip(answers, cases, strict=True) if pair[0] != pair[1]
     ]
@@ -186,4 +189,53 @@ def test_ten_thousand_random_flags_get_the_answers_of_flagd_core() -> None:
     reasons, text = Counter(ours[0] for ours, _ in answers), json.dumps(cases)
     assert reasons.keys() == {"TARGETING_MATCH", "DEFAULT", "STATIC", "DISABLED", "GENERAL"}
     assert reasons["TARGETING_MATCH"] > 6_000
-    assert all(f'{{"{operator}": ' in text for operator in _ARGUMENTS)
+    assert all(f'{{"{operator}": ' in text for operator in ARGUMENT_COUNTS)
+
+
+X, Y, ITEM = {"var": "x"}, {"var": "y"}, {"var": ""}
+ODD_VALUES: list[Any] = [
+    *(None, True, False, 0, 1, -1, 2, -1.5, 1e21, 1e-7, 1e-5, 1e308, 2**53 + 1, 10**20),
+    *("", " ", "0", "1", "-1", " 1\n", "1.", "1e3", "0x10", "1_0", "Infinity", "nan", "\u0661"),
+    *("a", "y", "true", "null", "1d", "24h", "2026-01-01T01:00:00+01:00", "2026-01-01T00:00:00Z"),
+    *("a😀", "\ud83d", "\ude00", "a\uffff", "1.0.0", " v1.0.0", "01.0", "1.0.0-a.1", "1.0-a"),
+    *([], [0], ["a"], [1, 2], [None, [], [True, "1"]], {}, {"a": 1, "a.b": 2, "0": None}),
+]
+PAIRED = "== != === !== < <= > >= + - * / % min max in cat merge and or starts_with ends_with"
+ODD_RULES: list[Any] = [
+    *({name: [X, Y]} for name in [*PAIRED.split(), "substr", "missing"]),
+    *({name: X} for name in ("!", "!!", "+", "*", "max", "merge", "missing")),
+    *({name: [X, ITEM]} for name in ("map", "filter", "all", "some", "none")),
+    *({"var": [f"x.{name}", Y]} for name in ("length", "0", "1", "01", "-1", "a", "a\\.b", "")),
+    *({"sem_ver": [X, test, Y]} for test in ("=", "<", "~")),
+    *({"in": [X, listed]} for listed in ([0, 1], ["1", "24h", "a😀"], [True, None, "a"])),
+    {">": [{"var": "x.length"}, 0]},
+    {"<": [X, Y, 2]},
+    {"if": [X, "a", Y, "b"]},
+    {"substr": ["ab😀c", X, Y]},
+    {"missing_some": [X, ["y", "z"]]},
+    {"missing_some": [1, {"merge": X}]},
+    {"cat": {"merge": X}},
+    {"+": [{"-": X}, 0]},
+    {"reduce": [X, {"cat": [{"var": "current"}, {"var": "accumulator"}]}, "z"]},
+    {"fractional": ["ann", [X, Y], ["b", 1]]},
+]
+
+
+def our_result(rule: Rule, context: Any) -> str | bool | None:
+    try:
+        return rule.variant(RuleRun(context))
+    except RuleFailed:
+        return False
+
+
+def test_each_operator_has_the_result_of_flagd_core_for_all_pairs_of_odd_values() -> None:
+    """Where flagd-core's interpreter and its generated code disagree, either result is right."""
+    contexts = [{"x": x, "y": y} for x, y in product(ODD_VALUES, repeat=2)]
+    expected = value_of(ask_flagd("flagd_results.cjs", [ODD_RULES, contexts]))
+    parsed, different = parse_value(json.dumps(contexts).encode()), {}
+    for rule, results in zip(ODD_RULES, expected, strict=True):
+        compiled = Rule(rule)
+        for context, theirs in zip(parsed, results, strict=True):
+            if (ours := our_result(compiled, context)) not in theirs:
+                different[str(rule)] = (context, ours, theirs)
+    assert not different, ascii(different)

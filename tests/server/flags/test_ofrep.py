@@ -3,6 +3,7 @@
 import json
 import select
 import time
+import weakref
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -18,7 +19,8 @@ from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, encode_namespace, hash_token
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.server.config import HttpSettings
-from kvp2p.server.gateway.flags import ofrep
+from kvp2p.server.gateway import server
+from kvp2p.server.gateway.flags import evaluation, ofrep
 from kvp2p.server.secret_hiding import hide_secrets
 from kvp2p.server.tokens.url_tokens import stream_token
 from tests.core.data.test_flags import flag
@@ -86,13 +88,74 @@ async def test_flag_is_evaluated_for_its_context_and_follows_writes(short_tmp_pa
 
 
 async def test_invalid_context_is_refused_in_the_form_of_ofrep(short_tmp_path: Path) -> None:
-    bodies = (b"{", b"[]", b'{"context":1}', b"[" * 8_000, b"{}".ljust(8_193), b'{"a":"\\ud800"}')
+    bodies = (b"{", b"[]", b'{"context":1}', b"[" * 8_000, b"{}".ljust(8_193), b'{"a":"\xff"}')
     async with flags_rig(short_tmp_path) as r:
-        for body in (*bodies, b'{"context":{"targetingKey":5}}', b'{"a":1e999}', b"9" * 5_000):
+        for body in (
+            *bodies,
+            b'{"context":{"targetingKey":5}}',
+            b'{"a":NaN}',
+            b"{} {}",
+            b"9" * 5_000,
+        ):
             for path in (ALL, f"{ALL}/web/staff"):
                 reply = await r.ask("POST", path, body)
                 assert (reply.status, reply.json["errorCode"]) == (400, "INVALID_CONTEXT")
         assert (await evaluate(r, "", {"email": 10**400, "$flagd": 1})).status == 200
+
+
+@pytest.mark.parametrize(
+    ("condition", "context", "value"),
+    [
+        ({"===": [{"var": "x"}, "1d"]}, {"x": "24h"}, False),
+        ({">": [{"var": "x.length"}, 0]}, {"x": ["a"]}, True),
+        ({"var": "x"}, {"x": 1, "name": "Ann \ud83d"}, True),
+        ({"fractional": [[True]]}, {"targetingKey": "Ann \ud83d"}, True),
+        ({"some": [{"var": "x"}, {"ends_with": [{"var": ""}, "😀"]}]}, {"x": ["a😀"]}, True),
+    ],
+)
+async def test_rule_has_the_result_of_flagd(
+    short_tmp_path: Path, condition: object, context: object, value: object
+) -> None:
+    async with flags_rig(short_tmp_path) as r:
+        r.writer.put(b"k", flag({"if": [condition, "on"]}))
+        assert (await evaluate(r, "/k", context)).json.get("value") is value
+
+
+async def test_deleted_flag_leaves_the_memory_of_the_gateway(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alive: weakref.WeakSet[object] = weakref.WeakSet()
+
+    class CountedFlag(evaluation.Flag):
+        def __init__(self, key: bytes, value: bytes) -> None:
+            super().__init__(key, value)
+            alive.add(self)
+
+    monkeypatch.setattr(evaluation, "Flag", CountedFlag)
+    monkeypatch.setattr(evaluation, "FLAGS_CACHED_SECONDS", 0.0)
+    monkeypatch.setattr(server, "TICK_SECONDS", 0.02)
+    async with flags_rig(short_tmp_path) as r:
+        assert (await evaluate(r, "/web/staff")).status == 200
+        r.writer.write(Delete(NAMESPACE, b"web/staff"))
+        await until(lambda: not alive)
+
+
+async def test_path_needs_no_namespace_if_the_token_has_one_of_flags(short_tmp_path: Path) -> None:
+    short = "/ofrep/v1/evaluate/flags"
+    async with flags_rig(short_tmp_path) as r, await r.connect() as wire:
+        r.writer.add_token("api", Permission.EVALUATE, prefixes=(b"api/",))
+        for token, status in ((BROWSER, 200), ("api", 403), (WRITER, 403), (None, 401)):
+            assert (await r.ask("POST", f"{short}/web%2Fstaff", token=token)).status == status
+        everything = await r.ask("POST", short, token=BROWSER)
+        assert everything.json["flags"] == (await evaluate(r)).json["flags"]
+        await wire.send(request("GET", stream_path(everything), token=None))
+        stream = EventStream(wire, (await wire.reply(is_head=True)).headers)
+        assert (await stream.next()).data["type"] == "refetchEvaluation"
+        second = StoredNamespace(OTHER_NAMESPACE, ACCOUNT, "other", 1, has_flags=True)
+        r.writer.write(Put(SYSTEM_NAMESPACE, *encode_namespace(second)))
+        unclear = await r.ask("POST", f"{short}/web/staff", token=BROWSER)
+        assert (unclear.status, "exactly one" in unclear.json["errorDetails"]) == (400, True)
+        assert (await r.ask("POST", f"{short}/web/staff", token=RESTRICTED)).status == 200
 
 
 async def test_token_evaluates_only_flags_with_its_prefixes(short_tmp_path: Path) -> None:
@@ -240,7 +303,7 @@ async def test_slow_flags_let_other_requests_run_and_end_at_their_limits(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ofrep, "FLAGS_SECONDS_MAX", 0.3)
-    slow, body = flag(HOSTILE["Python for each item"]), json.dumps({"context": {"x": [1] * 2_000}})
+    slow, body = flag(HOSTILE["a test for each item"]), json.dumps({"context": {"x": [1] * 2_000}})
     async with flags_rig(short_tmp_path) as r, await r.connect() as wire:
         r.writer.write(*(Put(NAMESPACE, b"%d" % one, slow) for one in range(800)))
         await wire.send(request("POST", ALL, body.encode(), token=BROWSER))

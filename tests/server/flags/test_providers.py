@@ -109,6 +109,8 @@ def test_providers_for_python_and_node_get_each_kind_of_answer(variables: dict[s
     lines = run(variables, installed(OPENFEATURE_NPM), *node)
     # This provider is older than answers without a value. It uses the default all the same.
     assert list(map(json.loads, lines)) == [*both, [True, "GENERAL"]]
+    without_path = [word.replace("/flags/features/", "") for word in node]  # as for .NET
+    assert run(variables, installed(OPENFEATURE_NPM), *without_path) == lines
 
 
 def test_example_rolls_out_to_the_same_tenth_in_python_and_in_a_browser(

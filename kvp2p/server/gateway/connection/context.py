@@ -23,6 +23,7 @@ from kvp2p.core.limits import (
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway.connection.forwarding import ApiProcess
 from kvp2p.server.gateway.connection.repeated_get import RepeatedGet
+from kvp2p.server.gateway.connection.slow_requests import SlowRequests
 from kvp2p.server.gateway.counters import Counters
 from kvp2p.server.gateway.merged_puts import RequestBatch
 from kvp2p.server.gateway.request.body import BodyRules
@@ -50,6 +51,7 @@ class ConnectionContext:
     router: Router
     submitter: Submitter
     resume_queue: ResumeQueue
+    slow_requests: SlowRequests
     poll: ClientPoll
     is_draining: bool = False
 

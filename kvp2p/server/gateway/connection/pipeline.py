@@ -31,6 +31,7 @@ from kvp2p.core.limits import (
     HTTP_PENDING_REQUESTS_MAX,
     HTTP_PIPELINED_WRITES_MAX,
     HTTP_RESPONSE_BUFFER_BYTES_MAX,
+    HTTP_SLOW_REQUEST_SECONDS,
 )
 from kvp2p.server.gateway.connection.context import ConnectionContext, Resumable
 from kvp2p.server.gateway.connection.forwarding import Forwarding
@@ -274,6 +275,7 @@ class Pipeline:
             self._context.body_memory.release(len(exchange.body or b""), exchange.holder)
             exchange.body = None
         self.pending.clear()
+        self._context.slow_requests.forget(self._on_response)
         self._pending_bytes = 0
         self._receiving = self._uploading = None
 
@@ -311,8 +313,8 @@ class Pipeline:
             and not self.is_ending
         ):
             head = pending[0]
-            if head.response is None and not self._started:
-                self._start(head)
+            if head.response is None and not self._started and not self._start(head):
+                return
             if head.held_write is not None:
                 submit, head.held_write = head.held_write, None
                 submit()
@@ -371,11 +373,25 @@ class Pipeline:
                 or pending[self._started - 1].closes  # its response would never be sent
             ):
                 return
-            self._start(following)
+            if not self._start(following):
+                return
 
-    def _start(self, exchange: Exchange) -> None:
+    def _start(self, exchange: Exchange) -> bool:
+        """Start a request, or return False if its token must let others run first."""
+        slow_requests = self._context.slow_requests
+        queue = slow_requests.queue_of(exchange) if slow_requests.queues else None
+        if queue is not None and queue.must_wait:
+            queue.waiting[self._on_response] = None
+            self.is_preempted = True
+            return False
         self._started += 1
-        self._context.router.start(exchange)
+        if queue is not None:
+            queue.timed(self._context.router.start, exchange)
+        else:
+            slow_at = monotonic() + HTTP_SLOW_REQUEST_SECONDS
+            self._context.router.start(exchange)
+            if monotonic() > slow_at:
+                slow_requests.open_queue(exchange)
         if exchange.body:  # the node client holds the value now
             body_bytes, exchange.body = len(exchange.body), None
             self._pending_bytes -= body_bytes
@@ -387,6 +403,7 @@ class Pipeline:
             if exchange.upload is not None:
                 self._uploading = exchange
                 self._context.submitter.advance_upload(exchange)
+        return True
 
     def _send_response(self, exchange: Exchange) -> None:
         response = exchange.response

@@ -1,40 +1,34 @@
-"""Evaluates one flag for one context.
+"""Evaluates one flag for one context, and keeps compiled flags.
 
 Decides: the variant and the reason, as flagd does.
 Keeps true:
-* I9. An evaluation has a limited number of steps, and touches a limited number of bytes.
+* I9. The compiled flags have a limited size. A flag that was deleted or replaced is dropped.
 * No answer contains a part of a rule, not even an error.
-In and out: the value of a key and a context in; the JSON of OFREP out. datalogic runs the rules. It
-takes 4 MB, and is imported for the first rule.
+In and out: the value of a key and a context in; the JSON of OFREP out. `rules.py` runs the rules.
 Source: flagd's *Flag Definitions*; `tests/server/flags/test_flagd_core.py` compares the answers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache, partial
+from dataclasses import dataclass
+from sys import getsizeof
 from time import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from msgspec.json import decode, encode
+from msgspec.json import encode
 
-from kvp2p.core.data.flags import Work, parse_flag, weight_of
+from kvp2p.core.data.entry import is_value, row_value_at
+from kvp2p.core.data.flags import parse_flag
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import FLAG_STEPS_MAX, FLAG_WORK_BYTES_MAX
+from kvp2p.core.limits import FLAGS_CACHED_BYTES_MAX, FLAGS_CACHED_SECONDS
+from kvp2p.server.gateway.flags.rule_values import RuleFailed, RuleRun, value_of
 
-if TYPE_CHECKING:
-    from datalogic_py import Engine
-
-Context = dict[str, Any]
+Context = dict[str, Any]  # from `parse_value`
 Answer = tuple[int, bytes]  # the HTTP status, and JSON
 
 # The provider for Python fails if an answer has no `variant`.
 _CODE_DEFAULT: Final = b'"variant":""'
-_ADDED_BYTES: Final = 64  # `$flagd` in the context, without the key
-_TOO_MUCH: Final = (
-    f"the rule needs over {FLAG_STEPS_MAX} steps, or may touch over {FLAG_WORK_BYTES_MAX} bytes; "
-    "send a smaller context, or simplify the rule"
-)
+_OVERHEAD_BYTES: Final = 512  # the objects of a flag, and its place in the cache
 
 
 def failure(key: str, code: str, details: str) -> bytes:
@@ -42,129 +36,94 @@ def failure(key: str, code: str, details: str) -> bytes:
     return encode({"key": key, "errorCode": code, "errorDetails": details})
 
 
-def _compare(test: Callable[[str, str], bool], arguments: str) -> str:
-    """Run `starts_with` or `ends_with`. Unlike those of datalogic, flagd's accept only strings."""
-    text, part = decode(arguments)
-    if type(text) is not str or type(part) is not str:
-        return "null"
-    return "true" if test(text, part) else "false"
-
-
-def _equal(arguments: str) -> str:
-    """Run `==`. Unlike for datalogic, null differs from an empty string."""
-    if arguments in {'["",null]', '[null,""]'}:
-        return "false"
-    return _engine()[0].eval_str('{"==":[{"var":0},{"var":1}]}', arguments)
-
-
-def _text(arguments: str) -> str:
-    return arguments[1:-1] if arguments.startswith('["') else "false"
-
-
-def _pick(arguments: str) -> str:
-    index, *results = decode(arguments)
-    return "null" if index is None else encode(results[int(index)]).decode()
-
-
-def _translated(rule: Any) -> Any:
-    """Return a rule for which datalogic has the results that flagd has for the given one."""
-    if type(rule) is list:
-        return list(map(_translated, rule))
-    if type(rule) is not dict:
-        return rule
-    ((name, given),) = rule.items()
-    arguments = _translated(given)
-    if name in {"==", "!="} and all(type(one) is dict or one in ("", None) for one in arguments):
-        return {"!!" if name == "==" else "!": [{"equal": arguments}]}
-    if name == "in" and type(arguments[1]) is not list:
-        arguments[1] = {"or": [arguments[1], []]}  # an empty string contains nothing
-    if name != "fractional":
-        return {name: arguments}
-    if type(arguments[0]) is dict and "cat" not in arguments[0]:
-        arguments[0] = {"text": arguments[:1]}  # for null, datalogic would hash the targeting key
-    shares = [one for one in arguments if type(one) is list]
-    results = [share[0] for share in shares]
-    if all(type(one) is str for one in results):
-        return {name: arguments}
-    for index, share in enumerate(shares):  # datalogic can only choose among strings
-        share[0] = str(index)
-    return {"pick": [{name: arguments}, *results]}
-
-
-@cache
-def _engine() -> tuple[Engine, type[Exception]]:
-    from datalogic_py import DataLogicError, Engine
-
-    engine = Engine(
-        families=["Flagd"],
-        config={"ops_budget": FLAG_STEPS_MAX, "division_by_zero": "throw_error"},
-        custom_operators={
-            "starts_with": partial(_compare, str.startswith),
-            "ends_with": partial(_compare, str.endswith),
-            "equal": _equal,
-            "pick": _pick,
-            "text": _text,
-        },
-    )
-    return engine, DataLogicError
-
-
 class Flag:
     """A flag that is ready for evaluations. An invalid one answers each with an error."""
 
     def __init__(self, key: bytes, value: bytes) -> None:
-        self._key, self._work = key.decode("utf-8", "replace"), Work()
-        self._rule: Callable[[Context], Any] | None = None
-        self.weight = 0  # of what was compiled
+        from kvp2p.server.gateway.flags.rules import Rule  # only nodes with flags need it
+
+        self._key = key.decode("utf-8", "replace")
+        self._key_in_rules = value_of(self._key)
+        self._rule: Rule | None = None
+        self._start = b""
+        self._variants: dict[str, bytes] = {}
         try:
-            flag, work = parse_flag(value)
+            flag = parse_flag(value)
         except RequestError:  # it was written before its namespace became one of flags
             why = "the value is not a valid flag; write it again to see why"
             self._default = 400, failure(self._key, "PARSE_ERROR", why)
             return
         self._start = encode({"key": self._key, "metadata": flag.metadata})[:-1]
         self._variants = {
-            name: encode({"variant": name, "value": one})[1:-1]
-            for name, one in flag.variants.items()
+            value_of(name): encode({"variant": name, "value": variant})[1:-1]
+            for name, variant in flag.variants.items()
         }
-        variant = self._variants[flag.default_variant] if flag.default_variant else _CODE_DEFAULT
+        variant = self._variants.get(value_of(flag.default_variant or None), _CODE_DEFAULT)
         reason = b"DEFAULT" if flag.targeting or not flag.default_variant else b"STATIC"
         if flag.state == "DISABLED":
             variant, reason = _CODE_DEFAULT, b"DISABLED"
         elif flag.targeting:
-            self._work = Work(work.fixed + work.per_byte * (len(key) + _ADDED_BYTES), work.per_byte)
-            self.weight = weight_of(flag.targeting)
-            try:
-                self._rule = _engine()[0].compile(_translated(flag.targeting)).evaluate
-            except _engine()[1]:  # this must not fail the other flags of a request
-                self._default = 400, failure(self._key, "PARSE_ERROR", "the rule does not compile")
-                return
+            self._rule = Rule(flag.targeting)
         self._default = 200, b'%b,%b,"reason":"%b"}' % (self._start, variant, reason)
 
-    def work_bytes(self, context_bytes: int) -> int:
-        """Return about how many bytes an evaluation may touch."""
-        fixed, per_byte = self._work
-        return fixed + per_byte * context_bytes
+    def memory_bytes(self) -> int:
+        texts = (self._key, self._key_in_rules, self._start, self._default[1])
+        kept = (*texts, self._variants, *self._variants, *self._variants.values())
+        rule_bytes = 0 if self._rule is None else self._rule.memory_bytes()
+        return _OVERHEAD_BYTES + sum(map(getsizeof, kept)) + rule_bytes
 
-    def evaluate(self, context: Context, context_bytes: int) -> Answer:
-        """Return the answer for a context, whose JSON has this size. This sets its `$flagd`."""
+    def evaluate(self, context: Context) -> Answer:
+        """Return the answer for a context. This sets its `$flagd`."""
         if self._rule is None:
             return self._default
-        if self.work_bytes(context_bytes) > FLAG_WORK_BYTES_MAX:
-            return self._failed(_TOO_MUCH)
-        context["$flagd"] = {"flagKey": self._key, "timestamp": int(time())}
+        context["$flagd"] = {"flagKey": self._key_in_rules, "timestamp": time() // 1}
         try:
-            result = self._rule(context)
-        except _engine()[1] as error:
-            if getattr(error, "error_type", "") == "BudgetExceeded":
-                return self._failed(_TOO_MUCH)
-            return self._failed("the rule cannot use this context; check the types of its values")
-        if result is None:
+            name = self._rule.variant(RuleRun(context))
+        except RuleFailed as error:
+            return self._failed(str(error))
+        if name is None:
             return self._default
-        name = result if type(result) is str else encode(result).decode().removesuffix(".0")
         if (variant := self._variants.get(name)) is None:
             return self._failed("the result of the rule is not the name of a variant")
         return 200, b'%b,%b,"reason":"TARGETING_MATCH"}' % (self._start, variant)
 
     def _failed(self, why: str) -> Answer:
         return 400, failure(self._key, "GENERAL", why)
+
+
+@dataclass(slots=True)
+class _Cached:
+    flag: Flag
+    memory_bytes: int
+    is_used: bool = True  # since the last sweep
+
+
+class FlagCache:
+    """The flags that were used recently, by key and row."""
+
+    def __init__(self) -> None:
+        self._flags: dict[tuple[bytes, bytes], _Cached] = {}
+        self._bytes = 0
+        self._sweep_at = 0.0
+
+    def flag(self, key: bytes, row: bytes) -> Flag:
+        cached = self._flags.get((key, row))
+        if cached is None:
+            flag = Flag(key, row[row_value_at(row) :] if is_value(row) else b"")
+            cached = _Cached(flag, len(key) + len(row) + flag.memory_bytes())
+            if self._bytes + cached.memory_bytes > FLAGS_CACHED_BYTES_MAX:
+                self._flags, self._bytes = {}, 0
+            self._flags[key, row] = cached
+            self._bytes += cached.memory_bytes
+        cached.is_used = True
+        return cached.flag
+
+    def drop_unused(self, now_s: float) -> None:
+        """Drop the flags that no request has used for FLAGS_CACHED_SECONDS. Call this often."""
+        if now_s < self._sweep_at:
+            return
+        self._sweep_at = now_s + FLAGS_CACHED_SECONDS
+        self._flags = {name: cached for name, cached in self._flags.items() if cached.is_used}
+        self._bytes = sum(cached.memory_bytes for cached in self._flags.values())
+        for cached in self._flags.values():
+            cached.is_used = False

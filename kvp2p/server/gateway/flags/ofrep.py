@@ -24,21 +24,19 @@ from urllib.parse import quote
 import trio
 from xxhash import xxh3_128_hexdigest
 
-from kvp2p.core.data.entry import is_value, row_value_at
-from kvp2p.core.data.flags import parse_shallow_json
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import (
     ACCESS_CACHED_MAX,
     FLAG_CONTEXT_BYTES_MAX,
-    FLAGS_CACHED_BYTES_MAX,
     FLAGS_SECONDS_MAX,
     HTTP_LISTS_AHEAD_SECONDS_MAX,
     HTTP_READING_SECONDS,
 )
 from kvp2p.server.gateway.current_view import CurrentView
-from kvp2p.server.gateway.flags.evaluation import Context, Flag, failure
+from kvp2p.server.gateway.flags.evaluation import Context, FlagCache, failure
+from kvp2p.server.gateway.flags.rule_values import parse_value
 from kvp2p.server.gateway.native.watch import Encoder, Watcher, Watchers
 from kvp2p.server.gateway.request.exchange import Exchange, Response
 from kvp2p.server.gateway.request.headers import parse_version
@@ -54,13 +52,15 @@ from kvp2p.store.reads.listing import flag_rows
 from kvp2p.store.reads.watch import Event, Watch
 
 _EVALUATE: Final = Permission.EVALUATE
-_QUICK_WORK_BYTES_MAX: Final = 8 * 1024  # such a rule takes under 0.3 ms; guess
-_FLAG_OVERHEAD_BYTES: Final = 256  # what a cached flag counts besides its row; guess
 # The web provider fetches when no event has come for 50 ms. So it needs pauses between events.
 _EVENT_PAUSE_SECONDS: Final = 0.075
 _REFETCH: Final = b'event: message\ndata: {"type":"refetchEvaluation","etag":"'
 # The path under which a proxy serves the node. A false one harms only the client that sends it.
 _PROXY_PATH: Final = re.compile(rb"\nx-forwarded-prefix: *((?:/[\w.~-]++)++)/?\r", re.IGNORECASE)
+_NO_NAMESPACE: Final = (
+    "/ofrep needs a token that has exactly one namespace of flags at this node; create one with "
+    "`kvp2p token create NAME -p evaluate -n NAMESPACE`, or use /flags/NAMESPACE/ofrep"
+)
 _ALL: Final = (
     b'{"flags":[%b],"eventStreams":[{"type":"sse",'
     b'"endpoint":{"requestUri":"%b/flags/%b/events?token=%b"}}]}'
@@ -68,7 +68,7 @@ _ALL: Final = (
 
 
 class OfrepHandler:
-    """Answers the requests under /flags. One waits up to `wait_ms` for the version of its event."""
+    """Serves /flags and /ofrep. A request waits up to `wait_ms` for the version of its event."""
 
     def __init__(
         self, values: ValueResponses, watchers: Watchers, node: NodeClient, wait_ms: int
@@ -76,41 +76,31 @@ class OfrepHandler:
         self._view: CurrentView = values.view
         self._values, self._delayed, self._watchers = values, values.delayed, watchers
         self._node, self._wait_ms = node, wait_ms
-        self._flags: dict[tuple[bytes, bytes], Flag] = {}  # by key and row
-        self._cached_bytes = 0
+        self.cache = FlagCache()
         self._long_evaluations = StepQueue()
 
+    def choose_namespace(self, exchange: Exchange) -> None:
+        """Give a request under /ofrep the namespace of flags of its token, if that has only one."""
+        view, checker = self._view.open(), self._view.token_checker
+        if found := checker.only_namespace_of_flags(view, exchange.authorization or b""):
+            exchange.namespace = hexlify(found)
+
     def _namespace(self, exchange: Exchange, keys: Sequence[bytes] = KEYS_LATER) -> NamespaceId:
+        if not exchange.namespace:
+            self._view.token(exchange.authorization)  # an invalid one gets 401
+            raise RequestError("bad_namespace", _NO_NAMESPACE)
         if exchange.fields.has_options:
             exchange.fields.require_local("an evaluation")
         return self._view.authorize(exchange.authorization, exchange.namespace, _EVALUATE, keys)
 
-    def _flag(self, key: bytes, row: bytes) -> Flag:
-        flag = self._flags.get((key, row))
-        if flag is None:
-            if self._cached_bytes > FLAGS_CACHED_BYTES_MAX:
-                self._flags, self._cached_bytes = {}, 0
-            value = row[row_value_at(row) :] if is_value(row) else b""
-            flag = self._flags[key, row] = Flag(key, value)
-            self._cached_bytes += len(key) + len(row) + 4 * flag.weight + _FLAG_OVERHEAD_BYTES
-        return flag
-
-    def one(self, exchange: Exchange) -> Response | None:
+    def one(self, exchange: Exchange) -> bytes:
         """Evaluate one flag."""
         key = decode_key(exchange.key)
-        row = self._view.open().visible_row(self._namespace(exchange, (key,)), key)
-        body, flag = _body_of(exchange), self._flags.get((key, row or b""))
-        if flag is None or flag.work_bytes(len(body)) > _QUICK_WORK_BYTES_MAX:
-            return self._delayed.costly(partial(self._costly_one, key, body))(exchange)
-        status, answer = flag.evaluate(_context_of(body), len(body))
-        return json_response(answer, status)
-
-    def _costly_one(self, key: bytes, body: bytes, exchange: Exchange) -> bytes:
         row = self._view.open().visible_row(self._namespace(exchange, (key,)), key)
         if row is None:
             why = "the namespace has no such flag"
             return json_response(failure(key.decode(errors="replace"), "FLAG_NOT_FOUND", why), 404)
-        status, answer = self._flag(key, row).evaluate(_context_of(body), len(body))
+        status, answer = self.cache.flag(key, row).evaluate(_context_of(_body_of(exchange)))
         return json_response(answer, status)
 
     def all(self, exchange: Exchange) -> Response | None:
@@ -133,7 +123,7 @@ class OfrepHandler:
         prefixes = view.token(exchange.authorization).prefixes or ALL_KEYS
         namespace = self._namespace(exchange)
         rows = flag_rows(view.open().transaction, namespace, prefixes, view.replica.now)
-        return (self._flag(*one).evaluate(context, len(body))[1] for one in rows.items())
+        return (self.cache.flag(key, row).evaluate(context)[1] for key, row in rows.items())
 
     def _all_now(self, body: bytes, exchange: Exchange) -> Response | None:
         """Return the response, or None if it takes too long for one step."""
@@ -198,7 +188,7 @@ def _body_of(exchange: Exchange) -> bytes:
 
 def _context_of(body: bytes) -> Context:
     try:
-        document = parse_shallow_json(body)
+        document = parse_value(body)
     except ValueError as error:
         raise RequestError("bad_context", f"the body is invalid: {error}") from error
     context = document.get("context", {}) if type(document) is dict else None

@@ -56,8 +56,10 @@ _REST_ROUTES: Final = {
     b"keys": Route.REST_KEYS,
 }
 # The provider for Python does not escape the slashes of a key. Those for JavaScript double a slash
-# at the end of their base URL.
-_FLAGS: Final = re.compile(rb"/flags/([^/]++)//?(?:ofrep/v1/evaluate/flags(?:/(.*))?|(events))")
+# at the end of their base URL. The one for .NET drops the path of that URL.
+_FLAGS: Final = re.compile(
+    rb"(?:/flags/([^/]++)|(?=//?ofrep/))//?(?:ofrep/v1/evaluate/flags(?:/(.*))?|(events))"
+)
 _LOCAL_HOST: Final = re.compile(rb"(|fake-host|localhost|127\.0\.0\.1)(:\d+)?", re.IGNORECASE)
 
 
