@@ -342,7 +342,7 @@ class Calls:
     def url_token(
         self,
         namespace: str,
-        prefix: str = "",
+        prefix: str | None = None,
         *,
         key: str | None = None,
         expires_in_s: int | None = None,
@@ -352,6 +352,8 @@ class Calls:
         """
         if key == "":
             raise RequestFailed("bad_key", "the key is empty")
+        if prefix == "":
+            raise RequestFailed("bad_query", "the prefix is empty; to open all keys, leave it out")
         target = target_of(
             namespace, url_token=True, prefix=prefix, key=key, expires_in=expires_in_s
         )

@@ -93,6 +93,7 @@ WATCH_WAIT_SECONDS: Final = 5.0
 WATCH_TITLE_WAIT_SECONDS: Final = 10.0
 WATCH_HEARTBEAT_SECONDS: Final = 10.0  # guess: well below the timeouts of usual proxies
 KEY_WAIT_SECONDS_MAX: Final = 300  # the greatest value of the header KV-Wait; guess
+URL_TOKEN_BODY_BYTES_MAX: Final = 8  # an empty list or `null`, and white space
 URL_TOKEN_SECONDS_MIN: Final = 10  # guess: the clocks of two nodes may differ
 URL_TOKEN_SECONDS_DEFAULT: Final = 600
 URL_TOKEN_SECONDS_MAX: Final = 3_600  # guess: URLs end up in logs

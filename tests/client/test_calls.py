@@ -241,6 +241,8 @@ def test_watch_waits_until_its_token_may_read_a_large_value(admin: Client, space
 
 def test_url_token_reads_only_below_its_prefix(admin: Client, space: str, urls: list[str]) -> None:
     admin.write(space, [AtomicPut("open/a", "1"), AtomicPut("secret", "2")])
+    with pytest.raises(RequestFailed, match="prefix is empty"):
+        admin.url_token(space, "")
     made = admin.url_token(space, "open/", expires_in_s=300)
     assert made.expires_at == pytest.approx(time.time() + 300, abs=200)
     answers = [

@@ -271,7 +271,7 @@ def url_token(
     if key is not None and (as_url or prefix):
         usage("--key opens one key, so it works neither with --prefix nor with --watch")
     with session.client() as client:
-        made = client.url_token(namespace, prefix, key=key, expires_in_s=expires_in)
+        made = client.url_token(namespace, prefix or None, key=key, expires_in_s=expires_in)
     document = {"token": made.token, "expires_at": made.expires_at}
     if key:
         url = document["key_url"] = client.url + target_of(namespace, key, token=made.token)

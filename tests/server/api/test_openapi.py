@@ -104,5 +104,4 @@ def test_document_has_the_headers_that_a_gateway_reads_and_exposes() -> None:
 def test_document_has_the_fields_of_bodies_that_are_parsed_by_hand() -> None:
     schemas = json.loads(openapi_json())["components"]["schemas"]
     assert set(schemas["TokenRequest"]["properties"]) == tokens._FIELDS
-    for name, fields in writes._FIELDS.items():
-        assert set(schemas[f"Atomic{name.title()}"]["properties"]) == set(fields)
+    assert set(schemas["AtomicOperation"]["properties"]) == set().union(*writes._FIELDS.values())

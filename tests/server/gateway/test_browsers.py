@@ -145,6 +145,16 @@ async def test_plus_is_a_space_in_a_query_and_a_plus_in_a_path(short_tmp_path: P
             assert reply.status == 403
 
 
+async def test_empty_or_misplaced_prefix_gets_no_url_token(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r:
+        set_signing_key(r)
+        target = "/v1/words?url_token"
+        for query, body in (("&prefix=", b""), ("&key=", b""), ("", b"f/"), ("", b"prefix=f/")):
+            assert (await r.ask("POST", target + query, body, token=READER)).status == 400
+        for body in (b"", b"[]", b"null\n"):
+            assert (await r.ask("POST", target, body, token=READER)).status == 200
+
+
 async def test_url_token_cannot_be_made_without_the_secret_of_the_cluster(
     short_tmp_path: Path,
 ) -> None:

@@ -102,8 +102,8 @@ async def test_url_tokens_share_the_downloads_of_their_parent_and_lose_them_at_i
         r.gateway.streams.streams_max = 4
         set_signing_key(r)
         gets = []
-        for prefix in ("", "k") * 2:
-            signed = await r.ask("POST", f"/v1/words?url_token&prefix={prefix}", token=READER)
+        for prefix in ("", "&prefix=k") * 2:
+            signed = await r.ask("POST", f"/v1/words?url_token{prefix}", token=READER)
             gets.append(request("GET", f"/v1/words/k?token={signed.json['token']}", token=None))
         async with unread(r, gets[:2]) as wires:
             await until(lambda: r.gateway.streams.open_count == 2)

@@ -35,6 +35,7 @@ REFUSALS = (
     (f"GET {_KEY}$", "with KV-Wait|cannot be linearizable"),
     (f"PUT {_KEY}", "not both"),
     ("POST /v1/{namespace}$", "without if_exists|the same key|base64"),
+    ("POST /v1/{namespace}$", "a list of 1 to|unknown field|value must be"),
     ("POST /admin/v1/join-tokens", "only for (edges|members)|must be from"),
     ("POST /admin/v1/tokens", "limited to prefixes"),
     ("PUT .*/storage", "only the storage"),
@@ -79,8 +80,8 @@ def _split_forms(paths: Any) -> None:
             form = merged | {"parameters": own, "operationId": merged["operationId"] + selector}
             if selector:
                 form.pop("requestBody", None)
-            elif len(forms) > 1 and "requestBody" in form:
-                form["requestBody"]["required"] = True
+            elif path.endswith(("/join-tokens", "/undelete")) and method == "post":
+                form["requestBody"]["required"] = False  # only generated clients need a body
             paths.setdefault(f"{path}#{selector}".removesuffix("#"), {})[method] = form
 
 

@@ -88,25 +88,25 @@ _NATIVE: Final = {
         "KV-Lag",
     ),
     "GET /v1/{namespace}?at": RequestForm(
-        "List the keys at a time", schemas.PAST_PAGE, None, f"changed prefix limit cursor {_READ}"
+        "List the keys at a time", schemas.KEY_PAGE, None, f"changed prefix limit cursor {_READ}"
     ),
-    "GET /v1/{namespace}?key": RequestForm("Get many values", schemas.KEYS, None, _READ),
+    "GET /v1/{namespace}?key": RequestForm("Get many values", schemas.KEY_PAGE, None, _READ),
     "GET /v1/{namespace}?deleted": RequestForm(
         "List deleted keys", schemas.KEY_PAGE, None, "prefix limit cursor KV-Min-Version"
     ),
     "GET /v1/{namespace}?watch": RequestForm(
         "Send the keys, and then each change, as the events of docs/watch.md",
-        "text/event-stream",
+        schemas.WATCH_EVENT,
         parameters="prefix values skip_existing after lastEventId Last-Event-ID",
     ),
     "POST /v1/{namespace}": RequestForm(
-        "Write atomically", schemas.WRITTEN, schemas.ATOMIC_WRITE, **_WRITE
+        "Write atomically", schemas.POSTED, schemas.ATOMIC_WRITE, **_WRITE
     ),
     "POST /v1/{namespace}?url_token": RequestForm(
-        "Create a URL token. This has no body",
-        schemas.URL_TOKEN,
+        "Create a URL token. Send an empty list as the body",
+        schemas.POSTED,
         None,
-        "prefix key.token expires_in",
+        "prefix.token key.token expires_in",
     ),
     "PUT /v1/{namespace}": RequestForm(
         "Create namespace", schemas.NAMESPACE, statuses=(200, 201), **_WRITE
@@ -177,7 +177,9 @@ _ADMIN: Final = {
     "PUT archive": RequestForm("Start archive", schemas.ARCHIVE, ArchiveRequest),
     "DELETE archive": RequestForm("Stop archive"),
 }
-_OPTIONAL_BODIES: Final = (None, _ANY_BYTES, JoinTokenRequest, schemas.TITLE_REQUEST)
+_SUFFIX: Final = re.compile(r"\.\w+")  # of a name in PARAMETERS that has several meanings
+# Without a format, generators use 32 bits.
+_FORMATS: Final = {"integer": "int64", "number": "double"}
 _DESCRIPTION: Final = (
     "The native API and the administration of kvp2p; docs/http-api.md explains them. HEAD works "
     "like GET, except for watches and under /admin/v1/nodes. The lengths of keys and prefixes "
@@ -226,8 +228,18 @@ def openapi_json() -> bytes:
             },
         },
     }
+    _add_formats(document)
     # Only Python's patterns have \Z. A generator fails at `"items":false`, which repeats maxItems.
     return msgspec.json.encode(document).replace(rb'\\Z"', b'$"').replace(b',"items":false', b"")
+
+
+def _add_formats(part: object) -> None:
+    if isinstance(part, dict):
+        if number_format := _FORMATS.get(str(part.get("type"))):
+            part["format"] = number_format
+        part = [*part.values()]
+    for item in part if isinstance(part, list) else ():
+        _add_formats(item)
 
 
 class _DocumentWriter:
@@ -235,6 +247,7 @@ class _DocumentWriter:
 
     def __init__(self) -> None:
         self.schemas: Fields = {}
+        self._schema(schemas.WATCH_DATA)  # a `contentSchema` refers to it
 
     def operation(self, line: str, forms: dict[str, RequestForm]) -> Fields:
         plain, in_path = forms[""], re.findall(r"\{(\w+)\}", line)
@@ -264,11 +277,12 @@ class _DocumentWriter:
         if len(forms) > 1:
             operation["description"] = "\n".join(
                 f"* {f'With `{selector}`' if selector else 'By default'}: {one.summary}. "
-                f"Parameters: {', '.join(one.parameters.split())}."
+                f"Parameters: {', '.join(_SUFFIX.sub('', one.parameters).split())}."
                 for selector, one in forms.items()
             )
         if plain.takes:
-            is_needed = all(one.takes not in _OPTIONAL_BODIES for one in forms.values())
+            # Without an optional JSON body, generated clients fail, or send `null`.
+            is_needed = plain.takes != _ANY_BYTES
             operation["requestBody"] = {"required": is_needed} | self._content([plain.takes])
         if line in _PUBLIC:
             operation["security"] = []
@@ -285,7 +299,8 @@ class _DocumentWriter:
         """Keep the order of `kinds`: some generators use only the first media type."""
         found: dict[str, list[Fields]] = {}
         for kind in dict.fromkeys(kinds):
-            for media in kind.split() if isinstance(kind, str) else ["application/json"]:
+            own_media = "text/event-stream" if kind is schemas.WATCH_EVENT else "application/json"
+            for media in kind.split() if isinstance(kind, str) else [own_media]:
                 schema = _MEDIA.get(media, {}) if isinstance(kind, str) else self._schema(kind)
                 found.setdefault(media, []).append(schema)
         content = {

@@ -2,6 +2,8 @@
 
 Only JSON that has no type elsewhere is described here. Its handlers build it from bytes for speed,
 or parse it by hand for exact error messages. `tests/system/openapi` compares it with a real node.
+There is no union of objects, because generators of clients cannot tell its members apart. One
+object has the fields of all members instead.
 """
 
 from __future__ import annotations
@@ -19,14 +21,19 @@ from kvp2p.server.api.admin.accounts import QUOTAS
 from kvp2p.server.api.admin.cluster import SETTINGS_IN_SECONDS
 from kvp2p.server.api.admin.tokens import TOKEN_EXPIRES_AT_MAX
 from kvp2p.server.http.error_statuses import ERROR_STATUSES
+from kvp2p.store.reads.watch import EventKind
 
 Fields = dict[str, Any]
 
 
-def record(name: str, required: Fields, optional: Fields | None = None, **options: Any) -> Any:
+def record(
+    name: str, required: Fields, optional: Fields | None = None, doc: str = "", **options: Any
+) -> Any:
     """Return the type of a JSON object. `options` are those of `msgspec.Struct`."""
     others = [(field, kind, UNSET) for field, kind in (optional or {}).items()]
-    return defstruct(name, [*required.items(), *others], kw_only=True, **options)
+    return defstruct(
+        name, [*required.items(), *others], kw_only=True, namespace={"__doc__": doc}, **options
+    )
 
 
 def _closed(name: str, required: Fields, optional: Fields, **options: Any) -> Any:
@@ -81,6 +88,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "values": (bool, "Also send small values."),
     "preview": (_number(0, 10**9 - 1), "Also send so many bytes of values."),
     "key": (_list(_KEY, limits.BULK_GET_KEYS_MAX), "Keys that do not exist are left out."),
+    "prefix.token": (_KEY, "The token opens only keys that begin with it."),
     "key.token": (_KEY, "The only key that the token opens. It excludes `prefix`."),
     "raw": (bool, "Send the stored headers only in KV-Headers, so that no library acts on them."),
     "recursive": (bool, "Also if it has keys. Without this, such a namespace gets 409."),
@@ -130,10 +138,6 @@ READINESS: Final = record("Readiness", {"ready": bool, "reason": str})
 # --- keys
 
 
-def _page(name: str, required: Fields, **optional: Any) -> Any:
-    return record(name, required | {"list_complete": bool}, optional | {"cursor": str})
-
-
 _HEADERS: Final = record(
     "ValueHeaders",
     {},
@@ -143,43 +147,72 @@ _HEADERS: Final = record(
 )
 _ROW: Final[Fields] = {"size": int, "headers": _HEADERS, "metadata": Any, "expiration": int}
 _OLD_ROW: Final = _ROW | {"has_value": bool}
+_VALUE: Final[Fields] = {"value": str, "base64": bool}
+_STATE: Final = record("KeyState", {"version": VERSION}, _OLD_ROW)
 _LISTED: Final = record(
     "ListedKey",
-    {"name": str, "version": VERSION},
-    _ROW | {"value": str, "base64": bool, "deleted_ms": int},
+    {"name": str},
+    _ROW | _VALUE | {"version": VERSION, "deleted_ms": int, "then": _STATE, "now": _STATE},
+    doc="With `at`, a key has `then` or `now`, or both. Otherwise it has a `version`.",
 )
-KEYS: Final = record("KeyList", {"keys": _list(_LISTED)})
-KEY_PAGE: Final = _page("KeyPage", {"keys": _list(_LISTED)}, prefixes=list[str])
-_STATE: Final = record("KeyState", {"version": VERSION}, _OLD_ROW)
-_PAST: Final = record("PastKey", {"name": str}, {"then": _STATE, "now": _STATE})
-PAST_PAGE: Final = _page("PastPage", {"keys": _list(_PAST), "version": VERSION})
+KEY_PAGE: Final = record(
+    "KeyPage",
+    {"keys": _list(_LISTED)},
+    {"list_complete": bool, "cursor": str, "prefixes": list[str], "version": VERSION},
+    doc="`list_complete` is missing only with `key`. `version` is there only with `at`.",
+)
 _EVENT: Final = record(
     "KeyVersion",
     {"version": VERSION, "event": Literal["put", "delete"], "time_ms": int, "current": bool},
     _OLD_ROW | {"by": record("Author", {"token": str, "token_id": str})},
 )
-HISTORY_PAGE: Final = _page("HistoryPage", {"versions": _list(_EVENT)})
-WRITTEN: Final = record("Written", {"version": VERSION}, {"values": dict[str, int]})
-URL_TOKEN: Final = record("UrlToken", {"token": str, "expires_at": int})
-
-
-def _step(op: str, optional: Fields, **required: Any) -> Any:
-    fields = {"key": _KEY} | required, optional | {"if_version": VERSION, "if_exists": bool}
-    return _closed(f"Atomic{op.title()}", *fields, tag_field="op", tag=op)
-
-
-_STORED: Final = {
-    "headers": _HEADERS,
-    "metadata": Any,
-    "expires_in": _EXPIRES_IN,
-    "expires_at": _EXPIRES_AT,
-}
-ATOMIC_WRITE: Final = _list(
-    _step("put", _STORED | {"base64": bool}, value=str)
-    | _step("increment", _STORED | {"by": _number(-limits.COUNTER_MAX, limits.COUNTER_MAX)})
-    | _step("delete", {}),
-    limits.ATOMIC_OPERATIONS_MAX,
+HISTORY_PAGE: Final = record(
+    "HistoryPage", {"versions": _list(_EVENT), "list_complete": bool}, {"cursor": str}
 )
+WATCH_DATA: Final = record(
+    "WatchData",
+    {},
+    {"key": str, "version": VERSION, **_ROW, **_VALUE, "more": bool, "lag_seconds": int}
+    | {"code": str, "message": str, "retryable": bool},
+    doc="The JSON in an event. docs/watch.md says which event has which fields.",
+)
+_EVENT_NAME: Final = _with(str, extra_json_schema={"enum": [*EventKind, "heartbeat", "end"]})
+_EVENT_DATA: Final = _with(
+    str,
+    extra_json_schema={
+        "contentMediaType": "application/json",
+        "contentSchema": {"$ref": "#/components/schemas/WatchData"},
+    },
+)
+WATCH_EVENT: Final = record(
+    "WatchEvent",
+    {"event": _EVENT_NAME, "data": _EVENT_DATA},
+    {"id": str, "retry": int},
+    doc="One server-sent event of a watch.",
+)
+WRITTEN: Final = record("Written", {"version": VERSION})
+POSTED: Final = record(
+    "WrittenOrUrlToken",
+    {},
+    {"version": VERSION, "values": dict[str, int], "token": str, "expires_at": int},
+    doc="A write returns `version`, and the `values` of counters. `url_token` returns the others.",
+)
+_OPERATION: Final = _closed(
+    "AtomicOperation",
+    {"op": Literal["put", "increment", "delete"], "key": _KEY},
+    {
+        "if_version": VERSION,
+        "if_exists": bool,
+        **_VALUE,
+        "by": _number(-limits.COUNTER_MAX, limits.COUNTER_MAX),
+        "headers": _HEADERS,
+        "metadata": Any,
+        "expires_in": _EXPIRES_IN,
+        "expires_at": _EXPIRES_AT,
+    },
+    doc="A put needs `value`. Only an increment has `by`. A delete has only conditions.",
+)
+ATOMIC_WRITE: Final = _with(_list(_OPERATION), max_length=limits.ATOMIC_OPERATIONS_MAX)
 NAMESPACE: Final = record(
     "Namespace",
     {"id": ID, "title": str},

@@ -12,6 +12,7 @@ from typing import Final
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import (
     LEADER_SKEW_MS_MAX,
+    URL_TOKEN_BODY_BYTES_MAX,
     URL_TOKEN_SECONDS_DEFAULT,
     URL_TOKEN_SECONDS_MAX,
     URL_TOKEN_SECONDS_MIN,
@@ -30,6 +31,7 @@ from kvp2p.server.tokens.token_check import KEYS_LATER
 from kvp2p.server.tokens.url_tokens import UrlTokenClaims, parse_url_token
 
 _PARAMETERS: Final = frozenset({b"url_token", b"prefix", b"key", b"expires_in"})
+_NO_BODY: Final = (b"", b"[]", b"null")
 _ROUTES: Final = frozenset({Route.KEY, Route.KEYS, Route.NAMESPACE, Route.WATCH, Route.FLAG_EVENTS})
 
 
@@ -43,8 +45,11 @@ def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
         raise RequestError("bad_query", "a URL token has a key or a prefix; send only one of them")
     opened = require_key(query[b"key"]) if is_key else prefix_of(query)
     view.require_keys(exchange.authorization, [opened])
+    if query.get(b"prefix") == b"":  # probably a variable that is not set
+        raise RequestError("bad_query", "the prefix is empty; to open all keys, leave it out")
     flag_of(query, b"url_token")  # rejects an invalid value
-    if exchange.body_bytes:  # it may have a prefix, or an atomic write
+    # Generated clients must send a list. Any other body may have a prefix, or an atomic write.
+    if exchange.body_bytes > URL_TOKEN_BODY_BYTES_MAX or exchange.value().strip() not in _NO_BODY:
         raise RequestError(
             "bad_request", "this request takes no body; send its parameters in the query"
         )

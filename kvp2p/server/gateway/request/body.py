@@ -21,6 +21,7 @@ from kvp2p.core.limits import (
     FLAG_CONTEXT_BYTES_MAX,
     HTTP_DISCARDED_BODY_BYTES_MAX,
     INLINE_VALUE_BYTES_MAX,
+    URL_TOKEN_BODY_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
 from kvp2p.server.gateway.current_view import WRITE, CurrentView
@@ -73,6 +74,8 @@ class BodyRules:
             bytes_max = ATOMIC_BODY_BYTES_MAX
         elif exchange.route is Route.BINDING_BULK:
             bytes_max, permission = BULK_GET_BODY_BYTES_MAX, Permission.READ
+        elif exchange.route is Route.URL_TOKEN:
+            bytes_max, permission = URL_TOKEN_BODY_BYTES_MAX, Permission.READ
         else:
             return 0
         if exchange.authorization is None:
