@@ -47,6 +47,9 @@ def test_session_counts_each_visit_once_and_logins_are_limited(
         assert [http.post("/login?name=bo").status_code for _ in range(6)] == [200] * 5 + [429]
         visits = pool.map(lambda _: http.get("/").json()["visits"], range(20))
         assert sorted(visits) == list(range(1, 21))
+        others = {"Cookie": f'a,b={{"c": 1}}; session={http.cookies["session"]}'}
+        assert http.get("/favicon.ico").status_code == http.post("/other").status_code == 404
+        assert http.get("/", headers=others).json()["visits"] == 21
         http.post("/logout")
         assert http.get("/").status_code == 401
 

@@ -372,7 +372,7 @@ def rotate_authority(session: Session) -> None:
     away = [one.name for one in ask_members(session) if one.status is None]
     authority = session.ask(AuthorityInfo, "POST", "/authority/rotate")
     report(session, authority, f"The new authority has the fingerprint {authority.fingerprint}.")
-    say("Give clients the new certificate: kvp2p cluster ca > ca.pem")
+    say("Give clients the new certificate: kvp2p cluster ca > new-ca.pem")
     say("Earlier join tokens work no more. Create new ones where machines still have to join.")
     if away:
         say(

@@ -4,7 +4,8 @@
 import { OFREPWebProvider } from "@openfeature/ofrep-web-provider";
 import { OpenFeature, ProviderEvents } from "@openfeature/web-sdk";
 
-const { url, token, user } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
+const given = new URLSearchParams(location.hash.slice(1));
+const { url, token, user = "guest" } = Object.fromEntries(given);
 const provider = new OFREPWebProvider({
   baseUrl: `${url}/flags/features`,
   headers: [["Authorization", `Bearer ${token}`]],

@@ -8,9 +8,9 @@ Any number of copies may run, each at another node. The only argument is the por
 """
 
 import json
+import re
 import secrets
 import sys
-from http.cookies import SimpleCookie
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, urlsplit
 
@@ -48,6 +48,9 @@ def log_out(session: str) -> None:
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
+        if self.path.partition("?")[0] != "/":  # a browser also requests /favicon.ico
+            self.answer(404, {"error": "not found"})
+            return
         found = visit(self.session())
         self.answer(200 if found else 401, found or {"error": "not logged in"})
 
@@ -56,14 +59,17 @@ class Handler(BaseHTTPRequestHandler):
         if url.path == "/logout":
             log_out(self.session())
             self.answer(200, {})
+        elif url.path != "/login":
+            self.answer(404, {"error": "not found"})
         elif session := log_in(dict(parse_qsl(url.query)).get("name", "guest")[:100]):
             self.answer(200, {}, f"session={session}; HttpOnly; SameSite=Lax")
         else:
             self.answer(429, {"error": "too many attempts"})
 
     def session(self) -> str:
-        cookie = SimpleCookie(self.headers["Cookie"]).get("session")
-        return cookie.value[:100] if cookie else ""
+        # `http.cookies` fails at unusual cookies, which other programs of the host may have set.
+        cookie = re.search(r"(?:^|; *)session=([\w-]{1,100})", self.headers.get("Cookie", ""))
+        return cookie[1] if cookie else ""
 
     def answer(self, status: int, document: object, cookie: str = "") -> None:
         self.send_response(status)

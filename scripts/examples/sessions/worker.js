@@ -10,10 +10,8 @@ export default {
   async fetch(request, env) {
     const { pathname, searchParams } = new URL(request.url);
     if (request.method === "POST" && pathname === "/login") {
-      const id = crypto.randomUUID();
-      const cookie = `session=${id}; HttpOnly; SameSite=Lax; Path=/; Max-Age=${LIFETIME_S}`;
       const newSession = { name: searchParams.get("name") ?? "nobody", visits: 0 };
-      return answer(env, id, newSession, { "Set-Cookie": cookie });
+      return answer(env, crypto.randomUUID(), newSession);
     }
     const id = /(?:^|; )session=([0-9a-f-]{36})/.exec(request.headers.get("Cookie") ?? "")?.[1];
     const session = id && (await env.SESSIONS.get(id, "json"));
@@ -26,8 +24,10 @@ export default {
   },
 };
 
-// The node shows its own writes at once, so the counter never goes back.
-async function answer(env, id, session, headers = {}) {
+// A binding has no conditional writes. So two visits at the same time may count as one, and a visit
+// during the logout may renew the session. app.py avoids both.
+async function answer(env, id, session) {
   await env.SESSIONS.put(id, JSON.stringify(session), { expirationTtl: LIFETIME_S });
-  return Response.json(session, { headers });
+  const cookie = `session=${id}; HttpOnly; SameSite=Lax; Path=/; Max-Age=${LIFETIME_S}`;
+  return Response.json(session, { headers: { "Set-Cookie": cookie } });
 }

@@ -1,22 +1,45 @@
-// A static site: the key is the path of a file, the metadata holds its type and hash.
+// A static site: the key is the path of a file, and `upload` stores its hash as metadata.
 //
 //   GET /                  index.html
 //   GET /style.css         with Content-Type and ETag
 
+const KEY_BYTES_MAX = 512; // a longer key is an error
+const TYPES = {
+  ".html": "text/html; charset=utf-8",
+  ".css": "text/css; charset=utf-8",
+  ".js": "text/javascript; charset=utf-8",
+  ".mjs": "text/javascript; charset=utf-8",
+  ".txt": "text/plain; charset=utf-8",
+  ".json": "application/json",
+  ".pdf": "application/pdf",
+  ".wasm": "application/wasm",
+  ".xml": "application/xml",
+  ".gif": "image/gif",
+  ".jpeg": "image/jpeg",
+  ".jpg": "image/jpeg",
+  ".png": "image/png",
+  ".svg": "image/svg+xml",
+  ".webp": "image/webp",
+  ".mp4": "video/mp4",
+};
+
 export default {
   async fetch(request, env) {
     if (request.method !== "GET" && request.method !== "HEAD") {
-      return new Response(null, { status: 405 });
+      return new Response(null, { status: 405, headers: { Allow: "GET, HEAD" } });
     }
     const path = decoded(new URL(request.url).pathname.slice(1));
     const key = path === "" || path.endsWith("/") ? `${path}index.html` : path;
-    const { value, metadata } = await env.SITE.getWithMetadata(key, "stream");
-    if (value === null) return new Response("page not found", { status: 404 });
+    const fits = new TextEncoder().encode(key).length <= KEY_BYTES_MAX;
+    const { value, metadata } = fits ? await env.SITE.getWithMetadata(key, "stream") : {};
+    if (!value) return new Response("page not found", { status: 404 });
     const headers = {
-      "Content-Type": metadata?.type ?? "application/octet-stream",
-      ETag: `"${metadata?.sha256}"`,
+      "Content-Type": TYPES[/\.\w+$/.exec(key.toLowerCase())?.[0]] ?? "application/octet-stream",
+      "Cache-Control": "no-cache",
     };
-    if (request.headers.get("If-None-Match") === headers.ETag) {
+    // A page from `kvp2p put` has no hash. It gets no ETag, and is sent whole each time.
+    if (/^[0-9a-f]{64}$/.test(metadata?.sha256)) headers.ETag = `"${metadata.sha256}"`;
+    if (headers.ETag && request.headers.get("If-None-Match")?.includes(headers.ETag)) {
       await value.cancel();
       return new Response(null, { status: 304, headers });
     }

@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -56,7 +57,9 @@ def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "KVP2P_URL": f"https://127.0.0.1:{state.node(node).data_port}",
-        "KVP2P_TOKEN": state.admin_token,
+        **dict.fromkeys(("KVP2P_TOKEN", "CLOUDFLARE_API_TOKEN"), state.admin_token),
+        "CLOUDFLARE_ACCOUNT_ID": state.account_id,
+        "NAMESPACE_ID": SETTINGS,
         **dict.fromkeys(("KVP2P_CA_FILE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE"), ca_file),
     }
 
@@ -199,20 +202,11 @@ const main :Workerd.Worker = (
 def test_miniflare_writes_to_a_node(conformance_cluster: Cluster, project: Path) -> None:
     variables = environment(conformance_cluster)
     code = recipe("Miniflare", "js").replace("http://127.0.0.1:8787", variables["KVP2P_URL"])
-    code = code.replace("/settings", "/recipes").strip().removesuffix(";")
-    program = f"""const {{ Miniflare }} = require("miniflare");
-const token = process.env.KVP2P_TOKEN;
-const script = "export default {{}}";
-(async () => {{
-  const miniflare = {code};
-  const namespace = await miniflare.getKVNamespace("KV");
-  await namespace.put("of-miniflare", "dark");
-  console.log(await namespace.get("of-miniflare"));
-  await miniflare.dispose();
-}})();
-"""
-    (project / "program.cjs").write_text(program)
-    assert run_shell("node program.cjs", variables, project) == "dark\n"
+    (project / "program.mjs").write_text(code.replace("/settings", "/recipes"))
+    run_shell("kvp2p put recipes theme light", variables, project)
+    assert (
+        run_shell("node program.mjs; kvp2p get recipes theme", variables, project) == "dark\ndark"
+    )
 
 
 @pytest.mark.long
@@ -241,10 +235,8 @@ def test_documented_wrangler_commands_write_to_a_node(
 def test_python_sdk_reads_the_value_that_it_wrote(
     conformance_cluster: Cluster, tmp_path: Path
 ) -> None:
-    state = conformance_cluster.state
     code = recipe("SDKs", "python").replace("http://127.0.0.1:8787", https_url(conformance_cluster))
-    names = f"token, account, id = {state.admin_token!r}, {state.account_id!r}, {SETTINGS!r}\n"
-    (tmp_path / "program.py").write_text(names + code)
+    (tmp_path / "program.py").write_text(code)
     python = installed("cloudflare-5") / "bin" / "python"
     assert (
         run_shell(f"{python} program.py", environment(conformance_cluster), tmp_path) == "b'dark'\n"
@@ -255,11 +247,9 @@ def test_python_sdk_reads_the_value_that_it_wrote(
 def test_typescript_sdk_reads_the_value_that_it_wrote(
     conformance_cluster: Cluster, project: Path
 ) -> None:
-    state = conformance_cluster.state
     code = recipe("SDKs", "ts").replace("http://127.0.0.1:8787", https_url(conformance_cluster))
-    values = json.dumps([state.admin_token, state.account_id, SETTINGS])
-    names = f"const [token, account, id] = {values};\n"
     more = """
+const { account_id: account, namespace_id: id } = namespace;
 await client.kv.namespaces.bulkUpdate(
     id, { account_id: account, body: [{ key: "of-sdk", value: "v", metadata: { a: 1 } }] },
 );
@@ -270,7 +260,7 @@ for await (const one of client.kv.namespaces.list({ account_id: account }))
     if (one.id === id) console.log(one.title);
 for await (const one of client.accounts.list()) console.log(one.id === account);
 """
-    (project / "program.mjs").write_text(names + code + more)
+    (project / "program.mjs").write_text(code + more)
     printed = run_shell("node program.mjs", environment(conformance_cluster), project)
     assert printed == "dark\n{ a: 1 }\nrecipes\ntrue\n"
 
@@ -279,26 +269,26 @@ for await (const one of client.accounts.list()) console.log(one.id === account);
 def test_moved_namespace_keeps_metadata_and_expiry(
     conformance_cluster: Cluster, tmp_path: Path
 ) -> None:
-    state = conformance_cluster.state
     variables = {
         **environment(conformance_cluster),
-        "CLOUDFLARE_API_TOKEN": state.admin_token,
         # Send the requests to a node, not to Cloudflare.
         "CLOUDFLARE_BASE_URL": f"{https_url(conformance_cluster)}/client/v4",
     }
-    names = f"namespace = {{'account_id': {state.account_id!r}, 'namespace_id': {SETTINGS!r}}}\n"
-    (tmp_path / "program.py").write_text(names + recipe("Moving your data", "python"))
+    (tmp_path / "move.py").write_text(recipe("Moving your data", "python"))
     run_shell(
         "kvp2p put recipes moving here --metadata '[1]' --expires-at 4000000000",
         variables,
         tmp_path,
     )
-    run_shell("kvp2p put recipes staying here", variables, tmp_path)
-    run_shell(f"{installed('cloudflare-5')}/bin/python program.py > all.json", variables, tmp_path)
-    run_shell("kvp2p namespace create moved; kvp2p import moved all.json", variables, tmp_path)
+    odd = [{"key": key, "value": key} for key in ("a/../b", "a%20b ?#é+", "/", "a//./")]
+    odd.append({"key": "empty", "value": ""})
+    (tmp_path / "odd.json").write_text(json.dumps(odd))
+    commands = recipe("Moving your data").replace("settings", "moved")
+    commands = commands.replace("python ", f"{installed('cloudflare-5')}/bin/python ")
+    run_shell(f"kvp2p import recipes odd.json\n{commands}", variables, tmp_path)
     moved = json.loads(run_shell("kvp2p export moved", variables, tmp_path))
     assert {"key": "moving", "value": "here", "metadata": [1], "expiration": 4_000_000_000} in moved
-    assert {"key": "staying", "value": "here"} in moved
+    assert [entry for entry in odd if entry not in moved] == []
 
 
 # --- the examples
@@ -330,7 +320,10 @@ def test_texts_example_answers_in_the_language_of_the_request(conformance_cluste
             worker.get("/greeting", headers={"Accept-Language": "ja"}).headers["content-language"]
             == "en"
         )
-        for missing in ("/nothing", "/%zz"):
+        many = ",".join(map("".join, product("nopqrstuvwx", repeat=2)))
+        for header, text in (("DE ;q=1", "Guten Tag"), (many, "Good day"), ("x" * 600, "Good day")):
+            assert worker.get("/greeting", headers={"Accept-Language": header}).text == text
+        for missing in ("/nothing", "/%zz", "/" + "é" * 300):
             assert worker.get(missing).status_code == 404
 
 
@@ -340,6 +333,7 @@ def test_session_of_the_sessions_example_ends_with_the_logout(conformance_cluste
         assert worker.get("/").status_code == 401
         assert worker.post("/login", params={"name": "ada"}).json() == {"name": "ada", "visits": 0}
         assert [worker.get("/").json()["visits"] for _ in range(3)] == [1, 2, 3]
+        assert "Max-Age=3600" in worker.get("/").headers["set-cookie"]
         cookie = dict(worker.cookies)
         assert worker.post("/logout").status_code == 200
         worker.cookies.update(cookie)
@@ -348,7 +342,7 @@ def test_session_of_the_sessions_example_ends_with_the_logout(conformance_cluste
 
 @pytest.mark.long
 def test_site_example_sends_content_types_and_answers_304_to_a_known_etag(
-    conformance_cluster: Cluster,
+    conformance_cluster: Cluster, tmp_path: Path
 ) -> None:
     with running_example("site", conformance_cluster) as worker:
         page = worker.get("/")
@@ -358,8 +352,18 @@ def test_site_example_sends_content_types_and_answers_304_to_a_known_etag(
         assert style.headers["content-type"] == "text/css; charset=utf-8"
         again = worker.get("/style.css", headers={"If-None-Match": style.headers["etag"]})
         assert (again.status_code, again.content) == (304, b"")
-        for missing in ("/no.html", "/%zz"):
+        for missing in ("/no.html", "/%zz", "/" + "é" * 300):
             assert worker.get(missing).status_code == 404
+        variables, etag = environment(conformance_cluster), '"undefined"'
+        for text in ("old", "new"):
+            run_shell(f"kvp2p put site put.html {text}", variables, ROOT)
+            page = worker.get("/put.html", headers={"If-None-Match": etag})
+            assert (page.text, page.headers["content-type"]) == (text, "text/html; charset=utf-8")
+            etag = page.headers.get("etag", etag)
+        (tmp_path / "-a b.txt").write_text("Café")
+        upload = "scripts/examples/site/upload site"
+        run_shell(f"{upload} {tmp_path} && ! {upload} ''", variables, ROOT)
+        assert worker.get("/-a b.txt").headers["content-type"] == "text/plain; charset=utf-8"
 
 
 @pytest.mark.long
