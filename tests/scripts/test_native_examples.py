@@ -73,3 +73,13 @@ def test_video_plays_and_seeks_with_ranges(
     video.evaluate("v => { v.currentTime = 100; v.muted = true; v.play() }")
     wait_until(lambda: video.evaluate("v => !v.seeking && v.currentTime > 100.1"))
     assert not padding or not all(one.startswith("bytes 0-") for one in ranges)
+
+
+def test_text_file_in_place_of_the_video_is_shown_as_it_was_written(
+    environment: dict[str, str], page: Page, tmp_path: Path
+) -> None:
+    (tmp_path / "a.txt").write_text("Café", encoding="utf-8")
+    (commands,) = code_blocks(EXAMPLES, "A video that seeks")
+    commands = commands.replace("scripts/examples/video/", "").replace("clock.mp4", "a.txt")
+    page.goto(run_shell(commands, tmp_path, environment).splitlines()[-1])
+    assert page.inner_text("body") == "Café"

@@ -33,6 +33,7 @@ SECTIONS: Final = {
         "TOKEN_ADDRESSES_MAX": "address ranges of a token",
         "TOKEN_REQUESTS_PER_SECOND_MAX": "`requests_per_second` of a token",
         "TOKEN_BYTES_PER_SECOND_MAX": "`bytes_per_second` of a token",
+        "URL_TOKEN_BODY_BYTES_MAX": "the body of a request for a URL token: an empty list",
         "URL_TOKEN_SECONDS_MIN": "the shortest lifetime of a URL token",
         "URL_TOKEN_SECONDS_MAX": "the longest lifetime of a URL token",
     },

@@ -570,7 +570,7 @@ async def test_large_value_can_use_a_namespace_created_just_before(
 async def test_large_body_without_a_meaning_is_dropped(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         large = bytes(5 * MIB)
-        assert (await wire.ask(request("PUT", "/v1/made", large))).status == 201
+        assert (await wire.ask(request("PUT", "/v1/made", large))).status == 400
         assert (await wire.ask(request("DELETE", "/v1/words/k", large))).status == 204
         assert (await wire.ask(request("GET", "/v1/words/k", large))).status == 404
         assert not r.node.staged

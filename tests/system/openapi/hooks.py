@@ -35,7 +35,8 @@ REFUSALS = (
     (f"GET {_KEY}$", "with KV-Wait|cannot be linearizable"),
     (f"PUT {_KEY}", "not both"),
     ("POST /v1/{namespace}$", "without if_exists|the same key|base64"),
-    ("POST /v1/{namespace}$", "a list of 1 to|unknown field|value must be"),
+    ("POST /v1/{namespace}$", "unknown field|value must be"),
+    ("POST .*#url_token", "a key or a prefix"),
     ("POST /admin/v1/join-tokens", "only for (edges|members)|must be from"),
     ("POST /admin/v1/tokens", "limited to prefixes"),
     ("PUT .*/storage", "only the storage"),
@@ -95,6 +96,8 @@ def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
         body["url"] = (Path.cwd() / label.rpartition("/")[2]).as_uri()
     elif isinstance(body, bytes) and b"url" in body:
         case.body = b""
+    elif body == [] and label == "POST /v1/{namespace}":  # the schema allows this for URL tokens
+        case.body = [{"op": "increment", "key": "count"}]
     if case.path_parameters.get("token_id") == REAL["own_token"]:
         case.path_parameters["token_id"] = "0" * 16
     wait_s = str(case.headers.get("KV-Wait")).strip()
