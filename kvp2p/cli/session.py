@@ -38,6 +38,10 @@ _UNKNOWN_AUTHORITY: Final = (
     "Copy the file ca.pem from the directory of any node of this cluster, and set KVP2P_CA_FILE to "
     "its path. A copy from before `cluster rotate-ca`, or of another cluster, may not work."
 )
+_OTHER_NAME: Final = (
+    "Use the address that the node advertises, or add this name to its `certificate_names`. For a "
+    "member, the authority must have it too: see `kvp2p cluster rotate-ca --help`."
+)
 _NO_ANSWER: Final = "Ask another node (--url or KVP2P_URL), or try again."
 
 Url = Annotated[
@@ -213,7 +217,9 @@ def failure_for(error: RequestFailed | OutcomeUnknown) -> Failure:
 
 def _advice(reason: str) -> str | None:
     """Return what to do when a node cannot be reached for this reason."""
-    return _UNKNOWN_AUTHORITY if "unknown authority" in reason else None
+    if "another host name" in reason:
+        return _OTHER_NAME
+    return _UNKNOWN_AUTHORITY if "unknown authority" in reason or "not vouch" in reason else None
 
 
 def _first_of(error: BaseException) -> BaseException:

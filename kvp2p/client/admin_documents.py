@@ -382,10 +382,11 @@ class DeletedNamespaceList(Struct, kw_only=True):
 
 
 class AuthorityInfo(Struct, kw_only=True):
-    """The certificate that clients must trust, in PEM, and its fingerprint."""
+    """The certificate that clients must trust, in PEM. It vouches only for `names`."""
 
     fingerprint: str
     certificate: str
+    names: list[str] = []
 
 
 class NewJoinToken(Struct, kw_only=True):

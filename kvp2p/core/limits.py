@@ -294,6 +294,9 @@ RELAYS_MAX: Final = 6
 # Connections to the mesh port that have not finished their handshake. Members have as many
 # places again for themselves. Guess.
 UNAUTHENTICATED_LINKS_MAX: Final = 64
+# All names of a certificate authority. It must fit into one row together with its predecessor.
+AUTHORITY_NAMES_CHARS_MAX: Final = 1_024
+AUTHORITY_NAMES_MAX: Final = 64
 CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024
 DATA_QUEUE_BYTES_MAX: Final = 4 * 1024 * 1024
 # The end of each queue is kept for messages that may not be dropped. So a burst of entries does not

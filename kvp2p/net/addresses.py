@@ -29,6 +29,7 @@ _PROBLEMS: Final = (
     ("not yet valid", "its certificate is not valid yet; check the clocks of both machines"),
     ("self-signed", "its certificate is from an unknown authority"),
     ("unable to get", "its certificate is from an unknown authority"),
+    ("subtree violation", "its certificate has a name for which the CA file does not vouch"),
     ("mismatch", "its certificate is for another host name"),
     ("not valid for", "its certificate is for another host name"),
     ("ALERT_UNKNOWN_CA", "it does not know the authority of this machine's certificate"),

@@ -42,6 +42,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.net.addresses import CONSOLE_PATH, dial_problem, is_loopback, parse_mesh_url
 from kvp2p.net.mesh_settings import MeshSettings
+from kvp2p.net.tls.names import LOOPBACK_NAMES, is_above, is_covered, spelled
 from kvp2p.server.audit.settings import AuditSettings
 from kvp2p.server.tokens.token_limits import EXCLUDED, parse_range
 from kvp2p.store.encryption.master_key import check_setting as check_master_key
@@ -211,7 +212,8 @@ class NodeConfig:
     #: Processes that answer reads. Use one for each core that they may have. For an edge,
     #: `kvp2p init` sets 1.
     gateways: int = 2
-    #: More host names and addresses for the certificate of this node.
+    #: More host names and addresses for the certificate of this node. A member gets only those
+    #: that the authority has. A new name gives an edge a new `ca.pem`.
     certificate_names: tuple[str, ...] = ()
     log_level: str = "info"  #: "debug", "info", "warning" or "error".
     log_format: str = "console"  #: "console", or "json" for one object in each line.
@@ -296,10 +298,21 @@ class NodeConfig:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The host names and addresses for which the certificate of this node is valid."""
+        """The host names and addresses that this node wants in its certificate."""
         given = (self.advertise or self.host, self.host, *self.certificate_names)
-        known = (*given, socket.gethostname(), "localhost", LOOPBACK, "::1")
+        machine = socket.gethostname()
+        # With `shop` beside `kv.example.shop`, an authority would get the whole domain.
+        known = (*given, *(() if is_above(machine, given) else (machine,)), *LOOPBACK_NAMES)
         return tuple(one for one in dict.fromkeys(known) if not dial_problem(one))
+
+    def names_missing_in(self, names: tuple[str, ...]) -> list[str]:
+        """Return the names by which clients reach this node, but that a certificate lacks."""
+        given = dict.fromkeys((self.advertise or self.host, *self.certificate_names))
+        return [
+            name
+            for name in given
+            if spelled(name) and not dial_problem(name) and not is_covered(name, names)
+        ]
 
     @property
     def answers_plain_http_to_others(self) -> bool:

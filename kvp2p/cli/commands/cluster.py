@@ -353,10 +353,23 @@ def show_authority(session: Session) -> None:
         print_json(authority)
     else:
         sys.stdout.write(authority.certificate)
+        say(f"It vouches for: {', '.join(authority.names)}")
 
 
 @with_session
-def rotate_authority(session: Session) -> None:
+def rotate_authority(
+    session: Session,
+    add_name: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME", help="Also vouch for this host name, *.domain, address or range."
+        ),
+    ] = None,
+    remove_name: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Vouch no more for this name of `kvp2p cluster ca`."),
+    ] = None,
+) -> None:
     """Replace the cluster's certificate authority by a new one, without downtime.
 
     If a machine was stolen, first remove its node (kvp2p member remove), or it gets the new
@@ -364,15 +377,22 @@ def rotate_authority(session: Session) -> None:
     old authority go on working, but they also go on trusting it. So give them the new
     certificate: kvp2p cluster ca
 
+    A node that uses an added name works only for clients with the new certificate.
+
     All join tokens and URL tokens end. Edges get a new signing key by themselves.
 
     Example:
       kvp2p cluster rotate-ca
+      kvp2p cluster rotate-ca --add-name kv.example.com --add-name 203.0.113.0/24
     """
     away = [one.name for one in ask_members(session) if one.status is None]
-    authority = session.ask(AuthorityInfo, "POST", "/authority/rotate")
+    changes = {"add_names": add_name or [], "remove_names": remove_name or []}
+    authority = session.ask(AuthorityInfo, "POST", "/authority/rotate", changes)
     report(session, authority, f"The new authority has the fingerprint {authority.fingerprint}.")
+    say(f"It vouches for: {', '.join(authority.names)}")
     say("Give clients the new certificate: kvp2p cluster ca > new-ca.pem")
+    if add_name:
+        say("Clients with the old one reject each node that uses an added name.")
     say("Earlier join tokens work no more. Create new ones where machines still have to join.")
     if away:
         say(

@@ -22,6 +22,7 @@ from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.client.status.wording import shown_size
+from kvp2p.net.tls.names import advice_on_missing
 
 Directory = Annotated[
     Path, typer.Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
@@ -177,6 +178,8 @@ def init(
             print_json(document)
             return
         sys.stdout.write("\n".join(lines) + "\n")
+    if created.missing_names:
+        say(f"{advice_on_missing(created.missing_names)}.")
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
 
 

@@ -155,7 +155,10 @@ def create_node(
     if not fields.get(_TOKEN) or not fields.get(CA_FILE):
         _require_first_pod(name, secret, url)
         shutil.rmtree(first, ignore_errors=True)
-        created = create_cluster(first, name, settings)
+        # Later pods have names in the same domain.
+        host, _, domain = str(settings.get("advertise")).partition(".")
+        pods = (f"*.{domain}",) if host == name and domain else ()
+        created = create_cluster(first, name, settings, more_names=pods)
         fields = {_TOKEN: created.admin_token, CA_FILE: created.ca_file.read_text()}
         secret.write(fields)
     if (first / CA_FILE).exists() and (first / CA_FILE).read_text() == fields[CA_FILE]:

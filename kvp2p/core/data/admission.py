@@ -46,6 +46,8 @@ class _AuthorityValue(Struct):
     sealed_key: _Hex
     bridges: tuple[_Pem, ...]
     previous: tuple[_Pem, ...]
+    names: tuple[str, ...] = ()
+    lasting_names: tuple[str, ...] = ()
 
 
 class AdmittedRow(Struct, omit_defaults=True):
@@ -94,13 +96,15 @@ class Authority:
 
     `sealed_key` is its private key, encrypted with the cluster's key. `previous` are older
     authorities that are still trusted, the newest first. In `bridges`, they have signed the keys of
-    their successors.
+    their successors. It vouches only for `names`. All older ones vouch for `lasting_names` too.
     """
 
     certificate: str
     sealed_key: bytes
     bridges: tuple[str, ...] = ()
     previous: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+    lasting_names: tuple[str, ...] = ()
 
     @property
     def trusted(self) -> str:
@@ -112,7 +116,14 @@ def encode_authority(authority: Authority) -> bytes:
     """Return the value of the authority row."""
     key = authority.sealed_key.hex()
     return encode_value(
-        _AuthorityValue(authority.certificate, key, authority.bridges, authority.previous)
+        _AuthorityValue(
+            authority.certificate,
+            key,
+            authority.bridges,
+            authority.previous,
+            authority.names,
+            authority.lasting_names,
+        )
     )
 
 
@@ -121,7 +132,14 @@ def decode_authority(value: bytes) -> Authority | None:
     row = decode_value(value, _AuthorityValue)
     if row is None:
         return None
-    return Authority(row.certificate, bytes.fromhex(row.sealed_key), row.bridges, row.previous)
+    return Authority(
+        row.certificate,
+        bytes.fromhex(row.sealed_key),
+        row.bridges,
+        row.previous,
+        row.names,
+        row.lasting_names,
+    )
 
 
 def admitted_key(node: NodeId) -> bytes:
@@ -209,7 +227,7 @@ class Credentials:
     certificate    its certificate, in PEM, followed by the bridges of `net/tls/authority.py`
     expires_at     when the certificate expires, in unix seconds
     names          the host names and addresses in the certificate
-    authority      the row of the authority that has issued it
+    authority      the row of the authority that has issued it. An edge has none
     """
 
     cluster_key: bytes = field(repr=False)

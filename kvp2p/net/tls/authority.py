@@ -1,9 +1,12 @@
 """The certificate authority of a cluster, and the certificates that it issues.
 
 Decides: what is in a certificate, and how long it is valid.
-Keeps true: clients that trust an older authority also accept certificates of the current one. For
-this, each older authority has signed the key of the next one, and nodes send these *bridges* with
-their own certificate.
+Keeps true
+* An authority vouches only for its names (`names.py`), and only for TLS.
+* Clients that trust an older authority also accept certificates of the current one, within the
+  names of both. For this, each older authority has signed the key of the next one, and nodes send
+  these *bridges* with their own certificate.
+* The key of an edge's authority signs one certificate, and is never stored.
 In and out: PEM text. The private key of the authority is stored only in encrypted form, because it
 is a row of the system namespace. `unseal` decrypts it with the cluster's key.
 
@@ -18,8 +21,9 @@ from __future__ import annotations
 
 import ipaddress
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
@@ -37,9 +41,18 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvp2p.core.data.admission import Authority
+from kvp2p.core.data.admission import Authority, encode_authority
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import ClusterId, NodeId
+from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
+from kvp2p.net.tls.names import (
+    DOMAIN_MARK,
+    PRIVATE_RANGES,
+    authority_names,
+    covered,
+    is_covered,
+    range_of,
+)
 
 # When each authority is valid. So it never has to be replaced because of its age, and a clock that
 # is wrong when it is created does no harm.
@@ -54,6 +67,9 @@ BACKDATED_DAYS: Final = 3
 PREVIOUS_MAX: Final = 8
 _NONCE_BYTES: Final = 12
 _SEAL: Final = b"kvp2p authority"
+_ONLY_TLS: Final = x509.ExtendedKeyUsage(
+    [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+)
 
 
 class Issued(NamedTuple):
@@ -61,6 +77,7 @@ class Issued(NamedTuple):
 
     chain: str
     expires_at: int
+    names: tuple[str, ...]
 
 
 def create_private_key() -> str:
@@ -83,11 +100,17 @@ def create_authority(
     now: float,
     replaced: Authority | None = None,
     old_cluster_key: bytes | None = None,
+    *,
+    names: Iterable[str] | None = None,
 ) -> Authority:
     """Create an authority for a cluster, or the successor of `replaced`.
 
-    After a restore, `replaced` is sealed with `old_cluster_key`.
+    After a restore, `replaced` is sealed with `old_cluster_key`. Without `names`, it has those of
+    `replaced`, or else the private addresses. Raises ConfigError if there are too many.
     """
+    if names is None:
+        names = PRIVATE_RANGES if replaced is None else replaced.names
+    names = lasting_names = authority_names(names)
     key = ec.generate_private_key(ec.SECP256R1())
     # Each authority has its own name. Otherwise a client that trusts several of them could not tell
     # which one has issued a certificate.
@@ -95,19 +118,24 @@ def create_authority(
         f"kvp2p cluster {cluster.hex()[:8]} {datetime.fromtimestamp(now, UTC):%Y-%m-%d}"
         f" {os.urandom(3).hex()}"
     )
-    certificate = _sign(key, name, key, name)
+    certificate = _sign(key, name, key, name, names)
     bridges: tuple[str, ...] = ()
     previous: tuple[str, ...] = ()
     if replaced is not None:
         with suppress(StoreCorrupt):  # then clients need the new certificate at once
             older_key = _load(unseal(replaced, old_cluster_key or cluster_key))
             older = x509.load_pem_x509_certificate(replaced.certificate.encode())
-            bridge = _sign(older_key, older.subject, key, name)
+            bridge = _sign(older_key, older.subject, key, name, names)
             bridges = (bridge, *replaced.bridges)[:PREVIOUS_MAX]
         previous = (replaced.certificate, *replaced.previous)[:PREVIOUS_MAX]
+        lasting_names = covered(replaced.lasting_names, names)
     nonce = os.urandom(_NONCE_BYTES)
     sealed = nonce + AESGCM(cluster_key).encrypt(nonce, _private_pem(key).encode(), _SEAL)
-    return Authority(certificate, sealed, bridges, previous)
+    authority = Authority(certificate, sealed, bridges, previous, names, lasting_names)
+    while len(encode_authority(authority)) > INLINE_VALUE_BYTES_MAX:  # with many names
+        previous = previous[:-1]
+        authority = replace(authority, previous=previous, bridges=bridges[: len(previous)])
+    return authority
 
 
 def unseal(authority: Authority, cluster_key: bytes) -> str:
@@ -130,26 +158,47 @@ def issue(
     names: Iterable[str],
     now: float,
 ) -> Issued:
-    """Issue the certificate of a node. `names` are its host names and IP addresses."""
+    """Issue the certificate of a member, for those of its `names` that the authority has."""
     issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
     authority_key = _load(unseal(authority, cluster_key))
     expires_at = datetime.fromtimestamp(int(now), UTC) + timedelta(days=CERTIFICATE_DAYS)
+    validity = (datetime.fromtimestamp(now, UTC) - timedelta(days=BACKDATED_DAYS), expires_at)
+    names = covered((*names, "localhost"), authority.names)  # a certificate needs a name
+    certificate = _certify(authority_key, issuer.subject, node, private_key, names, validity)
+    return Issued(certificate + "".join(authority.bridges), int(expires_at.timestamp()), names)
+
+
+def issue_for_edge(node: NodeId, private_key: str, names: Sequence[str]) -> Issued:
+    """Issue a certificate that needs no renewal. Its chain ends with an authority of its own."""
+    key, allowed = ec.generate_private_key(ec.SECP256R1()), authority_names(names)
+    issuer = _name(f"kvp2p edge {node.hex()[:8]} {os.urandom(3).hex()}")
+    names, validity = covered(names, allowed), (AUTHORITY_BEGIN, AUTHORITY_END)
+    certificate = _certify(key, issuer, node, private_key, names, validity)
+    authority = _sign(key, issuer, key, issuer, allowed)
+    return Issued(certificate + authority, int(AUTHORITY_END.timestamp()), names)
+
+
+def _certify(
+    authority_key: ec.EllipticCurvePrivateKey,
+    issuer: x509.Name,
+    node: NodeId,
+    private_key: str,
+    names: Iterable[str],
+    validity: tuple[datetime, datetime],
+) -> str:
+    """Return a certificate for the key of a node, in PEM."""
+    begins_at, expires_at = validity
     certificate = (
         x509.CertificateBuilder()
         .subject_name(_name(node.hex()))
-        .issuer_name(issuer.subject)
+        .issuer_name(issuer)
         .public_key(_load(private_key).public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.fromtimestamp(now, UTC) - timedelta(days=BACKDATED_DAYS))
+        .not_valid_before(begins_at)
         .not_valid_after(expires_at)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(is_authority=False), critical=True)
-        .add_extension(
-            x509.ExtendedKeyUsage(
-                [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-            ),
-            critical=False,
-        )
+        .add_extension(_ONLY_TLS, critical=False)
         .add_extension(x509.SubjectAlternativeName(list(map(_general_name, names))), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()),
@@ -157,8 +206,7 @@ def issue(
         )
         .sign(authority_key, SHA256())
     )
-    chain = _pem(certificate) + "".join(authority.bridges)
-    return Issued(chain, int(expires_at.timestamp()))
+    return _pem(certificate)
 
 
 def expiry_of(certificate: bytes) -> int:
@@ -182,6 +230,7 @@ def _sign(
     signer_name: x509.Name,
     key: ec.EllipticCurvePrivateKey,
     name: x509.Name,
+    names: Sequence[str],
 ) -> str:
     """Return a certificate for the key of an authority, in PEM."""
     certificate = (
@@ -194,6 +243,8 @@ def _sign(
         .not_valid_after(AUTHORITY_END)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .add_extension(_usage(is_authority=True), critical=True)
+        .add_extension(_ONLY_TLS, critical=False)
+        .add_extension(_constraints(names), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False
@@ -201,6 +252,25 @@ def _sign(
         .sign(signer, SHA256())
     )
     return _pem(certificate)
+
+
+def _constraints(names: Sequence[str]) -> x509.NameConstraints:
+    # Servers identify clients by mail addresses and URIs. None has this domain (RFC 2606).
+    permitted: list[x509.GeneralName] = [
+        x509.RFC822Name("invalid"),
+        x509.UniformResourceIdentifier("invalid"),
+    ]
+    excluded: list[x509.GeneralName] = []
+    for name in names:
+        if (addresses := range_of(name)) is not None:
+            permitted.append(x509.IPAddress(addresses))
+            continue
+        host = name.removeprefix(DOMAIN_MARK)
+        permitted.append(x509.DNSName(host))
+        if not is_covered(DOMAIN_MARK + host, names):
+            # Otherwise a machine with the name `shop` would vouch for the top-level domain.
+            excluded.append(x509.DNSName(f".{host}"))
+    return x509.NameConstraints(permitted, excluded or None)
 
 
 def _usage(*, is_authority: bool) -> x509.KeyUsage:
@@ -219,9 +289,9 @@ def _usage(*, is_authority: bool) -> x509.KeyUsage:
 
 def _general_name(name: str) -> x509.GeneralName:
     try:
-        return x509.IPAddress(ipaddress.ip_address(name.partition("%")[0]))
+        return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
-        return x509.DNSName(name.encode("idna").decode("ascii"))
+        return x509.DNSName(name)
 
 
 def _name(common_name: str) -> x509.Name:

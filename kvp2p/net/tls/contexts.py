@@ -103,6 +103,8 @@ def client_context(ca_file: str | None = None) -> ssl.SSLContext:
 @lru_cache(maxsize=4)
 def _client_context(ca_file: str | None, _changed_at: int) -> ssl.SSLContext:
     context = ssl.create_default_context()
+    # OpenSSL does not check a wildcard in this old field against the names of the authority.
+    context.hostname_checks_common_name = False
     if ca_file:
         try:
             context.load_verify_locations(cafile=ca_file)
@@ -110,6 +112,11 @@ def _client_context(ca_file: str | None, _changed_at: int) -> ssl.SSLContext:
             reason = error.strerror if error.errno else "it has no certificate in PEM"
             raise ConfigError(f"the CA file {ca_file} cannot be used: {reason}") from error
     return context
+
+
+def last_certificate(chain: str) -> str:
+    """Return the last certificate of a chain in PEM."""
+    return chain[chain.rindex(ssl.PEM_HEADER) :]
 
 
 def load_certificate(context: ssl.SSLContext, chain: str, private_key: str) -> None:

@@ -16,6 +16,7 @@ import ssl
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -27,6 +28,7 @@ from kvp2p.core.data.admission import (
     ADMITTED_PREFIX,
     AUTHORITY_KEY,
     Authority,
+    Credentials,
     admitted_key,
     admitted_node,
     admitted_with,
@@ -52,7 +54,8 @@ from kvp2p.net.handshake import KEY_BYTES, Refusal
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.mesh import Mesh
 from kvp2p.net.tcp import PeerCertificate
-from kvp2p.net.tls.contexts import link_client_context, link_server_context
+from kvp2p.net.tls.contexts import last_certificate, link_client_context, link_server_context
+from kvp2p.net.tls.names import covered
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.config import CA_FILE, NodeConfig
 from kvp2p.server.node.admissions import Admissions
@@ -67,14 +70,43 @@ CHECK_SECONDS: Final = 1.0
 RENEW_SECONDS_BEFORE_END: Final = 7 * 86_400
 VALID_SECONDS_MAX: Final = 15 * 86_400
 
+_covered: Final = lru_cache(maxsize=2)(covered)  # each check asks the same
+
 log = structlog.get_logger("kvp2p.certificates")
 
 
-class OwnCertificate:
-    """The certificate of a member or an edge. `now_ms` returns the time by which it is valid.
+def edge_credentials(store: LmdbStore, config: NodeConfig, *, follows_address: bool) -> Credentials:
+    """Return the credentials of an edge, with a new certificate if its settings have a new name.
 
-    An edge has no row of the cluster's authority. So it keeps using its own.
+    A new certificate has a new authority. So an address that has changed by itself causes none:
+    that would stop the clients that use a host name, too.
     """
+    with store.read() as txn:
+        credentials, node = _credentials_of(txn, config), txn.identity.node
+    missing = config.names_missing_in(credentials.names)
+    is_found = follows_address and config.host not in (config.advertise, *config.certificate_names)
+    if is_found and missing == [config.host]:
+        advice = "for HTTPS to it, add it to certificate_names, and give clients the new ca.pem"
+        log.info("certificate_lacks_address", address=config.host, check=advice)
+    elif missing:
+        from kvp2p.net.tls.authority import issue_for_edge
+
+        issued = issue_for_edge(node, credentials.private_key, config.names)
+        credentials = replace(credentials, certificate=issued.chain, names=issued.names)
+        with store.write(may_use_reserve=True) as txn:
+            txn.set_credentials(credentials)
+        log.warning("ca_file_replaced", names=missing, check="give HTTPS clients the new ca.pem")
+    _write_ca_file(last_certificate(credentials.certificate))
+    return credentials
+
+
+def certificate_gauges(credentials: Credentials) -> dict[str, int]:
+    """Return the metrics of the certificate of a member or an edge."""
+    return {"kvp2p_node_certificate_expiry_timestamp_seconds": credentials.expires_at}
+
+
+class OwnCertificate:
+    """The certificate of a member. `now_ms` returns the time by which it is valid."""
 
     def __init__(self, store: LmdbStore, config: NodeConfig, now_ms: Callable[[], int]) -> None:
         self._store = store
@@ -82,17 +114,13 @@ class OwnCertificate:
         self._now_ms = now_ms
         with store.read() as txn:
             self._identity = txn.identity
-            credentials, authority = txn.credentials, _authority_row(txn)
-        if credentials is None:
-            raise StoreFormatError(
-                f"the store in {config.directory} has no credentials; restore a backup, or create"
-                " a new node with `kvp2p init`"
-            )
-        self.credentials = credentials
-        authority = authority or credentials.authority
+            self.credentials = _credentials_of(txn, config)
+            authority = _authority_row(txn) or self.credentials.authority
         if self._needs_renewal(authority):
             self._renew(authority)
-        self._write_ca_file()  # it may be missing, for example after a restore
+        _write_ca_file(
+            self._authority.certificate
+        )  # it may be missing, for example after a restore
 
     @property
     def _authority(self) -> Authority:
@@ -102,13 +130,7 @@ class OwnCertificate:
         return authority
 
     def gauges(self) -> dict[str, int]:
-        return {"kvp2p_node_certificate_expiry_timestamp_seconds": self.credentials.expires_at}
-
-    async def keep_valid(self) -> None:
-        """Renew the certificate in time, until cancelled."""
-        while True:
-            await self._renew_if_due()
-            await trio.sleep(CHECK_SECONDS)
+        return certificate_gauges(self.credentials)
 
     async def _renew_if_due(self) -> bool:
         """Return whether the certificate was renewed."""
@@ -127,7 +149,7 @@ class OwnCertificate:
         left = present.expires_at - self._now()
         return (
             present.authority != authority
-            or present.names != self._names
+            or present.names != _covered(self._names, self._authority.names)
             # It would last too long if the clock was ahead when it was issued. Then it may not be
             # valid yet.
             or not RENEW_SECONDS_BEFORE_END < left < VALID_SECONDS_MAX
@@ -154,27 +176,25 @@ class OwnCertificate:
             present,
             certificate=issued.chain,
             expires_at=issued.expires_at,
-            names=self._names,
+            names=issued.names,
             authority=authority,
         )
         with self._store.write(may_use_reserve=True) as txn:
             txn.set_credentials(renewed)
         self.credentials = renewed
         log.info("certificate_issued", expires_at=renewed.expires_at)
-        self._write_ca_file()
+        _write_ca_file(self._authority.certificate)
 
-    def _write_ca_file(self) -> None:
-        """Write the file for clients of this node, unless it is the same already.
+    def _chain_for_links(self) -> str:
+        """Return a certificate that members also accept if they have missed a new authority."""
+        authority, own = self._authority, self.credentials
+        names = covered(own.names, authority.lasting_names)
+        if names == own.names:
+            return own.certificate
+        from kvp2p.net.tls.authority import CERTIFICATE_DAYS, issue
 
-        It has only the newest authority: a removed member may know the keys of the older ones.
-        """
-        path, content = Path(CA_FILE), self._authority.certificate.encode()
-        try:
-            if not path.exists() or path.read_bytes() != content:
-                with replace_atomically(path) as file:
-                    file.write(content)
-        except OSError as error:  # for example a full disk; the node itself works without this file
-            log.warning("ca_file_not_written", path=str(path.absolute()), reason=str(error))
+        node, issued_at = self._identity.node, own.expires_at - CERTIFICATE_DAYS * 86_400
+        return issue(authority, own.cluster_key, node, own.private_key, names, issued_at).chain
 
     def _now(self) -> float:
         return self._now_ms() / 1_000
@@ -277,7 +297,7 @@ class Certificates(OwnCertificate):
     def _use(self) -> None:
         """Use the present certificate for new links."""
         authority = self._authority
-        material = (self.credentials.certificate, self.credentials.private_key)
+        material = (self._chain_for_links(), self.credentials.private_key)
         self.authority_certificate = authority.certificate  # in PEM
         self.server_context = link_server_context(*material, authority.trusted)
         self._client_context = link_client_context(*material, authority.trusted)
@@ -293,6 +313,29 @@ class Certificates(OwnCertificate):
         await self.driver.write(operations, deadline_ns, waiter, tokens=tokens)
         self.driver.handle_events()
         return await waiter.wait()
+
+
+def _credentials_of(txn: ReadTransaction, config: NodeConfig) -> Credentials:
+    if txn.credentials is None:
+        raise StoreFormatError(
+            f"the store in {config.directory} has no credentials; restore a backup, or create"
+            " a new node with `kvp2p init`"
+        )
+    return txn.credentials
+
+
+def _write_ca_file(certificate: str) -> None:
+    """Write the file for clients of this node, unless it is the same already.
+
+    It has only the newest authority: a removed member may know the keys of the older ones.
+    """
+    path, content = Path(CA_FILE), certificate.encode()
+    try:
+        if not path.exists() or path.read_bytes() != content:
+            with replace_atomically(path) as file:
+                file.write(content)
+    except OSError as error:  # for example a full disk; the node itself works without this file
+        log.warning("ca_file_not_written", path=str(path.absolute()), reason=str(error))
 
 
 def _key_of(txn: ReadTransaction, node: NodeId) -> bytes | None:

@@ -35,7 +35,7 @@ from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.config import SOCKET_FILE, NodeConfig
 from kvp2p.server.listeners import end_at_new_address, open_cache_listener
 from kvp2p.server.node import status
-from kvp2p.server.node.certificates import OwnCertificate
+from kvp2p.server.node.certificates import certificate_gauges, edge_credentials
 from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
 from kvp2p.server.node.replica_driver import MS
 from kvp2p.server.node.status import ProcessFacts, node_process
@@ -68,8 +68,7 @@ async def _serve(
     config, store = facts.config, facts.store
     driver = EdgeDriver(store, config, facts.clock)
     machine = driver.machine
-    # By the cluster's clock, so that clients accept the certificate of a machine with a wrong one.
-    certificate = OwnCertificate(store, config, machine.state.clock_ms)
+    credentials = edge_credentials(store, config, follows_address=follows_address)
     reports = Reports(driver, config)
     bytes_max = config.store.cache_bytes_max
     cache = ValueCache(config.directory, bytes_max, store, driver.fetch, "the cluster")
@@ -81,11 +80,14 @@ async def _serve(
     def metrics(own: NodeStatus) -> dict[str, float]:
         facts.counters.report(_OWN_COUNTERS, tuple(driver.slices.reads.samples().items()))
         return (
-            facts.metrics() | _metrics(driver, own) | cache.samples().named() | certificate.gauges()
+            facts.metrics()
+            | _metrics(driver, own)
+            | cache.samples().named()
+            | certificate_gauges(credentials)
         )
 
     documents: dict[str, Callable[[], object]] = {
-        "status": partial(documents_of, lambda own: facts.status(own, certificate.credentials)),
+        "status": partial(documents_of, lambda own: facts.status(own, credentials)),
         "metrics": partial(documents_of, metrics),
     }
     server = EdgeServer(driver, facts.counters, documents, facts.check_readers)
@@ -94,7 +96,7 @@ async def _serve(
         driver.links = EdgeLinks(
             nursery,
             driver.handle,
-            certificate=(certificate.credentials.certificate, certificate.credentials.private_key),
+            certificate=(credentials.certificate, credentials.private_key),
             ways=lambda: machine.links.ways,
             dial_from=config.mesh.dial_from,
             claims=ClaimedAddresses(config.mesh_url, machine.links.is_claimed),
@@ -106,7 +108,6 @@ async def _serve(
         listen = partial(trio.serve_tcp, driver.links.accept, config.mesh_port, host=config.host)
         await nursery.start(listen)
         await nursery.start(server.run, SOCKET_FILE)
-        nursery.start_soon(certificate.keep_valid)
         nursery.start_soon(facts.run, process, drain)
         if follows_address:
             nursery.start_soon(end_at_new_address, config, process, drain)

@@ -47,6 +47,7 @@ from kvp2p.net.clocks import WallClock
 from kvp2p.net.handshake import CHECKS, Refusal, versions_text
 from kvp2p.net.link import Traffic
 from kvp2p.net.link_opening import FailedDial
+from kvp2p.net.tls.names import advice_on_missing
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.child_process import ChildProcess, Drain
 from kvp2p.server.config import STORE_DIRECTORY, NodeConfig
@@ -455,6 +456,9 @@ class ProcessFacts:
                 f"this machine does not have the address {config.host} any more. Unless `host` in "
                 'kvp2p.toml is "auto", correct it, and restart the node'
             )
+        uses_authority = credentials.authority and config.http.certificate_file is None
+        if uses_authority and (missing := config.names_missing_in(credentials.names)):
+            status.problems.append(advice_on_missing(missing))
         status.certificate_expires_at = credentials.expires_at
         status.plain_http = config.answers_plain_http_to_others
         status.audit_log, status.logged_problems = audit_log_problem(sums), logged_problems(sums)

@@ -9,7 +9,7 @@ Keeps true:
   the first admin token.
 * A new member starts with an empty store, which is not bootstrapped. Its peers send it all data.
 * An edge has no secret of the cluster. In place of the cluster's key it has a random one, from
-  which its Ed25519 key is derived, and which seals a certificate authority of its own.
+  which its Ed25519 key is derived.
 In and out: a directory, a name and settings in, and the join token of a new member. Out: ids, and
 the text of the admin token, of which the store keeps only a hash.
 """
@@ -48,7 +48,15 @@ from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.handshake import KEY_BYTES
 from kvp2p.net.joining import JoinToken, Welcome, join_as_edge, join_cluster, parse_join_token
 from kvp2p.net.link_security import EdgeRequest
-from kvp2p.net.tls.authority import create_authority, create_private_key, issue, public_key_of
+from kvp2p.net.tls.authority import (
+    create_authority,
+    create_private_key,
+    issue,
+    issue_for_edge,
+    public_key_of,
+)
+from kvp2p.net.tls.contexts import last_certificate
+from kvp2p.net.tls.names import PRIVATE_RANGES, is_covered
 from kvp2p.server.config import (
     AUTO,
     CA_FILE,
@@ -74,7 +82,8 @@ TOKEN_RANDOM_BYTES = 32
 class Created:
     """A new data directory. `admin_token` is "" for a member: its cluster already has a token.
 
-    `ca_file` has the certificate authority of the cluster. Clients need it for HTTPS.
+    `ca_file` has the certificate authority of the cluster. Clients need it for HTTPS. It does not
+    vouch for the `missing_names` of this node.
     """
 
     directory: Path
@@ -83,6 +92,7 @@ class Created:
     node_id: NodeId
     ca_file: Path
     admin_token: str
+    missing_names: tuple[str, ...] = ()
 
 
 class NewCluster(NamedTuple):
@@ -101,16 +111,23 @@ class NewEdge(NamedTuple):
 
 
 def create_cluster(
-    directory: Path, name: str, settings: Mapping[str, object] | None = None
+    directory: Path,
+    name: str,
+    settings: Mapping[str, object] | None = None,
+    *,
+    more_names: tuple[str, ...] = (),
 ) -> Created:
     """Create the first node of a new cluster. This node is the leader.
 
     `settings` maps names, such as `data_port` or `mesh.dial_from`, to values for kvp2p.toml. None
     leaves a setting out. Raises ConfigError if the directory is not empty or a setting is invalid.
-    An error leaves no file behind.
+    An error leaves no file behind. The authority also vouches for `more_names`.
     """
     cluster, key = ClusterId(secrets.token_bytes(ID_BYTES)), secrets.token_bytes(KEY_BYTES)
-    authority = encode_authority(create_authority(cluster, key, time.time()))
+    config, _ = checked_settings(directory.absolute(), name, settings or {})
+    shared = (*PRIVATE_RANGES, *more_names)
+    names = (*shared, *(own for own in config.names if not is_covered(own, shared)))
+    authority = encode_authority(create_authority(cluster, key, time.time(), names=names))
     known = Welcome(cluster, AccountId(secrets.token_bytes(ID_BYTES)), key, authority)
     return _create(directory, name, settings or {}, NewCluster(known, make_token()))
 
@@ -172,15 +189,12 @@ def _require_name(kind: str, name: str) -> None:
 
 
 def _join_as_edge(name: str, edge: NewEdge) -> tuple[Welcome, Enrolment]:
-    """Join, and return the edge's own key and authority in place of those of the cluster."""
+    """Join, and return the edge's own key in place of the cluster's key and authority."""
     key = secrets.token_bytes(KEY_BYTES)
     request = EdgeRequest(name, edge.site, PrivateKey(key).public_key)
     cluster, account, enrolment = join_as_edge(edge.token, request, edge.via)
     relays = () if edge.via is None else (f"wss://{edge.via}",)
-    authority = encode_authority(create_authority(cluster, key, time.time()))
-    return Welcome(cluster, account, key, authority), Enrolment(
-        enrolment.key, enrolment.members, relays
-    )
+    return Welcome(cluster, account, key, b""), Enrolment(enrolment.key, enrolment.members, relays)
 
 
 def checked_settings(
@@ -218,20 +232,26 @@ def _create(
             joined = join_cluster(cluster, node, public_key_of(private_key))
         else:
             joined = cluster.joined
-        authority = decode_authority(joined.authority)
-        if authority is None:
+        if enrolment is not None:
+            issued = issue_for_edge(node, private_key, config.names)
+            trusted = last_certificate(issued.chain)
+        elif (authority := decode_authority(joined.authority)) is not None:
+            issued = issue(
+                authority, joined.cluster_key, node, private_key, config.names, time.time()
+            )
+            trusted = authority.certificate
+        else:
             raise ConfigError("the cluster has sent an invalid certificate authority; try again")
-        issued = issue(authority, joined.cluster_key, node, private_key, config.names, time.time())
         credentials = Credentials(
             joined.cluster_key,
             private_key,
             issued.chain,
             issued.expires_at,
-            config.names,
+            issued.names,
             joined.authority,
         )
         identity = Identity(joined.cluster, joined.account, node, name)
-        (new / CA_FILE).write_text(authority.certificate, encoding="ascii")
+        (new / CA_FILE).write_text(trusted, encoding="ascii")
         admin_token = cluster.admin_token if isinstance(cluster, NewCluster) else ""
         with LmdbStore.create(
             new / STORE_DIRECTORY,
@@ -244,7 +264,13 @@ def _create(
                 encrypt_new_store(store, master)
             _write_first_rows(store, identity, credentials, admin_token, enrolment)
     return Created(
-        directory, identity.cluster, identity.account, node, directory / CA_FILE, admin_token
+        directory,
+        identity.cluster,
+        identity.account,
+        node,
+        directory / CA_FILE,
+        admin_token,
+        tuple(config.names_missing_in(issued.names)),
     )
 
 

@@ -74,7 +74,7 @@ def found_restored_cluster(
     encoded = encode_authority(authority)
     issued = issue(authority, key, node, private_key, names, now)
     txn.set_credentials(
-        Credentials(key, private_key, issued.chain, issued.expires_at, names, encoded)
+        Credentials(key, private_key, issued.chain, issued.expires_at, issued.names, encoded)
     )
     salt, occasion = secrets.token_bytes(KEY_BYTES), signing_occasion(encoded, ())
     signing = next_signing_row(cluster, key, salt, old_signing, occasion, old_cluster_key)

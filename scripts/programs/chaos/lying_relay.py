@@ -30,7 +30,7 @@ from kvp2p.net.clocks import WallClock
 from kvp2p.net.edge_links import EdgeLinks, LinkEvent
 from kvp2p.server.cache.slice_server import SliceServer
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, NodeConfig, load_config
-from kvp2p.server.node.certificates import OwnCertificate
+from kvp2p.server.node.certificates import edge_credentials
 from kvp2p.server.node.edge_driver import EdgeDriver
 from kvp2p.store.lmdb_store import LmdbStore
 
@@ -51,7 +51,7 @@ class LyingLinks(EdgeLinks):
         self._driver = driver
         self._lie = lie
         self._has_lied = False
-        own = OwnCertificate(driver.store, config, self.state.clock_ms).credentials
+        own = edge_credentials(driver.store, config, follows_address=False)
         super().__init__(
             nursery,
             self._on_link_event,

@@ -96,6 +96,8 @@ SECTIONS: Final = {
     "The cluster": {
         "RELAYS_MAX": "relays between a member and the leader",
         "MEMBERS_MAX": "members",
+        "AUTHORITY_NAMES_MAX": "names of the certificate authority",
+        "AUTHORITY_NAMES_CHARS_MAX": "all names of the certificate authority together",
         "VOTERS_MAX": "voters",
         "ARCHIVE_RETENTION_SECONDS_MIN": "the shortest retention of the archive",
         "ARCHIVE_RETENTION_SECONDS_MAX": "the longest retention of the archive",
@@ -110,6 +112,7 @@ SECTIONS: Final = {
         "EDGE_UPLOAD_CHUNKS_MAX": "chunks of 256 KiB that one edge is uploading",
         "EDGE_UPLOADS_MAX": "large values that one edge is uploading",
         "TUNNELS_MAX": "tunnels that an edge keeps open for others",
+        "NEW_TUNNELS_MAX": "tunnels of one address that are younger than 10 s",
         "EDGE_FORGET_SECONDS_MIN": "the time after which a silent edge is forgotten",
         "EDGE_JOIN_TOKEN_USES_MAX": "uses of a join token for edges",
         "EDGE_JOIN_TOKEN_SECONDS_MAX": "the lifetime of a join token for edges",

@@ -35,12 +35,15 @@ from kvp2p.cli.deploy.prepare_pod import (
     read_settings,
     update_settings,
 )
+from kvp2p.core.data.admission import decode_authority
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
 from kvp2p.net.tls.authority import issue
+from kvp2p.net.tls.names import covered
 from kvp2p.server.config import load_config
 from tests.cli.deploy.rig import replaced
 from tests.net.tls.connections import AUTHORITY, KEY, PRIVATE_KEY
+from tests.net.tls.verifiers import credentials_in
 from tests.system.cluster.rig import SECONDS_MAX
 from tests.test_documents import shell_environment
 from tests.waiting import wait_until
@@ -255,6 +258,10 @@ def test_first_node_runs_only_after_its_token_is_stored(
     config = load_config(directory / "kvp2p.toml")
     assert config.mesh_url == f"wss://kvp2p-0.kvp2p-nodes.shop.svc:{PORTS['mesh']}"
     assert {"kvp2p", "kvp2p.shop.svc"} <= set(config.names)
+    authority = decode_authority(credentials_in(directory).authority)
+    assert authority is not None
+    ours = ("kvp2p-7.kvp2p-nodes.shop.svc", *config.certificate_names)
+    assert covered((*ours, "pay.shop.svc", "kubernetes.default.svc"), authority.names) == ours
 
 
 def test_first_pod_creates_no_second_cluster_while_the_first_is_down(

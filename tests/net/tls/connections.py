@@ -17,7 +17,7 @@ from kvp2p.net.tls.contexts import link_client_context, link_server_context
 from kvp2p.net.tls.tls_socket import TlsSocket, open_tls
 
 CLUSTER, KEY = ClusterId(b"c" * 16), os.urandom(32)
-AUTHORITY = create_authority(CLUSTER, KEY, time.time())
+AUTHORITY = create_authority(CLUSTER, KEY, time.time(), names=["n1"])
 PRIVATE_KEY = create_private_key()
 
 

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from kvp2p.core.data.admission import Authority, decode_authority, encode_authority
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import ClusterId, NodeId
+from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.net.tls.authority import (
     BACKDATED_DAYS,
     CERTIFICATE_DAYS,
@@ -46,10 +47,17 @@ def successors(count: int) -> list[Authority]:
 
 def test_certificate_is_valid_for_the_names_of_its_node() -> None:
     names = ["127.0.0.1", "::1", "fe80::1%eth0", "n1.example", "bücher.example"]
-    issued = issue(successors(0)[0], KEY, NODE, PRIVATE_KEY, names, time.time())
+    authority = create_authority(CLUSTER, KEY, 0, names=names)
+    issued = issue(
+        authority, KEY, NODE, PRIVATE_KEY, [*names, "a.n1.example", "10.0.0.1"], time.time()
+    )
     certificate = x509.load_der_x509_certificate(first_of(issued.chain))
     found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert found.get_values_for_type(x509.DNSName) == ["n1.example", "xn--bcher-kva.example"]
+    assert found.get_values_for_type(x509.DNSName) == [
+        "n1.example",
+        "xn--bcher-kva.example",
+        "localhost",
+    ]
     assert [str(one) for one in found.get_values_for_type(x509.IPAddress)] == [
         *("127.0.0.1", "::1", "fe80::1"),
     ]
@@ -102,7 +110,7 @@ def test_certificate_of_another_authority_is_recognised() -> None:
 
 def test_public_key_is_found_in_certificates_of_all_sizes() -> None:
     expected = public_key_of(PRIVATE_KEY)
-    authority = successors(0)[0]
+    authority = create_authority(CLUSTER, KEY, 0, names=["*.example"])
     for count in (1, 3, 5, 9, 200):
         names = [f"n{number}.example" for number in range(count)]
         certificate = first_of(issue(authority, KEY, NODE, PRIVATE_KEY, names, time.time()).chain)
@@ -125,7 +133,7 @@ def test_authority_row_can_be_decoded_and_stays_small() -> None:
         assert decode_authority(row) == authority
         assert len(authority.bridges) <= PREVIOUS_MAX
         assert len(authority.previous) <= PREVIOUS_MAX
-        assert len(row) < 16_384
+        assert len(row) < 20_000
 
 
 @pytest.mark.parametrize(
@@ -133,3 +141,11 @@ def test_authority_row_can_be_decoded_and_stays_small() -> None:
 )
 def test_invalid_authority_row_counts_as_missing(row: bytes) -> None:
     assert decode_authority(row) is None
+
+
+def test_authority_with_many_names_fits_into_its_row_with_its_predecessor() -> None:
+    authority = create_authority(CLUSTER, KEY, 0, names=[f"::{at:x}" for at in range(2, 60)])
+    for _ in range(PREVIOUS_MAX):
+        authority = create_authority(CLUSTER, KEY, 0, authority)
+        assert len(encode_authority(authority)) <= INLINE_VALUE_BYTES_MAX
+        assert authority.bridges

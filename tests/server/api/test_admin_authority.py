@@ -14,6 +14,14 @@ from tests.core.harness import value_row
 from tests.server.api.test_admin_routes import serving_api
 
 REMOVED = NodeId(b"r" * 16)
+INVALID_CHANGES = [
+    *({"add_names": [name]} for name in ("", "*", "*.", ".com", "a b", "10.0.0.1/8", "10.0.0.256")),
+    {"add_names": [f"n{number}" for number in range(64)]},
+    {"add_names": ["a." * 600]},
+    {"remove_names": ["localhost"]},
+    {"remove_names": ["unknown.example"]},
+    {"names": []},
+]
 
 
 async def test_authority_is_not_replaced_while_a_removed_node_is_a_voter(
@@ -40,6 +48,9 @@ async def test_authority_is_not_replaced_while_a_removed_node_is_a_voter(
         with served.node.store.write() as txn:
             others = encode_voters([VoterId(served.identity.node)])
             txn.put_row(SYSTEM_NAMESPACE, VOTERS_KEY, value_row(2, others))
+        for body in INVALID_CHANGES:
+            refused = await served.client.post("/admin/v1/authority/rotate", json=body)
+            assert refused.status_code == 400, body
         assert (await served.client.post("/admin/v1/authority/rotate")).status_code == 200
         ((put,),) = [write.operations for write in served.node.writes]
         assert isinstance(put, Put)
@@ -47,3 +58,4 @@ async def test_authority_is_not_replaced_while_a_removed_node_is_a_voter(
         newer = decode_authority(put.value)
         assert newer is not None
         assert newer.previous == (older.certificate,)
+        assert newer.names == older.names

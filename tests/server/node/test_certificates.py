@@ -33,6 +33,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.meta import CREDENTIALS
 from kvp2p.store.write_transaction import StoreWriteTransaction
+from tests.net.tls.connections import connect
 from tests.server.audit.logs import opened as audit_log
 from tests.server.supervisor.members import member_of
 from tests.waiting import wait_until
@@ -201,10 +202,11 @@ def test_new_authority_or_another_host_name_gives_a_new_certificate(first: Creat
     with opened(first) as certificates:
         original = certificates.credentials
     settings = first.directory / "kvp2p.toml"
-    settings.write_text('certificate_names = ["kv.example"]\n')
+    settings.write_text('certificate_names = ["10.1.2.3", "kv.example"]\n')
     with opened(first) as certificates:
         named = certificates.credentials
-        assert "kv.example" in named.names
+        assert "10.1.2.3" in named.names
+        assert "kv.example" not in named.names, "the authority does not vouch for it"
         assert named.certificate != original.certificate
     assert (first.directory / "ca.pem").read_text().count("BEGIN") == 1
     with opened(first) as certificates:
@@ -221,3 +223,20 @@ def test_store_without_credentials_is_rejected(first: Created) -> None:
         txn.tables.delete(META, CREDENTIALS.name)
     with pytest.raises(StoreFormatError, match="has no credentials"), opened(first):
         pass
+
+
+async def test_member_that_has_missed_an_added_name_still_gets_links(first: Created) -> None:
+    (first.directory / "kvp2p.toml").write_text('certificate_names = ["kv.example"]\n')
+    with opened(first) as away:
+        own, old = away.credentials, (away.server_context, away.client_context(None))
+    authority = decode_authority(own.authority)
+    for _ in range(2):
+        authority = create_authority(
+            first.cluster_id, own.cluster_key, 0, authority, names=["kv.example"]
+        )
+        put(first, AUTHORITY_KEY, encode_authority(authority))
+        with opened(first) as present:
+            assert "kv.example" in present.credentials.names
+            for ends in ((present.server_context, old[1]), (old[0], present.client_context(None))):
+                for end in await connect(*ends):
+                    end.close()

@@ -44,6 +44,8 @@ NODE_PREFIX: Final = b"\xff" * 8
 ADMITTED_NODES: Final = 500
 DAY_S: Final = 86_400
 _SEQUENCE, _SET, _TEXT, _BIT_STRING, _VERSION = 0x30, 0x31, 0x0C, 0x03, 0xA0
+_OCTETS, _EXTENSIONS = 0x04, 0xA3
+_ALTERNATIVE_NAMES = bytes.fromhex("0603551d11")
 _COMMON_NAME: Final = bytes.fromhex("0603550403")  # the identifiers of X.509, in DER
 _ECDSA: Final = bytes.fromhex("06082a8648ce3d040302")
 
@@ -189,6 +191,9 @@ def _by_hand(
     """Sign a certificate with a new key and this subject, as a removed member could."""
     private_key, signer = create_private_key(), nodes.authority_key()
     issuer = x509.load_pem_x509_certificate(nodes.authority.certificate.encode())
+    # Without a host name, the TLS library would check the subject against the authority's names.
+    hosts = x509.SubjectAlternativeName([x509.DNSName("localhost")]).public_bytes()
+    extension = _der(_SEQUENCE, _ALTERNATIVE_NAMES, _der(_OCTETS, hosts))
     signed = _der(
         _SEQUENCE,
         _der(_VERSION, b"\x02\x01\x02"),
@@ -198,6 +203,7 @@ def _by_hand(
         _der(_SEQUENCE, *map(_time, (time.time() - DAY_S, time.time() + DAY_S))),
         subject,
         public_key_of(private_key),
+        _der(_EXTENSIONS, _der(_SEQUENCE, extension)),
     )
     signature = signer.sign(signed, ec.ECDSA(SHA256()))
     whole = _der(_SEQUENCE, signed, algorithm, _der(_BIT_STRING, b"\0", signature))

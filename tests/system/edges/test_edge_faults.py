@@ -6,7 +6,6 @@ import re
 import resource
 import secrets
 import ssl
-import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -86,7 +85,6 @@ def test_edge_whose_clock_is_a_year_off_goes_by_the_clock_of_the_cluster(
     assert edge.ask("GET", "/v1/menu/clock").status == 200
     wait_until(lambda: edge.status()["lag_ms"] == 0)
     assert any("Check the time service" in one for one in edge.status()["problems"])
-    wait_until(lambda: 0 < edge.status()["certificate_expires_at"] - time.time() < 15 * 86_400)
     trusted = ssl.create_default_context(cafile=edge.directory / "ca.pem")
 
     def answers_https() -> bool:

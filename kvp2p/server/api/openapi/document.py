@@ -20,6 +20,7 @@ import msgspec
 from kvp2p import __version__
 from kvp2p.client import admin_documents as admin
 from kvp2p.server.api.admin.archive import ArchiveRequest
+from kvp2p.server.api.admin.authority import RotationRequest
 from kvp2p.server.api.admin.bucket import BucketRequest, StorageRequest
 from kvp2p.server.api.admin.edges import EdgeChangeRequest
 from kvp2p.server.api.admin.join_tokens import JoinTokenRequest
@@ -173,7 +174,7 @@ _ADMIN: Final = {
     "DELETE join-tokens/{token_id}": RequestForm("Revoke join token", schemas.REVOKED),
     "GET access": RequestForm("List access", admin.AccessList, None, "granted_by"),
     "GET authority": RequestForm("Get authority", admin.AuthorityInfo),
-    "POST authority/rotate": RequestForm("Rotate authority", admin.AuthorityInfo),
+    "POST authority/rotate": RequestForm("Rotate authority", admin.AuthorityInfo, RotationRequest),
     "PUT archive": RequestForm("Start archive", schemas.ARCHIVE, ArchiveRequest),
     "DELETE archive": RequestForm("Stop archive"),
 }

@@ -1,0 +1,106 @@
+"""The names for which a certificate authority vouches.
+
+A *name* is a host name, a domain such as `*.example.com`, an IP address, or a range of addresses.
+A domain includes `example.com` itself, and all levels below it.
+
+Decides: the names of a new cluster, and which names of a node its certificate may have.
+Keeps true: each authority has a host name and an address. X.509 would not limit a kind of name of
+which it has none (RFC 5280, section 4.2.1.10).
+In and out: texts. This module does not import `cryptography`.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Sequence
+from ipaddress import IPv4Network, IPv6Network, ip_network
+from typing import Final
+
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.limits import AUTHORITY_NAMES_CHARS_MAX, AUTHORITY_NAMES_MAX
+
+DOMAIN_MARK: Final = "*."
+LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "::1")
+# Members join and move within these without a new authority (RFC 1122, 1918, 6598 and 4193).
+PRIVATE_RANGES: Final = (
+    "127.0.0.0/8",
+    "10.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "100.64.0.0/10",
+    "fc00::/7",
+)
+_HOST_FORM: Final = re.compile(r"(\*\.)?([\w-]+\.)*(?!\d+\Z)[\w-]+", re.ASCII)
+
+
+def range_of(name: str) -> IPv4Network | IPv6Network | None:
+    """Return the addresses that a name means, or None if it is neither an address nor a range."""
+    try:
+        return ip_network(name.partition("%")[0])
+    except ValueError:
+        return None
+
+
+def spelled(name: str) -> str:
+    """Return a name as certificates spell it, or "" if it is invalid."""
+    if (addresses := range_of(name)) is not None:
+        return str(addresses if addresses.num_addresses > 1 else addresses.network_address)
+    try:
+        host = name.removesuffix(".").encode("idna").decode("ascii").lower()
+    except UnicodeError:
+        return ""
+    return host if _HOST_FORM.fullmatch(host) else ""
+
+
+def is_covered(name: str, names: Iterable[str]) -> bool:
+    """Return whether the `names` of an authority or a certificate include a name."""
+    inner = spelled(name)
+    return any(_includes(outer, inner) for outer in names)
+
+
+def covered(wanted: Iterable[str], names: Sequence[str]) -> tuple[str, ...]:
+    """Return the wanted names that an authority may certify.
+
+    Clients would reject a certificate with any other name, whichever name they ask for.
+    """
+    return tuple(dict.fromkeys(spelled(name) for name in wanted if is_covered(name, names)))
+
+
+def authority_names(wanted: Iterable[str]) -> tuple[str, ...]:
+    """Return the names for a new authority, without invalid ones. Raises ConfigError."""
+    names = dict.fromkeys(filter(None, map(spelled, (*LOOPBACK_NAMES, *wanted))))
+    chars = sum(len(name.removeprefix(DOMAIN_MARK)) for name in names)
+    if len(names) > AUTHORITY_NAMES_MAX or chars > AUTHORITY_NAMES_CHARS_MAX:
+        raise ConfigError(
+            f"the certificate authority would have {len(names)} names with {chars} characters; the "
+            f"limits are {AUTHORITY_NAMES_MAX} and {AUTHORITY_NAMES_CHARS_MAX}. Use a domain such "
+            "as *.kv.example.com, or a range"
+        )
+    # X.509 cannot allow a host and only some of the names below it.
+    widened = (DOMAIN_MARK + name if is_above(name, names) else name for name in names)
+    return tuple(dict.fromkeys(widened))
+
+
+def is_above(host: str, names: Iterable[str]) -> bool:
+    """Return whether one of the names is in the domain that has the name of this host."""
+    return any(name.lower().removesuffix(".").endswith(f".{host.lower()}") for name in names)
+
+
+def _includes(outer: str, inner: str) -> bool:
+    addresses, part = range_of(outer), range_of(inner)
+    if addresses is not None and part is not None:
+        return part[0] in addresses and part[-1] in addresses
+    if outer.startswith(DOMAIN_MARK):
+        return f".{inner}".endswith(outer.removeprefix("*"))
+    return outer == inner
+
+
+def advice_on_missing(names: Sequence[str]) -> str:
+    """Return what to do about names that the certificate of a member lacks."""
+    options = " ".join(f"--add-name {shlex.quote(name)}" for name in names)
+    return (
+        f"HTTPS to {', '.join(names)} fails, because the cluster's authority does not vouch for "
+        f"that. Run `kvp2p cluster rotate-ca {options}`. All HTTPS clients of this node then need "
+        "the new ca.pem at once"
+    )
