@@ -25,7 +25,7 @@ from kvp2p.core.data.operations import (
     Put,
     RenameNamespace,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NamespaceId, Version, version_epoch
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.host import Host
 from scripts.simulator.title_clients import TitleClients
@@ -51,6 +51,7 @@ class ContendingClients:
         self._bank: NamespaceId | None = None  # has the accounts and the locks
         self._namespaces: list[NamespaceId] = []  # those that come and go
         self._spared_until_ns: dict[NamespaceId, int] = {}
+        self._with_keys: set[tuple[NamespaceId, EpochId]] = set()  # no client deletes their keys
         self._values = 0
         self._titles = TitleClients(cluster, self._write, self._unique)
 
@@ -178,7 +179,7 @@ class ContendingClients:
         now_ns = self._cluster.schedule.now_ns
         if chance < 0.5 and now_ns >= self._spared_until_ns.get(namespace, 0):
             self._spared_until_ns[namespace] = now_ns + SPARED_S * SECOND
-            operation = DeleteNamespace(namespace)
+            operation = DeleteNamespace(namespace, if_empty=chance < 0.35)
         elif chance > 0.95:
             operation = RenameNamespace(namespace, title)
 
@@ -187,8 +188,19 @@ class ContendingClients:
             is_gone = is_deleted or outcome.code == "namespace_not_found"
             if is_gone and namespace in self._namespaces:
                 self._namespaces.remove(namespace)
+            if outcome.ending is Ending.ACKED and outcome.version is not None:
+                self._check_emptiness(host, operation, version_epoch(outcome.version))
 
         self._write(host, operation, then=then)
+
+    def _check_emptiness(self, host: Host, acknowledged: Operation, epoch: EpochId) -> None:
+        """Raise an alarm if a namespace with keys was deleted on the condition that it is empty."""
+        place = (acknowledged.namespace, epoch)
+        if isinstance(acknowledged, Put):
+            self._with_keys.add(place)
+        was_empty = isinstance(acknowledged, DeleteNamespace) and acknowledged.if_empty
+        if was_empty and place in self._with_keys:
+            self._cluster.recorder.alarm(host, "C9", "a namespace with keys was deleted as empty")
 
     def _create(self, host: Host, random: Random, title: str) -> None:
         def then(outcome: Outcome) -> None:

@@ -62,6 +62,7 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "condition checked against a cache": condition_bugs.ConditionFromCache,
     "condition checked by a replica": condition_bugs.ConditionFromReplica,
     "title not checked by the leader": condition_bugs.TitleNotChecked,
+    "every deletion is recursive": condition_bugs.EmptinessNotChecked,
     "reply with a version too low": condition_bugs.VersionLowered,
     "write applied after its deadline": forwarding_bugs.DeadlineFromArrival,
     "forwarded write retried as new": forwarding_bugs.RetriedAsNew,

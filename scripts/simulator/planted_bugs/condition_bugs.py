@@ -10,6 +10,7 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import (
     Condition,
     Delete,
+    DeleteNamespace,
     Ending,
     Operation,
     Outcome,
@@ -103,6 +104,20 @@ class TitleNotChecked(Host):
             tuple(named_by(operation, "") for operation in write) for write in group.writes
         )
         return super().judge(txn, group._replace(writes=writes))
+
+
+class EmptinessNotChecked(Host):
+    """The leader deletes a namespace with keys, although the request is for an empty one [C9]."""
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        writes = tuple(tuple(map(_recursive, write)) for write in group.writes)
+        return super().judge(txn, group._replace(writes=writes))
+
+
+def _recursive(operation: Operation) -> Operation:
+    if isinstance(operation, DeleteNamespace):
+        return operation._replace(if_empty=False)
+    return operation
 
 
 class VersionLowered(Host):

@@ -64,6 +64,11 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     ),
     "write applied in part": (CALM, "check_nothing_invented", AMONG_OTHERS),
     "condition checked against a cache": (CALM, "check_serializability", AMONG_OTHERS),
+    "every deletion is recursive": (
+        with_clients(needs(nodes=1), contend_ms=40.0),
+        "check_no_alarm",
+        ALONE,
+    ),
     "reply with a version too low": (CALM, "check_serializability", AMONG_OTHERS),
     "forwarded write retried as new": (
         needs("reset"),
