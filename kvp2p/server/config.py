@@ -16,7 +16,6 @@ import dataclasses
 import difflib
 import json
 import re
-import socket
 import tomllib
 import types
 from collections.abc import Mapping
@@ -42,7 +41,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.machine.settings import ReplicaSettings
 from kvp2p.net.addresses import CONSOLE_PATH, dial_problem, is_loopback, parse_mesh_url
 from kvp2p.net.mesh_settings import MeshSettings
-from kvp2p.net.tls.names import LOOPBACK_NAMES, is_above, is_covered, spelled
+from kvp2p.net.tls.names import LOOPBACK_NAMES, is_covered, spelled
 from kvp2p.server.audit.settings import AuditSettings
 from kvp2p.server.tokens.token_limits import EXCLUDED, parse_range
 from kvp2p.store.encryption.master_key import check_setting as check_master_key
@@ -300,9 +299,7 @@ class NodeConfig:
     def names(self) -> tuple[str, ...]:
         """The host names and addresses that this node wants in its certificate."""
         given = (self.advertise or self.host, self.host, *self.certificate_names)
-        machine = socket.gethostname()
-        # With `shop` beside `kv.example.shop`, an authority would get the whole domain.
-        known = (*given, *(() if is_above(machine, given) else (machine,)), *LOOPBACK_NAMES)
+        known = (*given, *LOOPBACK_NAMES)
         return tuple(one for one in dict.fromkeys(known) if not dial_problem(one))
 
     def names_missing_in(self, names: tuple[str, ...]) -> list[str]:

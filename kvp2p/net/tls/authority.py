@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -50,6 +51,7 @@ from kvp2p.net.tls.names import (
     PRIVATE_RANGES,
     authority_names,
     covered,
+    is_above,
     is_covered,
     range_of,
 )
@@ -169,7 +171,12 @@ def issue(
 
 
 def issue_for_edge(node: NodeId, private_key: str, names: Sequence[str]) -> Issued:
-    """Issue a certificate that needs no renewal. Its chain ends with an authority of its own."""
+    """Issue a certificate that needs no renewal. Its chain ends with an authority of its own.
+
+    It is also for the name of the machine, which stays when DHCP changes the address.
+    """
+    if not is_above(machine := socket.gethostname(), names):
+        names = (*names, machine)
     key, allowed = ec.generate_private_key(ec.SECP256R1()), authority_names(names)
     issuer = _name(f"kvp2p edge {node.hex()[:8]} {os.urandom(3).hex()}")
     names, validity = covered(names, allowed), (AUTHORITY_BEGIN, AUTHORITY_END)

@@ -78,6 +78,12 @@ def authority_names(wanted: Iterable[str]) -> tuple[str, ...]:
             "as *.kv.example.com, or a range"
         )
     # X.509 cannot allow a host and only some of the names below it.
+    for name in names:
+        if "." not in name and name not in LOOPBACK_NAMES and is_above(name, names):
+            raise ConfigError(
+                f"the certificate authority cannot have both {name} and a name that ends in "
+                f".{name}: it would vouch for that whole top-level domain. Remove one of them"
+            )
     widened = (DOMAIN_MARK + name if is_above(name, names) else name for name in names)
     return tuple(dict.fromkeys(widened))
 
