@@ -14,7 +14,6 @@ from __future__ import annotations
 import secrets
 import ssl
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
 from itertools import islice
@@ -105,22 +104,31 @@ def certificate_gauges(credentials: Credentials) -> dict[str, int]:
     return {"kvp2p_node_certificate_expiry_timestamp_seconds": credentials.expires_at}
 
 
-class OwnCertificate:
-    """The certificate of a member. `now_ms` returns the time by which it is valid."""
+class Certificates:
+    """The certificate of a member, and the rules for its links. It implements `LinkSecurity`."""
 
-    def __init__(self, store: LmdbStore, config: NodeConfig, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        store: LmdbStore,
+        identity: Identity,
+        config: NodeConfig,
+        clock: WallClock,
+        audit: AuditLog,
+    ) -> None:
         self._store = store
         self._names = config.names
-        self._now_ms = now_ms
+        self._clock = clock
+        self._identity = identity
+        self._admissions = Admissions(store, clock, audit, self._submit)
+        self.driver: ReplicaDriver | None = None  # set by the node before the mesh starts
         with store.read() as txn:
-            self._identity = txn.identity
+            self._has_rows = _has_rows(txn)
             self.credentials = _credentials_of(txn, config)
             authority = _authority_row(txn) or self.credentials.authority
         if self._needs_renewal(authority):
             self._renew(authority)
-        _write_ca_file(
-            self._authority.certificate
-        )  # it may be missing, for example after a restore
+        _write_ca_file(self._authority.certificate)  # it may be missing after a restore
+        self._use()
 
     @property
     def _authority(self) -> Authority:
@@ -197,27 +205,7 @@ class OwnCertificate:
         return issue(authority, own.cluster_key, node, own.private_key, names, issued_at).chain
 
     def _now(self) -> float:
-        return self._now_ms() / 1_000
-
-
-class Certificates(OwnCertificate):
-    """The certificate of a member, and the rules for its links. It implements `LinkSecurity`."""
-
-    def __init__(
-        self,
-        store: LmdbStore,
-        identity: Identity,
-        config: NodeConfig,
-        clock: WallClock,
-        audit: AuditLog,
-    ) -> None:
-        super().__init__(store, config, clock.now_ms)
-        self._identity = identity
-        self._admissions = Admissions(store, clock, audit, self._submit)
-        self.driver: ReplicaDriver | None = None  # set by the node before the mesh starts
-        with store.read() as txn:
-            self._has_rows = _has_rows(txn)
-        self._use()
+        return self._clock.now_ms() / 1_000
 
     # --- the rules for links
 
