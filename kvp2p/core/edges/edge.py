@@ -53,6 +53,7 @@ from kvp2p.core.transaction.batches import LogTrim
 
 _REPORT_NS_MIN: Final = 1_000 * MS  # between the reports of changes; guess
 _FULL_RETRY_NS: Final = 2_000 * MS  # guess
+_NOT_COMPARED: Final = "it has not finished comparing its rows with those of a member"
 _TRIM_NS: Final = 600_000 * MS  # guess
 
 
@@ -363,7 +364,9 @@ class EdgeMachine:
         return "it has no upstream" + (f", and reaches no member ({failure})" if failure else "")
 
     def _problem(self) -> str:
-        return self.unready_reason() or self.repair.problem
+        # A snapshot waits for as long as a forged position is ahead of the members [E10].
+        unfinished = "" if self.state.store.progress.is_complete else _NOT_COMPARED
+        return self.unready_reason() or self.repair.problem or unfinished
 
     def _report(self) -> None:
         state, upstream = self.state, self.state.upstream

@@ -4,8 +4,9 @@ from random import Random
 
 import pytest
 
+from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.edges.messages import EdgeMessage, PassReport
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.ids import SYSTEM_NAMESPACE, moved_version
 from tests.core.edges.world import MemberNode, Node, World
 
 
@@ -68,3 +69,15 @@ def test_edge_that_learns_the_new_key_drops_what_the_old_key_has_forged(is_resta
     world.run_until(lambda: till.value(b"later") and till.lag_ms() == 0)
     assert till.value(b"price") == b"10"
     assert till.value(deception.token_key, SYSTEM_NAMESPACE) is None
+
+
+def test_edge_with_a_forged_position_ahead_of_the_cluster_reports_a_problem() -> None:
+    deception = Deception(with_false_key=False)
+    world, till = deception.world, deception.till
+    with deception.thief.store.write() as stolen:
+        stolen.set_tail(Tail(moved_version(stolen.position, 86_400_000 << 16)))
+    world.run(5)
+    deception.end()
+    world.run(120)
+    assert till.noticed("signing_key_changed")
+    assert "not finished comparing" in world.member.machine.contacts["till"].report.problem
