@@ -150,6 +150,10 @@ class TokenChecker:
         except RequestError:
             return None
 
+    def needs_verifying(self, authorization: bytes) -> bool:
+        """Return whether this is a URL token that is not cached. Its signature takes long."""
+        return authorization.startswith(IN_URL) and authorization not in self._tokens
+
     def holder(self, view: View, authorization: bytes) -> Holder:
         """Return whose share the requests with this Authorization header use."""
         holder = self._holders.get(authorization)

@@ -295,6 +295,7 @@ async def test_error_while_a_write_is_sent_concerns_only_this_write(
 # --- puts of several clients in one write
 
 
+@pytest.mark.usefixtures("no_slow_requests")
 async def test_puts_that_arrive_together_share_a_write_and_keep_their_versions(
     short_tmp_path: Path,
 ) -> None:
@@ -313,6 +314,7 @@ async def test_puts_that_arrive_together_share_a_write_and_keep_their_versions(
             await trio.aclose_forcefully(wire.stream)
 
 
+@pytest.mark.usefixtures("no_slow_requests")
 async def test_all_puts_of_a_refused_write_are_refused(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         r.node.answer = lambda _: refused("disk_full", "no room")

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.core.edges import signatures
 from kvp2p.server.gateway.request.exchange import Exchange
 from kvp2p.server.gateway.router import Router
 from tests.server.flags.test_ofrep import ALL, BROWSER, flags_rig
 from tests.server.gateway.rig import READER, WRITER, request, rig
+from tests.server.gateway.test_browsers import url_token
 from tests.waiting import until
 
 SLOW = {"X-Slow": "yes"}
@@ -72,3 +74,16 @@ async def test_slow_writes_of_one_connection_keep_their_order(short_tmp_path: Pa
         await wire.stream.send_eof()
         versions = [(await wire.reply()).headers["kv-version"] for _ in puts]
         assert (versions, (await wire.reply()).body) == (sorted(versions), b"9")
+
+
+@pytest.mark.usefixtures("started")
+async def test_queue_verifies_no_signature_of_a_false_url_token(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    verified: list[None] = []
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        get = request("GET", f"/v1/words/f/a?token={await url_token(r)}", token=None, headers=SLOW)
+        monkeypatch.setattr(signatures, "is_signed", lambda *_: verified.append(None))
+        await wire.send(get * 10)
+        assert [(await wire.reply()).status for _ in range(10)] == [401] * 10
+    assert len(verified) == 2 * 10  # by the guard and the handler, which are timed

@@ -380,6 +380,7 @@ async def test_gateway_that_never_reached_its_node_is_not_ready(short_tmp_path: 
 # --- pipelines
 
 
+@pytest.mark.usefixtures("no_slow_requests")
 async def test_pipelined_writes_run_together_and_are_answered_in_order(
     short_tmp_path: Path,
 ) -> None:

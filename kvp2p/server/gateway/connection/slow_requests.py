@@ -73,6 +73,8 @@ class SlowRequests:
             queue.waiting.pop(wake, None)
 
     def _holder(self, exchange: Exchange) -> Holder:
+        if self._view.token_checker.needs_verifying(exchange.authorization or b""):
+            return NO_TOKEN  # that work belongs to the request, which is timed
         try:
             return self._view.holder(exchange.authorization)
         except StoreError:  # the handler reports it
