@@ -111,7 +111,8 @@ FLAGS_BYTES_MAX: Final = 1024 * 1024
 FLAGS_SECONDS_MAX: Final = 1.0
 # The memory of a gateway's compiled flags. FLAGS_MAX flags like that of the example fit.
 FLAGS_CACHED_BYTES_MAX: Final = 32 * 1024 * 1024
-FLAGS_CACHED_SECONDS: Final = 30.0  # an unused one is dropped after once or twice this time; guess
+# An unused one is dropped after once or twice this time. A guess: providers poll more often.
+FLAGS_CACHED_SECONDS: Final = 900.0
 # The leader checks so many bytes of flags in one group, as `checked_bytes` counts them. A full
 # write of usual flags fits. A small write always passes, so no client can block a switch.
 GROUP_FLAG_BYTES_MAX: Final = 512 * 1024
