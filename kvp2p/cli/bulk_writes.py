@@ -62,6 +62,9 @@ class KeyWrite:
     headers: Mapping[str, str] | None = None
 
 
+_Postponed = dict[str, list[KeyWrite]]  # by the codes of the refusals that are worth another try
+
+
 @dataclass(slots=True)
 class Tally:
     """The outcomes of the writes.
@@ -102,7 +105,8 @@ def write_all(
     """Send the writes in their order, and show the progress.
 
     Writes that delete or replace values may make room within a quota. If there are any, each write
-    that the quota refuses is sent once more at the end.
+    that the quota refuses is sent once more at the end. So is each write that has overloaded the
+    leader, as many large flags do, but one at a time.
     """
     may_make_room = any(one.value is None or one.replaces for one in writes)
     tally = Tally(len(writes))
@@ -112,9 +116,11 @@ def write_all(
         import trio
 
         room = _Room()
-        postponed: list[KeyWrite] | None = [] if may_make_room else None
+        postponed: _Postponed = {"overloaded": []}
+        if may_make_room:
+            postponed["quota_exceeded"] = []
 
-        async def work(waiting: Iterator[KeyWrite], postponed: list[KeyWrite] | None) -> None:
+        async def work(waiting: Iterator[KeyWrite], postponed: _Postponed) -> None:
             for write in waiting:
                 async with room.held(write.value.size if write.value else 0):
                     if tally.is_over:
@@ -125,9 +131,7 @@ def write_all(
                     tally.is_over = True
                 advance()
 
-        async def work_in_parallel(
-            waiting: Iterator[KeyWrite], postponed: list[KeyWrite] | None
-        ) -> None:
+        async def work_in_parallel(waiting: Iterator[KeyWrite], postponed: _Postponed) -> None:
             async with trio.open_nursery() as workers:
                 for _ in range(min(parallel, len(writes))):
                     workers.start_soon(work, waiting, postponed)
@@ -147,7 +151,8 @@ def write_all(
                 waiting = iter(writes)
                 await work(islice(waiting, 1), postponed)
                 await work_in_parallel(waiting, postponed)
-                await work_in_parallel(iter(postponed or ()), None)
+                await work(iter(postponed.pop("overloaded")), postponed)
+                await work_in_parallel(iter(postponed.get("quota_exceeded", ())), {})
                 nursery.cancel_scope.cancel()
 
     with count_progress("writing", len(writes)) as advance:
@@ -188,7 +193,7 @@ async def _write(
     namespace: str,
     write: KeyWrite,
     tally: Tally,
-    postponed: list[KeyWrite] | None,
+    postponed: _Postponed,
 ) -> bool:
     """Send a write, and count its outcome. Return False if it was added to `postponed` instead."""
     value = None if write.value is None else write.value.read()
@@ -208,8 +213,8 @@ async def _write(
     except ConditionFailed:
         tally.left_alone.append(write.key)
     except RequestFailed as error:
-        if postponed is not None and error.code == "quota_exceeded":
-            postponed.append(write)
+        if error.code in postponed:
+            postponed[error.code].append(write)
             tally.begun -= 1
             return False
         tally.refused += 1

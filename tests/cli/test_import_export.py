@@ -165,6 +165,16 @@ def test_file_with_an_invalid_entry_is_refused_before_the_first_write(
     assert node.requests == []
 
 
+def test_import_sends_writes_once_more_that_have_overloaded_the_leader(
+    kvp2p: Run, node: Node, tmp_path: Path
+) -> None:
+    node.refusal = (503, "overloaded", "the leader has too many flags to check")
+    entries = [{"key": f"k{number}", "value": "v"} for number in range(30)]
+    tally = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--json").document
+    # The second tries go one at a time, so the import stops after exactly ten of them.
+    assert (len(node.writes()), tally["refused"], tally["unknown"]) == (30 + 10, 10, 0)
+
+
 def test_import_stops_after_several_refused_writes_and_counts_the_rest(
     kvp2p: Run, node: Node, tmp_path: Path
 ) -> None:
