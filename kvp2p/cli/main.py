@@ -75,6 +75,9 @@ class _Command(TyperCommand):
     """Any command."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        for parameter in self.params:  # an empty join token must not found a new cluster
+            if isinstance(parameter.envvar, str) and os.environ.get(parameter.envvar) == "":
+                usage(f"the variable {parameter.envvar} is empty; give it a value, or unset it")
         _reject_empty_arguments(ctx, args)
         return super().parse_args(ctx, args)
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
 import typer
 
 from kvp2p.cli.main import app
@@ -44,3 +45,11 @@ def test_only_a_value_and_the_site_of_a_list_may_be_empty(kvp2p: Run) -> None:
     # With --help, a command that accepts its line does not run.
     accepted = [line for line in lines if "must not be empty" not in kvp2p(*line, "--help").err]
     assert accepted == [("put", "x", "x", ""), ("edge", "list", "--site", "")]
+
+
+def test_empty_join_token_founds_no_cluster(
+    kvp2p: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVP2P_JOIN_TOKEN", "")
+    assert "KVP2P_JOIN_TOKEN is empty" in kvp2p("init", "--dir", str(tmp_path / "n2")).err
+    assert not (tmp_path / "n2").exists()
