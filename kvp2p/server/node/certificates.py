@@ -36,7 +36,15 @@ from kvp2p.core.data.admission import (
 )
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
-from kvp2p.core.data.operations import Condition, Ending, Operation, Outcome, Put, Tokens
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Condition,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    Tokens,
+)
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import StoreError, StoreFormatError
@@ -278,7 +286,8 @@ class Certificates:
         present = decode_row_value(row, SigningRow)
         new = next_signing_row(cluster, key, secrets.token_bytes(KEY_BYTES), present, occasion)
         put = Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(new), condition=Condition.VERSION_IS)
-        outcome = await self._submit((put._replace(if_version=row_version(row)),))
+        put = put._replace(if_version=row_version(row))
+        outcome = await self._submit((put,), acknowledge=Acknowledge.MAJORITY)
         if outcome.ending is Ending.ACKED:
             log.info("signing_key_replaced", generation=new.keys[-1].generation)
 
@@ -293,12 +302,17 @@ class Certificates:
         # older authorities, so trust only the newest one.
         self._strict_context = link_client_context(*material, authority.certificate)
 
-    async def _submit(self, operations: tuple[Operation, ...], tokens: Tokens = ()) -> Outcome:
+    async def _submit(
+        self,
+        operations: tuple[Operation, ...],
+        tokens: Tokens = (),
+        acknowledge: Acknowledge = Acknowledge.DEFAULT,
+    ) -> Outcome:
         """Send a write to the leader, and wait for its outcome."""
         assert self.driver is not None, "the node has set it"
         waiter = OutcomeWaiter()
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * MS
-        await self.driver.write(operations, deadline_ns, waiter, tokens=tokens)
+        await self.driver.write(operations, deadline_ns, waiter, acknowledge, tokens)
         self.driver.handle_events()
         return await waiter.wait()
 

@@ -12,7 +12,15 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvp2p.core.data.operations import Condition, Delete, Operation, Outcome, Put, refused
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Condition,
+    Delete,
+    Operation,
+    Outcome,
+    Put,
+    refused,
+)
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, token_key
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -60,7 +68,8 @@ class TokenRecovery:
             callback(refused(error.code, error.message))
             return
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * MS
-        await self._driver.write((operation,), deadline_ns, end)
+        # Without a token, the operator could not change a setting that asks for a lost voter.
+        await self._driver.write((operation,), deadline_ns, end, Acknowledge.MAJORITY)
 
     def _token(self, token_hash: bytes) -> Token:
         return Token(

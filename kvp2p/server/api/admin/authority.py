@@ -24,7 +24,7 @@ from kvp2p.core.data.admission import (
     encode_authority,
 )
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
-from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
@@ -93,7 +93,8 @@ class AdminAuthority:
             condition=Condition.VERSION_IS,
             if_version=version,
         )
-        require_acked(await submit_write(request, self._node, [put]))
+        outcome = await submit_write(request, self._node, [put], acknowledge=Acknowledge.MAJORITY)
+        require_acked(outcome)
         return json_response(_info(successor))
 
 

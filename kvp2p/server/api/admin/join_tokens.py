@@ -30,7 +30,7 @@ from kvp2p.core.data.admission import (
 )
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value, matches
 from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_expires_at
-from kvp2p.core.data.operations import Delete
+from kvp2p.core.data.operations import Acknowledge, Delete
 from kvp2p.core.data.system_rows import Permission, decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -116,7 +116,7 @@ class AdminJoinTokens:
         """Revoke a join token. The machines that have joined with it stay."""
         wanted = request.path_params["token_id"]
         self._permissions.require(request, Permission.ADMIN)
-        require_acked(await submit_write(request, self._node, []))  # the token may be new
+        require_acked(await self._node.read_index())  # the token may be new
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             rows = system_rows_under(view.transaction, JOIN_PREFIX)
             keys = [
@@ -130,7 +130,8 @@ class AdminJoinTokens:
                 f"there is no join token {wanted[:80]!r}; `kvp2p join-token list` shows the ids",
             )
         deletes = [Delete(SYSTEM_NAMESPACE, key) for key in keys]
-        require_acked(await submit_write(request, self._node, deletes))
+        outcome = await submit_write(request, self._node, deletes, acknowledge=Acknowledge.MAJORITY)
+        require_acked(outcome)
         return json_response({"revoked": wanted})
 
 
