@@ -377,7 +377,8 @@ def rotate_authority(
     old authority go on working, but they also go on trusting it. So give them the new
     certificate: kvp2p cluster ca
 
-    A node that uses an added name works only for clients with the new certificate.
+    A node that uses an added name works only for clients with the new certificate. Add all
+    names at once: a member or client that misses over eight rotations is cut off.
 
     All join tokens and URL tokens end. Edges get a new signing key by themselves.
 

@@ -68,6 +68,8 @@ def _inlined(rule: Any, shared: dict[str, Any], values: Iterator[int], level: in
             if name not in shared:
                 raise ValueError(f"`$evaluators` has no rule {name[:80]!r}")
             return _inlined(shared[name], shared, values, level + 1)
+        case {"$ref": _}:
+            raise ValueError("a `$ref` must stand alone in its object, and be the name of a rule")
         case dict():
             return {name: _inlined(part, shared, values, level + 1) for name, part in rule.items()}
         case list():

@@ -60,7 +60,7 @@ def require_key(key: bytes) -> bytes:
         raise key_too_long(key)
     if key in {b"", b".", b".."}:
         if not key:
-            message = "the key is empty: the path ends with a slash"
+            message = "the key is empty: the path ends with a slash, or `key` has no value"
             raise InvalidKey("bad_key", message, "Key names must not be empty")
         text = f'Illegal key name "{key.decode()}". Please use a different name.'
         raise InvalidKey("bad_key", 'a key must not be "." or ".."', text)
