@@ -353,7 +353,7 @@ def show_authority(session: Session) -> None:
         print_json(authority)
     else:
         sys.stdout.write(authority.certificate)
-        say(f"It vouches for: {', '.join(authority.names)}")
+        say(f"It vouches for IP addresses, and for: {', '.join(authority.names)}")
 
 
 @with_session
@@ -361,9 +361,7 @@ def rotate_authority(
     session: Session,
     add_name: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="NAME", help="Also vouch for this host name, *.domain, address or range."
-        ),
+        typer.Option(metavar="NAME", help="Also vouch for this host name or *.domain."),
     ] = None,
     remove_name: Annotated[
         list[str] | None,
@@ -384,13 +382,13 @@ def rotate_authority(
 
     Example:
       kvp2p cluster rotate-ca
-      kvp2p cluster rotate-ca --add-name kv.example.com --add-name 203.0.113.0/24
+      kvp2p cluster rotate-ca --add-name kv.example.com --add-name '*.nodes.example.com'
     """
     away = [one.name for one in ask_members(session) if one.status is None]
     changes = {"add_names": add_name or [], "remove_names": remove_name or []}
     authority = session.ask(AuthorityInfo, "POST", "/authority/rotate", changes)
     report(session, authority, f"The new authority has the fingerprint {authority.fingerprint}.")
-    say(f"It vouches for: {', '.join(authority.names)}")
+    say(f"It vouches for IP addresses, and for: {', '.join(authority.names)}")
     say("Give clients the new certificate: kvp2p cluster ca > new-ca.pem")
     if add_name:
         say("Clients with the old one reject each node that uses an added name.")

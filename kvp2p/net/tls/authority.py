@@ -2,7 +2,7 @@
 
 Decides: what is in a certificate, and how long it is valid.
 Keeps true
-* An authority vouches only for its names (`names.py`), and only for TLS.
+* An authority vouches only for its host names and for addresses (`names.py`), and only for TLS.
 * Clients that trust an older authority also accept certificates of the current one, within the
   names of both. For this, each older authority has signed the key of the next one, and nodes send
   these *bridges* with their own certificate.
@@ -48,12 +48,10 @@ from kvp2p.core.ids import ClusterId, NodeId
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.net.tls.names import (
     DOMAIN_MARK,
-    PRIVATE_RANGES,
     authority_names,
     covered,
     is_above,
     is_covered,
-    range_of,
 )
 
 # When each authority is valid. So it never has to be replaced because of its age, and a clock that
@@ -108,10 +106,10 @@ def create_authority(
     """Create an authority for a cluster, or the successor of `replaced`.
 
     After a restore, `replaced` is sealed with `old_cluster_key`. Without `names`, it has those of
-    `replaced`, or else the private addresses. Raises ConfigError if there are too many.
+    `replaced`, or else only `localhost`. Raises ConfigError if there are too many.
     """
     if names is None:
-        names = PRIVATE_RANGES if replaced is None else replaced.names
+        names = () if replaced is None else replaced.names
     names = lasting_names = authority_names(names)
     key = ec.generate_private_key(ec.SECP256R1())
     # Each authority has its own name. Otherwise a client that trusts several of them could not tell
@@ -269,9 +267,6 @@ def _constraints(names: Sequence[str]) -> x509.NameConstraints:
     ]
     excluded: list[x509.GeneralName] = []
     for name in names:
-        if (addresses := range_of(name)) is not None:
-            permitted.append(x509.IPAddress(addresses))
-            continue
         host = name.removeprefix(DOMAIN_MARK)
         permitted.append(x509.DNSName(host))
         if not is_covered(DOMAIN_MARK + host, names):

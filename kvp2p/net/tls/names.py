@@ -1,10 +1,11 @@
 """The names for which a certificate authority vouches.
 
-A *name* is a host name, a domain such as `*.example.com`, an IP address, or a range of addresses.
-A domain includes `example.com` itself, and all levels below it.
+A name of an authority is a host name, or a domain such as `*.example.com`. A domain includes
+`example.com` itself, and all levels below it. A certificate has host names and IP addresses.
 
-Decides: the names of a new cluster, and which names of a node its certificate may have.
-Keeps true: each authority has a host name and an address. X.509 would not limit a kind of name of
+Decides: which names of a node its certificate may have. An authority vouches for all IP addresses:
+if it limited them, workerd (BoringSSL) would reject every certificate that has one.
+Keeps true: each authority has a host name, `localhost`. X.509 would not limit a kind of name of
 which it has none (RFC 5280, section 4.2.1.10).
 In and out: texts. This module does not import `cryptography`.
 """
@@ -14,7 +15,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Sequence
-from ipaddress import IPv4Network, IPv6Network, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
 from kvp2p.core.errors import ConfigError
@@ -22,30 +23,21 @@ from kvp2p.core.limits import AUTHORITY_NAMES_CHARS_MAX, AUTHORITY_NAMES_MAX
 
 DOMAIN_MARK: Final = "*."
 LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "::1")
-# Members join and move within these without a new authority (RFC 1122, 1918, 6598 and 4193).
-PRIVATE_RANGES: Final = (
-    "127.0.0.0/8",
-    "10.0.0.0/8",
-    "172.16.0.0/12",
-    "192.168.0.0/16",
-    "100.64.0.0/10",
-    "fc00::/7",
-)
 _HOST_FORM: Final = re.compile(r"(\*\.)?([\w-]+\.)*(?!\d+\Z)[\w-]+", re.ASCII)
 
 
-def range_of(name: str) -> IPv4Network | IPv6Network | None:
-    """Return the addresses that a name means, or None if it is neither an address nor a range."""
+def address_of(name: str) -> IPv4Address | IPv6Address | None:
+    """Return the IP address without its zone, or None if the name is not an address."""
     try:
-        return ip_network(name.partition("%")[0])
+        return ip_address(name.partition("%")[0])
     except ValueError:
         return None
 
 
 def spelled(name: str) -> str:
     """Return a name as certificates spell it, or "" if it is invalid."""
-    if (addresses := range_of(name)) is not None:
-        return str(addresses if addresses.num_addresses > 1 else addresses.network_address)
+    if (address := address_of(name)) is not None:
+        return str(address)
     try:
         host = name.removesuffix(".").encode("idna").decode("ascii").lower()
     except UnicodeError:
@@ -64,18 +56,20 @@ def covered(wanted: Iterable[str], names: Sequence[str]) -> tuple[str, ...]:
 
     Clients would reject a certificate with any other name, whichever name they ask for.
     """
-    return tuple(dict.fromkeys(spelled(name) for name in wanted if is_covered(name, names)))
+    allowed = (name for name in wanted if address_of(name) or is_covered(name, names))
+    return tuple(dict.fromkeys(map(spelled, allowed)))
 
 
 def authority_names(wanted: Iterable[str]) -> tuple[str, ...]:
-    """Return the names for a new authority, without invalid ones. Raises ConfigError."""
-    names = dict.fromkeys(filter(None, map(spelled, (*LOOPBACK_NAMES, *wanted))))
+    """Return the valid host names and domains for a new authority. Raises ConfigError."""
+    hosts = (spelled(name) for name in (*LOOPBACK_NAMES, *wanted) if not address_of(name))
+    names = dict.fromkeys(filter(None, hosts))
     chars = sum(len(name.removeprefix(DOMAIN_MARK)) for name in names)
     if len(names) > AUTHORITY_NAMES_MAX or chars > AUTHORITY_NAMES_CHARS_MAX:
         raise ConfigError(
             f"the certificate authority would have {len(names)} names with {chars} characters; the "
             f"limits are {AUTHORITY_NAMES_MAX} and {AUTHORITY_NAMES_CHARS_MAX}. Use a domain such "
-            "as *.kv.example.com, or a range"
+            "as *.kv.example.com"
         )
     # X.509 cannot allow a host and only some of the names below it.
     for name in names:
@@ -94,9 +88,6 @@ def is_above(host: str, names: Iterable[str]) -> bool:
 
 
 def _includes(outer: str, inner: str) -> bool:
-    addresses, part = range_of(outer), range_of(inner)
-    if addresses is not None and part is not None:
-        return part[0] in addresses and part[-1] in addresses
     if outer.startswith(DOMAIN_MARK):
         return f".{inner}".endswith(outer.removeprefix("*"))
     return outer == inner

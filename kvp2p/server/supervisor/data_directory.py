@@ -56,7 +56,7 @@ from kvp2p.net.tls.authority import (
     public_key_of,
 )
 from kvp2p.net.tls.contexts import last_certificate
-from kvp2p.net.tls.names import PRIVATE_RANGES, is_covered
+from kvp2p.net.tls.names import is_covered
 from kvp2p.server.config import (
     AUTO,
     CA_FILE,
@@ -125,8 +125,7 @@ def create_cluster(
     """
     cluster, key = ClusterId(secrets.token_bytes(ID_BYTES)), secrets.token_bytes(KEY_BYTES)
     config, _ = checked_settings(directory.absolute(), name, settings or {})
-    shared = (*PRIVATE_RANGES, *more_names)
-    names = (*shared, *(own for own in config.names if not is_covered(own, shared)))
+    names = (*more_names, *(own for own in config.names if not is_covered(own, more_names)))
     authority = encode_authority(create_authority(cluster, key, time.time(), names=names))
     known = Welcome(cluster, AccountId(secrets.token_bytes(ID_BYTES)), key, authority)
     return _create(directory, name, settings or {}, NewCluster(known, make_token()))

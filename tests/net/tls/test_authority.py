@@ -48,9 +48,7 @@ def successors(count: int) -> list[Authority]:
 def test_certificate_is_valid_for_the_names_of_its_node() -> None:
     names = ["127.0.0.1", "::1", "fe80::1%eth0", "n1.example", "bücher.example"]
     authority = create_authority(CLUSTER, KEY, 0, names=names)
-    issued = issue(
-        authority, KEY, NODE, PRIVATE_KEY, [*names, "a.n1.example", "10.0.0.1"], time.time()
-    )
+    issued = issue(authority, KEY, NODE, PRIVATE_KEY, [*names, "a.n1.example"], time.time())
     certificate = x509.load_der_x509_certificate(first_of(issued.chain))
     found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert found.get_values_for_type(x509.DNSName) == [
@@ -133,7 +131,7 @@ def test_authority_row_can_be_decoded_and_stays_small() -> None:
         assert decode_authority(row) == authority
         assert len(authority.bridges) <= PREVIOUS_MAX
         assert len(authority.previous) <= PREVIOUS_MAX
-        assert len(row) < 20_000
+        assert len(row) < 16_384
 
 
 @pytest.mark.parametrize(
@@ -144,7 +142,9 @@ def test_invalid_authority_row_counts_as_missing(row: bytes) -> None:
 
 
 def test_authority_with_many_names_fits_into_its_row_with_its_predecessor() -> None:
-    authority = create_authority(CLUSTER, KEY, 0, names=[f"::{at:x}" for at in range(2, 60)])
+    authority = create_authority(
+        CLUSTER, KEY, 0, names=[f"node-{at}.example" for at in range(2, 60)]
+    )
     for _ in range(PREVIOUS_MAX):
         authority = create_authority(CLUSTER, KEY, 0, authority)
         assert len(encode_authority(authority)) <= INLINE_VALUE_BYTES_MAX

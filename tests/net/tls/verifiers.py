@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvp2p.core.data.admission import Credentials
 from kvp2p.net.tls.authority import AUTHORITY_BEGIN, AUTHORITY_END, _load
 from kvp2p.net.tls.contexts import client_context, client_port_context, load_certificate
-from kvp2p.net.tls.names import range_of
+from kvp2p.net.tls.names import address_of
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.net.tls.connections import PRIVATE_KEY
 
@@ -86,7 +86,7 @@ def forged(chain: str, stolen_key: str, name: str, *, is_common_name: bool = Fal
     key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key())
     builder = builder.add_extension(key_id, critical=False)
     if not is_common_name:
-        host = x509.IPAddress(ip_address(name)) if range_of(name) else x509.DNSName(name)
+        host = x509.IPAddress(ip_address(name)) if address_of(name) else x509.DNSName(name)
         builder = builder.add_extension(x509.SubjectAlternativeName([host]), critical=False)
     return builder.sign(signer, SHA256()).public_bytes(Encoding.PEM).decode() + chain
 

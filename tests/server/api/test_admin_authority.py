@@ -15,7 +15,7 @@ from tests.server.api.test_admin_routes import serving_api
 
 REMOVED = NodeId(b"r" * 16)
 INVALID_CHANGES = [
-    *({"add_names": [name]} for name in ("", "*", "*.", ".com", "a b", "10.0.0.1/8", "10.0.0.256")),
+    *({"add_names": [name]} for name in ("", "*", "*.", ".com", "a b", "10.0.0.1", "10.0.0.256")),
     {"add_names": [f"n{number}" for number in range(64)]},
     {"add_names": ["a." * 600]},
     {"remove_names": ["localhost"]},

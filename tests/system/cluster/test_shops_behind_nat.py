@@ -108,7 +108,6 @@ def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
             machine.environment["KVP2P_TOKEN"] = created["admin_token"]
         dc1.start()
         dc1.wait_for("/admin/v1/cluster", '"state":"well"')
-        type_in(dc1, f"kvp2p cluster rotate-ca --add-name {INTERNET}.0/24")
         token = json.loads(dc1.ask('POST /admin/v1/join-tokens {"uses":2}'))["join_token"]
         for name in ("dc2", "dc3"):
             type_in(machines[name], f"{init} {name} --join {token}")

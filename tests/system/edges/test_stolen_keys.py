@@ -71,9 +71,9 @@ def test_stolen_member_certifies_no_foreign_name(tmp_path: Path, accepts: Verifi
     own, authority = stolen_keys(first.directory)
     with showing(*own) as port:
         assert accepts(first.ca_file, port, "shop")
-    for name in ("203.0.113.1", "203.0.113.2", "2001:db8::1", BANK, "bank.shop"):
+    for name in ("shop", BANK, "bank.shop"):
         with showing(forged(*authority, name)) as port:
-            assert accepts(first.ca_file, port, name) is (name == "203.0.113.1"), name
+            assert accepts(first.ca_file, port, name) is (name == "shop"), name
     with showing(forged(*authority, BANK, is_common_name=True)) as port:
         assert not accepts(first.ca_file, port, BANK)
     # The other clients accept this one, as operations.md warns.
@@ -111,7 +111,9 @@ def test_status_has_the_command_that_adds_a_name(cluster: EdgeCluster, tmp_path:
     assert not python(old, port, "kv.example")
     (problem,) = member.status()["problems"]
     _, *command = problem.split("`")[1].split()
-    assert member.command(*command, "--remove-name", "10.0.0.0/8").returncode == 0
+    assert member.command(*command).returncode == 0
     wait_until(lambda: python(ca_file, port, "kv.example"))
-    assert not python(ca_file, port, "10.1.1.1")
     assert not python(old, port, "kv.example")
+    assert member.command("cluster", "rotate-ca", "--remove-name", "kv.example").returncode == 0
+    wait_until(lambda: python(old, port, "10.1.1.1"))
+    assert not python(ca_file, port, "kv.example")

@@ -31,7 +31,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import AUTHORITY_NAMES_CHARS_MAX
 from kvp2p.core.transaction.system_state import removed_members_of, voters_of
 from kvp2p.net.joining import fingerprint_of
-from kvp2p.net.tls.names import LOOPBACK_NAMES, authority_names, spelled
+from kvp2p.net.tls.names import LOOPBACK_NAMES, address_of, authority_names, spelled
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import submit_write
 from kvp2p.server.api.json_responses import json_response, parse_object, read_body, require_acked
@@ -122,8 +122,8 @@ def _changed_names(present: tuple[str, ...], body: bytes) -> tuple[str, ...]:
             message = f"the names are too long; the limit is {AUTHORITY_NAMES_CHARS_MAX} characters"
             raise RequestError("bad_request", message)
     for name in wanted.add_names:
-        if not spelled(name):
-            forms = "kv.example.com, *.kv.example.com, 203.0.113.7 or 203.0.113.0/24"
+        if address_of(name) or not spelled(name):
+            forms = "kv.example.com or *.kv.example.com. An IP address needs no entry"
             raise RequestError("bad_request", f"invalid name {name[:80]!r}; use one like {forms}")
     removable = [name for name in present if name not in LOOPBACK_NAMES]
     removed = set(map(spelled, wanted.remove_names))
