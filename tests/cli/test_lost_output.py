@@ -15,9 +15,8 @@ from typing import Any
 
 import pytest
 import typer
-from typer.core import TyperCommand
 
-from kvp2p.cli.main import app
+from kvp2p.cli.main import _Command, app
 from kvp2p.cli.standard_streams import Stdout
 from tests.cli.conftest import TOKEN
 
@@ -75,7 +74,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
     def reading(command: Any, name: str) -> Iterator[str]:
         for last, inner in getattr(command, "commands", {}).items():
             yield from reading(inner, f"{name} {last}".strip())
-        if type(command) is TyperCommand:
+        if type(command) is _Command:
             yield name
 
     groups = ("namespace", "account", "token", "member", "edge", "join-token")

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from kvp2p import Replica
+from kvp2p.core.data.admission import join_token_id, join_token_key
 from kvp2p.core.data.edges import (
     EDGE_PREFIX,
     SIGNING_KEY,
@@ -18,6 +19,8 @@ from kvp2p.core.data.edges import (
     decode_row_value,
     edge_key,
 )
+from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.system_rows import hash_token
 from kvp2p.core.edges.signatures import PrivateKey, newest_key
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
@@ -94,8 +97,10 @@ def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     assert own.cluster_key != members.cluster_key
     assert own.authority != members.authority
     public_key = PrivateKey(own.cluster_key).public_key
+    join_id = join_token_id(join_token_key(parse_join_token(token).secret))
+    made_by = Provenance((join_id, hash_token(cluster.state.admin_token).hex()[:16]))
     assert decode_row_value(row_at(cluster, "n1", edge_key("till-1")), EdgeRow) == EdgeRow(
-        public_key, ("menu-*",), "berlin", is_writable=True, forget_after_s=600
+        public_key, ("menu-*",), "berlin", is_writable=True, forget_after_s=600, provenance=made_by
     )
     with pytest.raises(ConfigError, match="was used already: it works once"):
         create_edge(tmp_path / "till-2", "till-2", token)

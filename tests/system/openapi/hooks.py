@@ -29,6 +29,7 @@ REFUSALS = (
     ("PUT /admin/v1/(archive|bucket)", "shortens_time"),
     ("PUT /admin/v1/accounts/", "first account has no quota"),
     ("PUT /admin/v1/namespaces/", "bad_flag|cannot be in the bucket"),
+    ("POST /admin/v1/authority/rotate", "only these names can be removed"),
     # Only the node can make a cursor or a position.
     ("GET /v1/", "bad_cursor|bad_position"),
     # One parameter or field limits another.
@@ -50,6 +51,7 @@ REFUSALS = (
     ("POST /admin/v1/tokens", "invalid address range"),
     ("PUT /admin/v1/edges/", "printable|is too short"),
     ("PUT /admin/v1/settings", "be odd"),
+    ("POST /admin/v1/authority/rotate", "invalid name"),
 )
 # Correct answers of 503: a retry may succeed when the named version or peer has appeared.
 UNAVAILABLE = "did not reach KV-Min-Version|this node cannot reach [0-9a-f]{32}"
@@ -81,7 +83,7 @@ def _split_forms(paths: Any) -> None:
             form = merged | {"parameters": own, "operationId": merged["operationId"] + selector}
             if selector:
                 form.pop("requestBody", None)
-            elif path.endswith(("/join-tokens", "/undelete")) and method == "post":
+            elif path.endswith(("/join-tokens", "/undelete", "/rotate")) and method == "post":
                 form["requestBody"]["required"] = False  # only generated clients need a body
             paths.setdefault(f"{path}#{selector}".removesuffix("#"), {})[method] = form
 
