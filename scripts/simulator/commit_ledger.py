@@ -130,6 +130,11 @@ class CommitLedger:
         """Return whether a version lies on the branch that ends at a position."""
         return next((one for one in self.branch(position) if one <= version), None) == version
 
+    def on_journal_damage(self, store: MemoryStore, version: Version) -> None:
+        """Note that a disk has lost its copy of one abandoned position."""
+        if version in self._positions:
+            self._positions[version].holders.discard(store)
+
     def abandoned(self, last: Version, stores: Sequence[MemoryStore]) -> Iterator[Abandoned]:
         """Yield the committed positions that are not on the branch to `last`.
 

@@ -18,6 +18,7 @@ from kvp2p.server.child_process import EXIT_STORE_FAILED, ChildProcess, Drain
 from kvp2p.store.checks.damage_flag import clear_damage_flag, damaged_transaction
 from kvp2p.store.checks.salvage import needs_salvage, salvage
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.tables.layout import JOURNAL
 
 _POLL_SECONDS: Final = 1.0  # guess
 
@@ -36,6 +37,9 @@ def salvage_if_damaged(store: LmdbStore) -> None:
                 lost_ranges=len(txn.lost_ranges),
                 advice="check the disk. The node fetches what it has lost from its peers",
             )
+            if removed.get(JOURNAL):
+                advice = "these lost writes can be merged only if another node's journal has them"
+                log.error("journal_damaged", rows=removed[JOURNAL], advice=advice)
             if txn.disk == disk:
                 log.error(
                     "tail_damaged",

@@ -11,8 +11,9 @@ from itertools import islice
 from random import Random
 from typing import Final
 
+from kvp2p.core.ids import VERSION_BYTES, Version
 from kvp2p.core.machine.replication.log import chunks_of_entry
-from kvp2p.store.tables.layout import CHUNKS, TAIL
+from kvp2p.store.tables.layout import CHUNKS, JOURNAL, TAIL
 from scripts.simulator.faults.nemesis import Nemesis
 from scripts.simulator.host import Host
 
@@ -38,6 +39,8 @@ def flip_bits(nemesis: Nemesis, random: Random) -> None:
         victim.on_flipped(file, flip)
         if flip.table == TAIL or (flip.table == CHUNKS and _has_chunks_in_tail(victim)):
             cluster.before_disk_loss(victim)  # a cut tail counts as a lost disk
+        if flip.table == JOURNAL:  # its keys begin with the version
+            cluster.recorder.ledger.on_journal_damage(store, Version(flip.key[:VERSION_BYTES]))
         nemesis.count_effect("flip_bits")
 
     def poll() -> None:
