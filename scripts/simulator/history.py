@@ -267,6 +267,7 @@ class Health:
     far_behind  nodes that have lacked one for seconds
     cut_links   pairs of nodes without an open link
     poor_links  pairs whose link is open, but delays or loses messages
+    new_stalls  pairs whose link has begun to hold up a message for over a second
     """
 
     at_ns: int
@@ -277,6 +278,7 @@ class Health:
     far_behind: tuple[str, ...] = ()
     cut_links: tuple[tuple[str, str], ...] = ()
     poor_links: tuple[tuple[str, str], ...] = ()
+    new_stalls: tuple[tuple[str, str], ...] = ()
     pause_ms_max: int = PAUSE_MS_MAX
 
 

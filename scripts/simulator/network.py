@@ -286,6 +286,7 @@ class Network:
         arrival_ns = self.schedule.now_ns + int(delay_ms * MS)
         if delay_ms > _STALL_MS:
             link.stalled_until_ns = max(link.stalled_until_ns, arrival_ns)
+            link.stall_began_ns = self.schedule.now_ns
         slow_ms = self._slow_ms.get(((sender, to.host.node), lane))
         if slow_ms:
             self.counts["slowed"] += 1
@@ -462,6 +463,11 @@ class Network:
     def is_cut(self) -> bool:
         """Return whether any direction is cut now."""
         return bool(self._cuts)
+
+    def has_stall_since(self, pair: Pair, since_ns: int) -> bool:
+        """Return whether a link has begun to hold up another message after this time."""
+        link = self._links.get(pair)
+        return link is not None and link.stall_began_ns > since_ns
 
     def is_disturbed(self, pair: Pair) -> bool:
         """Return whether a fault holds back, delays or loses messages of a link.

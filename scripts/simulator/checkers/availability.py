@@ -91,6 +91,7 @@ def _has_new_fault(before: Health, health: Health) -> bool:
     nodes = ({*health.down} - {*before.down}) | ({*health.troubled} - {*before.troubled})
     links = {*health.cut_links} - {*before.cut_links}
     links |= {*health.poor_links} - {*before.poor_links}
+    links |= {*health.new_stalls}  # an earlier stall of the link may not have ended
     return bool(nodes & voters) or any(set(link) <= voters for link in links)
 
 
