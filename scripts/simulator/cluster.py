@@ -146,17 +146,22 @@ class Cluster:
         self.network.hosts[url] = host
         return host
 
-    def _store_first_entries(self) -> None:
-        """Store in the first node the system rows that `kvp2p init` writes."""
-        first = self.hosts[0]
+    def _planned_settings(self) -> Put:
         voters = tuple(host.node for host in self.hosts[: self.plan.voters])
         settings = ClusterSettings(
             voters if self.plan.are_named else self.plan.voters,
             replace_after_s=self.plan.replace_after_s,
             keep_deleted_s=self.plan.hidden_s or KEEP_DELETED_S,
         )
+        return Put(
+            SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY, system_rows.encode_settings(settings)
+        )
+
+    def _store_first_entries(self) -> None:
+        """Store in the first node the system rows that `kvp2p init` writes."""
+        first = self.hosts[0]
         puts: tuple[Put, ...] = (
-            Put(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY, system_rows.encode_settings(settings)),
+            self._planned_settings(),
             Put(
                 SYSTEM_NAMESPACE,
                 system_rows.LEADER_KEY,
@@ -165,7 +170,9 @@ class Cluster:
             Put(
                 SYSTEM_NAMESPACE,
                 system_rows.VOTERS_KEY,
-                system_rows.encode_voters(map(VoterId, voters)),
+                system_rows.encode_voters(
+                    VoterId(host.node) for host in self.hosts[: self.plan.voters]
+                ),
             ),
         )
         with first.disk.store.write() as txn:
@@ -348,7 +355,9 @@ class Cluster:
 
         alive = self.alive()
         if alive:
-            self.write(alive[-1], row, on_outcome=on_outcome)
+            # `kvp2p member remove` refuses a voter that is chosen by name, so name its successor.
+            renamed = (self._planned_settings(),) if self.plan.are_named else ()
+            self.write(alive[-1], *renamed, row, on_outcome=on_outcome)
         else:
             on_outcome(None)
 
