@@ -46,10 +46,10 @@ def access(
         print_json(document)
         return
     rows = [
-        (grant.kind, grant.id, _described(grant), _last(grant.created_by), _last(grant.changed_by))
+        (grant.kind, _described(grant), _last(grant.created_by), _last(grant.changed_by))
         for grant in document.grants
     ]
-    print_table(("KIND", "ID", "ACCESS", "CREATED BY", "CHANGED BY"), rows, folds="ACCESS")
+    print_table(("KIND", "ACCESS", "CREATED BY", "CHANGED BY"), rows, folds="ACCESS")
 
 
 def grants_left_by(session: Session, token_id: str) -> list[Grant] | None:
@@ -69,7 +69,7 @@ def describe_left(grants: list[Grant] | None, token_id: str) -> list[str]:
         return []
     lines = ["It has granted this access, which goes on until you end it:"]
     for grant in grants[:NAMED_MAX]:
-        lines += [f"  {grant.kind} {grant.id}: {_described(grant)}", f"    {grant.end_command}"]
+        lines += [f"  {grant.kind} {_described(grant)}", f"    {grant.end_command}"]
     if len(grants) > NAMED_MAX:
         lines.append(f"  and {len(grants) - NAMED_MAX} more: {command}")
     if any(grant.kind in {"member", "archive"} for grant in grants):
@@ -83,7 +83,7 @@ def _ask(session: Session, granted_by: str | None) -> AccessList:
 
 
 def _described(grant: Grant) -> str:
-    text = f"{grant.name} ({grant.scope})" if grant.name else grant.scope
+    text = " ".join(filter(None, (grant.id, grant.name, f"({grant.scope})")))
     return f"{text}, expired" if grant.expires_at and grant.expires_at <= time.time() else text
 
 

@@ -142,7 +142,7 @@ def test_thief_of_an_admin_token_loses_all_that_it_has_added(
         thief.admin("DELETE", f"/tokens/{used['id']}")  # to hide who has done all this
         unused = thief.admin("POST", "/join-tokens", {})["join_token"]
     cluster.admin.admin("PUT", "/edges/widened", {"writable": True})
-    assert f"edge\tplanted\tread: menu*\t{used['id']}\t-\n" in run(cluster, "access")
+    assert f"edge\tplanted (read: menu*)\t{used['id']}\t-\n" in run(cluster, "access")
 
     follow(cluster, "an admin token", ID=id_of(stolen))
     assert is_refused(cluster, kept["token"])
