@@ -62,7 +62,7 @@ class KeyWrite:
     headers: Mapping[str, str] | None = None
 
 
-_Postponed = dict[str, list[KeyWrite]]  # by the codes of the refusals that are worth another try
+_Postponed = dict[str, list[KeyWrite]]  # writes to send again, by the code of their refusal
 
 
 @dataclass(slots=True)

@@ -64,7 +64,7 @@ from kvp2p.net.tunnels import TUNNEL_FIRST_BYTE, Tunnels, Ways, open_way
 
 OPENING_SECONDS: Final = 10.0  # as long as the machines wait for a proof
 _CLOSING_SECONDS: Final = 5.0  # for the messages that wait; guess
-_PATIENCE_SECONDS: Final = 2.0  # of `Places`: enough for a handshake; guess
+_PATIENCE_SECONDS: Final = 2.0  # a handshake keeps its place for this long; guess
 _FRAME_COST_BYTES: Final = 100  # or else a million tiny messages would fit into a queue
 _FAILURES: Final = (
     LinkClosed,

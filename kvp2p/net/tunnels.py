@@ -241,7 +241,7 @@ async def _copy_both(near: TcpStream, far: TcpStream) -> None:
         nursery.cancel_scope.relative_deadline = IDLE_SECONDS
         nursery.start_soon(copy_from_dialler)
         await copy(far, near)
-        # Otherwise a dialler whom the member has refused could keep its place.
+        # The member has closed. Limit the wait, or a refused dialler could keep the tunnel open.
         with trio.move_on_after(_CLOSING_SECONDS):
             await dialler_closed.wait()
         nursery.cancel_scope.cancel()

@@ -387,7 +387,8 @@ def _parse_metadata(text: str | None) -> Any:
 def _guessed_type(file: Path, source: IO[bytes], *, is_compressed: bool) -> str | None:
     """Return the type for the name of a file. Without a charset, browsers read text as Latin-1."""
     media_type, compression = mimetypes.guess_type(file)
-    if media_type is None or (compression and not is_compressed):  # a.js.gz is no script
+    # A browser can use a.js.gz as a script only if the value has a Content-Encoding.
+    if media_type is None or (compression and not is_compressed):
         return None
     is_text = media_type.startswith("text/") or media_type.endswith("/javascript")
     if is_text and (is_compressed or _begins_as_utf8(source)):

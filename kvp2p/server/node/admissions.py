@@ -61,7 +61,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 # A member begins no write later than this after a request. With the write's deadline, its answer
 # arrives within JOIN_SECONDS.
 _WAIT_SECONDS: Final = 8.0
-# More requests are told to come again. They would take all places for handshakes.
+# Each waiting join holds a place for handshakes. So further joins are refused, and retry later.
 _WAITING_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
 _JITTER_SECONDS: Final = 0.05  # after another member was faster; about the time of a write
 _CREATE: Final = "Create a new join token with `kvp2p join-token create`"

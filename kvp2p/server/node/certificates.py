@@ -77,7 +77,7 @@ CHECK_SECONDS: Final = 1.0
 RENEW_SECONDS_BEFORE_END: Final = 7 * 86_400
 VALID_SECONDS_MAX: Final = 15 * 86_400
 
-_covered: Final = lru_cache(maxsize=2)(covered)  # each check asks the same
+_covered: Final = lru_cache(maxsize=2)(covered)  # called each second, with the same names
 
 log = structlog.get_logger("kvp2p.certificates")
 

@@ -34,7 +34,7 @@ class Costs(NamedTuple):
 
 
 COSTS_MAX: Final = Costs(15, 250, 1.1, 10, 200)  # with room for noise, and for other Pythons
-_FREE: Final = 200  # bytes or steps that stand for the fixed costs
+_FREE: Final = 200  # added to the bytes and steps of each rule, to allow for its fixed costs
 _PIECES: Final = ('"', "\\", "0", "9", "a", "a.", "\\.", " ", "\u3000", "é", "😀")
 _ITEMS: Final[tuple[Any, ...]] = (1, 1e300, 1.2345678e-300, None, "", "ab", "7", [], [[1]], ["on"])
 _PLAIN_LOOP: Final = Rule({"map": [[1] * 300, {"+": [{"var": ""}, 1]}]})

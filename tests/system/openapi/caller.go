@@ -111,7 +111,7 @@ func main() {
 	configuration.Servers[0].URL = os.Getenv("KVP2P_URL")
 	configuration.HTTPClient = &http.Client{Transport: firstEvent{}}
 	client := kv.NewAPIClient(configuration)
-	token := context.WithValue(context.TODO(), kv.ContextAccessToken, os.Getenv("KVP2P_TOKEN"))
+	token := context.WithValue(context.Background(), kv.ContextAccessToken, os.Getenv("KVP2P_TOKEN"))
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		wanted := decoded(lines.Bytes(), reflect.TypeFor[call]()).Interface().(call)
 		os.Stdout.Write(append(must(json.Marshal(perform(client, token, wanted))), '\n'))

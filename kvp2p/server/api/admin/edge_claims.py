@@ -52,14 +52,14 @@ def known_keys(signing: SigningRow | None, pages: Iterable[ContactPage]) -> dict
 
 def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     """Fill in what the last report of an edge says."""
-    # A relay can delay a report, and the edge can sign a time that is still to come.
+    # A relay can delay a report, and the edge can sign a time in the future.
     edge.silent_ms = max(report.age_ms, facts.clock_ms - report.clock_ms)
     is_recent = edge.silent_ms <= SILENT_MS
     edge.version = report.version
     edge.signing_key = facts.keys.get(report.key, "unknown")
     if edge.signing_key in _KEY_PROBLEMS:
         edge.problems.append(_KEY_PROBLEMS[edge.signing_key])
-    if edge.signing_key != "unknown":  # or else a rewind would not reach it
+    if edge.signing_key != "unknown":  # a rewind cannot reach an edge with an unknown key
         _add_fork(edge, report, facts.epoch)
     if report.problem:
         verb = "it reports" if is_recent else "at its last contact, it reported"
