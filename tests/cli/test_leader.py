@@ -3,6 +3,7 @@
 import io
 import json
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -250,3 +251,14 @@ def test_members_are_listed_and_removed(kvp2p: Run, node: Node) -> None:
     assert node.writes() == []
     assert kvp2p("member", "remove", "n2", "--yes").err == "Removed n2.\n"
     assert node.writes() == [("DELETE", f"/admin/v1/members/{'2' * 32}")]
+
+
+def test_member_that_reports_a_journal_is_removed_only_with_drop_journal(
+    kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_members(node)
+    report = SimpleNamespace(node_id="2" * 32, status=SimpleNamespace(journal_rows=1))
+    monkeypatch.setattr("kvp2p.cli.commands.cluster.ask_members", lambda _: [report])
+    assert "use --drop-journal" in kvp2p("member", "remove", "n2", "--yes").err
+    assert node.writes() == []
+    assert kvp2p("member", "remove", "n2", "--yes", "--drop-journal").err == "Removed n2.\n"

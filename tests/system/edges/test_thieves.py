@@ -183,7 +183,7 @@ def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
 
 def test_thief_cannot_block_the_steps_by_asking_for_a_lost_voter(tmp_path: Path) -> None:
     with edge_cluster(tmp_path) as cluster:
-        _, lost = (cluster.add_member(name, cluster.member) for name in ("n2", "n3"))
+        second, lost = (cluster.add_member(name, cluster.member) for name in ("n2", "n3"))
         join_token = json.loads(run(cluster, "join-token create --json"))
         url = f"{cluster.member.url}/v1/menu?token={cluster.admin.url_token('menu').token}"
         stolen = cluster.member.token
@@ -196,6 +196,8 @@ def test_thief_cannot_block_the_steps_by_asking_for_a_lost_voter(tmp_path: Path)
         run(cluster, "cluster rotate-ca")
         wait_until(lambda: httpx.get(url, trust_env=False).status_code == 401)  # a new signing key
         assert "member remove" in run(cluster, f"token revoke {id_of(stolen)} --with-children")
+        second.stop()  # without a majority, the list could lack a grant
+        assert cluster.member.ask("GET", "/admin/v1/access").status == 503
 
 
 def test_thief_of_a_master_key_cannot_open_the_disk(cluster: EdgeCluster, tmp_path: Path) -> None:

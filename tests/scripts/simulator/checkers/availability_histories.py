@@ -15,6 +15,7 @@ from tests.scripts.simulator.checkers.record_builders import RED, ended, invoked
 THREE = ("n1", "n2", "n3")
 HEALTHY = Health(0, (THREE,))
 TWO_BEHIND = replace(HEALTHY, behind=("n2", "n3"))
+POOR_LINK = replace(HEALTHY, poor_links=(("n1", "n2"),))
 WELL = StatusShown(0, THREE, is_well=True)
 PROMISE = replace(WELL, voters=THREE, survives=1)
 
@@ -35,6 +36,12 @@ def refused_writes(code: str = "no_leader") -> list[Record]:
 FAILING = refused_writes()
 BAD: list[tuple[Checker, str, list[Record]]] = [
     (check_writes_go_on, "n1, n2 had been", FAILING + each_second(replace(HEALTHY, down=("n3",)))),
+    # A link that stays poor is one fault. A stall of a link to a non-voter excuses nothing.
+    (
+        check_writes_go_on,
+        "n1, n3 had been",
+        FAILING + each_second(replace(POOR_LINK, new_stalls=(("n1", "n4"),))),
+    ),
     # The cluster itself has chosen voters that are behind.
     (
         check_writes_go_on,
@@ -82,5 +89,9 @@ HARMLESS: list[list[Record]] = [
     FAILING + each_second(replace(HEALTHY, down=("n3",), poor_links=(("n1", "n2"),))),
     # After a new fault, the cluster has its time again.
     FAILING + each_second(HEALTHY, last=5) + each_second(replace(HEALTHY, down=("n3",)), first=6),
+    FAILING
+    + each_second(POOR_LINK, last=5)
+    + each_second(replace(POOR_LINK, new_stalls=POOR_LINK.poor_links), first=6, last=6)
+    + each_second(POOR_LINK, first=7),
     [HEALTHY, *each_second(replace(HEALTHY, down=("n3",)), first=9), *each_second(PROMISE)],
 ]
