@@ -47,7 +47,7 @@ STALL_FREE = (
     "tests/system/cluster/test_fault_proxy.py",
 )
 ABOUT_STALLS = "tests/server/gateway/test_pauses.py"
-RANDOM = "tests/core/machine/garbage_collection/test_purge_model.py"
+RANDOM = "tests/core/member/garbage_collection/test_purge_model.py"
 
 # Without stored bytecode, each run would compile all tests again, and each node that a test starts
 # would compile kvp2p.

@@ -29,9 +29,9 @@ PACKAGES = ("core", "store", "net", "client", "server", "cli")
 _OTHER_MACHINES = ("core.edges", "core.archive", "core.bucket")
 # Inside a package: the folders that a folder must not import.
 MAY_NOT_IMPORT = {
-    "core/data": ("core.transaction", "core.wire", "core.machine", *_OTHER_MACHINES),
-    "core/transaction": ("core.wire", "core.machine", *_OTHER_MACHINES),
-    "core/machine": ("core.wire", *_OTHER_MACHINES),
+    "core/data": ("core.state", "core.wire", "core.member", *_OTHER_MACHINES),
+    "core/state": ("core.wire", "core.member", *_OTHER_MACHINES),
+    "core/member": ("core.wire", *_OTHER_MACHINES),
     "server/gateway": ("server.api", "server.node"),
     "server/api": ("server.gateway", "server.node"),
     "server/node": ("server.gateway", "server.api"),
@@ -430,7 +430,7 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_outside_its_layer, "kvp2p/core/a.py", "def f():\n    from kvp2p.net import link\n", 1),
     (import_outside_its_layer, "kvp2p/core/a.py", "from .. import net, store\nimport cbor2\n", 3),
     (import_outside_its_layer, "kvp2p/core/wire/a.py", "import cbor2, kvp2p.core.ids\n", 0),
-    (import_outside_its_layer, "kvp2p/core/data/a.py", "from kvp2p.core import machine\n", 1),
+    (import_outside_its_layer, "kvp2p/core/data/a.py", "from kvp2p.core import member\n", 1),
     (import_outside_its_layer, "kvp2p/server/a.py", "from kvp2p import cli, client\n", 1),
     (import_outside_its_layer, "kvp2p/server/a.py", "from kvp2p import __version__\n", 0),
     (import_outside_its_layer, "kvp2p/server/api/a.py", "import kvp2p.server.gateway.main\n", 1),

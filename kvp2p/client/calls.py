@@ -39,7 +39,7 @@ from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, target_of
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
 from kvp2p.client.watching import ValueFetcher, watch_events
-from kvp2p.core.data.entry import VALUE_HEADERS
+from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]

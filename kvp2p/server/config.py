@@ -38,7 +38,7 @@ from kvp2p.core.limits import (
     MEMBERS_MAX,
     STORE_RESERVE_BYTES,
 )
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.net.addresses import CONSOLE_PATH, dial_problem, is_loopback, parse_mesh_url
 from kvp2p.net.mesh_settings import MeshSettings
 from kvp2p.net.tls.names import LOOPBACK_NAMES, is_covered, spelled

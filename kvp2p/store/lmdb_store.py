@@ -5,7 +5,7 @@ Keeps true
 * I4: a write transaction is applied completely or not at all.
 * I5: `write` returns after LMDB has synced the file.
 * The values of an encrypted store are decrypted for all callers (`encryption/encrypted_tables.py`).
-In and out: the store port (`core/transaction/store_port.py`). LMDB errors become StoreFull,
+In and out: the store port (`core/state/store_port.py`). LMDB errors become StoreFull,
 StoreFormatError or StoreError. The failed transaction has changed nothing.
 
 A write transaction belongs to the thread that opened it. A node uses one thread for all batches,
@@ -30,7 +30,7 @@ from kvp2p.core.limits import (
     HISTORY_BYTES_DEFAULT,
     STORE_RESERVE_BYTES,
 )
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.store_port import Identity
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
 from kvp2p.store.encryption.encrypted_tables import CONTEXTS, EncryptedTables

@@ -1,4 +1,4 @@
-"""The read transaction of a store (`core/transaction/store_port.py`), for LMDB and for memory.
+"""The read transaction of a store (`core/state/store_port.py`), for LMDB and for memory.
 
 Decides: from which tables each method reads. `tables/layout.py` describes the tables.
 """
@@ -11,10 +11,10 @@ from typing import TypeVar
 
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.ids import (
     ID_BYTES,
@@ -26,8 +26,8 @@ from kvp2p.core.ids import (
     NamespaceId,
     Version,
 )
-from kvp2p.core.transaction.lost_ranges import is_lost
-from kvp2p.core.transaction.store_port import (
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.store_port import (
     ChunkState,
     Identity,
     LostRange,

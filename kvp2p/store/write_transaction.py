@@ -1,4 +1,4 @@
-"""The write transaction of a store (`core/transaction/store_port.py`), for LMDB and for memory.
+"""The write transaction of a store (`core/state/store_port.py`), for LMDB and for memory.
 
 Keeps true
 * I4: rows, indexes, position and totals change in one transaction.
@@ -17,10 +17,10 @@ from typing import Any, Final, TypeVar
 
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
-from kvp2p.core.data.entry import STATE_HASH_MASK, ChunkId, is_tombstone, row_version
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.row import STATE_HASH_MASK, ChunkId, is_tombstone, row_version
 from kvp2p.core.ids import (
     ID_BYTES,
     SYSTEM_NAMESPACE,
@@ -32,8 +32,8 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
-from kvp2p.core.transaction.chunk_rows import ChunkRows
-from kvp2p.core.transaction.store_port import (
+from kvp2p.core.state.chunk_rows import ChunkRows
+from kvp2p.core.state.store_port import (
     ChunkState,
     Identity,
     LostRange,

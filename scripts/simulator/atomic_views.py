@@ -13,20 +13,20 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
+from kvp2p.core.data.row import row_version
 from kvp2p.core.ids import Version, with_stamp
-from kvp2p.core.transaction.batches import (
+from kvp2p.core.state.batches import (
     AppendBatch,
     ApplyBatch,
     Batch,
     BatchResult,
     SnapshotBatch,
 )
-from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.lost_ranges import is_lost
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import is_namespace_deleted
+from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import is_namespace_deleted
 from scripts.simulator.host import Host
 
 # The names of the counts.

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvp2p.core.data.entry import ChunkId, ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, refused
-from kvp2p.core.machine.events import EndUpload, StageChunk
+from kvp2p.core.data.row import ChunkId, ChunkList, chunk_id, encode_chunk_list
+from kvp2p.core.member.events import EndUpload, StageChunk
 from scripts.simulator.host import Host
 from scripts.simulator.virtual_time import MS
 

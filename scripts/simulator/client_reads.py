@@ -17,18 +17,18 @@ from functools import partial
 from typing import Protocol
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Outcome
+from kvp2p.core.data.row import (
     decode_row,
     is_tombstone,
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.operations import DeleteNamespace, Ending, Operation, Outcome
 from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.core.machine.events import Await, Write
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.member.events import Await, Write
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from scripts.simulator.history import (
     ABSENT_CONTENT,
     NAMESPACES,

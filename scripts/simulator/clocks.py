@@ -40,7 +40,7 @@ def _slow_ns(true_ns: int) -> int:
     """Return the time of an imaginary clock that runs too slowly by 0.1 %.
 
     It runs more slowly than every simulated clock, and than every node's estimate of the leader's
-    clock (`kvp2p/core/machine/garbage_collection/leader_clock.py`). So `LeaderClocks` can compute a
+    clock (`kvp2p/core/member/garbage_collection/leader_clock.py`). So `LeaderClocks` can compute a
     lower bound for these estimates with it.
     """
     return true_ns - true_ns // 1_000

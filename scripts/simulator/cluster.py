@@ -15,9 +15,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import STATE_HASH_MASK
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put, refused
+from kvp2p.core.data.row import STATE_HASH_MASK
 from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.core.data.voters import VoterId, VoterIds
 from kvp2p.core.ids import (
@@ -35,11 +35,11 @@ from kvp2p.core.limits import (
     REPLACE_VOTER_S,
     WRITE_DEADLINE_MS,
 )
-from kvp2p.core.machine.events import ForceLeader, MoveLeader, Rejoin, Write
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import write_alone
-from kvp2p.core.transaction.store_port import Identity
-from kvp2p.core.transaction.system_state import voters_in, voters_of
+from kvp2p.core.member.events import ForceLeader, MoveLeader, Rejoin, Write
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import write_alone
+from kvp2p.core.state.store_port import Identity
+from kvp2p.core.state.system_state import voters_in, voters_of
 from scripts.simulator.chunked_uploads import PART_BYTES, UPLOAD_MS_MAX, Upload, is_chunked
 from scripts.simulator.client_reads import AckedOperation, Readers
 from scripts.simulator.clocks import Oscillator

@@ -22,8 +22,8 @@ from dataclasses import dataclass, field
 from itertools import chain, takewhile
 from typing import NamedTuple
 
-from kvp2p.core.data.entry import is_tombstone, row_chunks, row_version
 from kvp2p.core.data.log_entry import LogEntry, Purge, RowKey
+from kvp2p.core.data.row import is_tombstone, row_chunks, row_version
 from kvp2p.core.data.system_rows import VOTERS_KEY
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.ids import (
@@ -36,9 +36,9 @@ from kvp2p.core.ids import (
     version_term,
     with_stamp,
 )
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch, SnapshotBatch
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import voters_in, voters_of
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, SnapshotBatch
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import voters_in, voters_of
 from scripts.simulator.history import Abandoned
 from scripts.simulator.memory_store import MemoryStore
 

@@ -13,7 +13,6 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import decode_row
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -25,6 +24,7 @@ from kvp2p.core.data.operations import (
     Put,
     RenameNamespace,
 )
+from kvp2p.core.data.row import decode_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NamespaceId, Version, version_epoch
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.host import Host

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvp2p.core.data.entry import decode_row
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Ending, Outcome, Put, encode_amount
+from kvp2p.core.data.row import decode_row
 from kvp2p.core.ids import Version
 from scripts.simulator.feature import Feature, Stage
 from scripts.simulator.history import INCREMENT_MARK, Issued, content_of

@@ -18,7 +18,7 @@ from typing import Final
 
 from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt
 from kvp2p.core.ids import DiskId
-from kvp2p.core.transaction.system_state import is_namespace_deleted
+from kvp2p.core.state.system_state import is_namespace_deleted
 from kvp2p.store.checks.damage_flag import clear_damage_flag, damaged_transaction
 from kvp2p.store.checks.salvage import needs_salvage, salvage
 from kvp2p.store.checks.scrub import scrub

@@ -1,7 +1,7 @@
 """A simulated disk: batches become durable after a sync, and a crash loses what was not synced.
 
 Decides: when a batch is applied, and which of the batches in flight survive a crash.
-Keeps true: the promises of `kvp2p/core/machine/events.py` about `Persist`. Batches are applied in
+Keeps true: the promises of `kvp2p/core/member/events.py` about `Persist`. Batches are applied in
 order, each completely, and exactly one `Persisted` or `PersistFailed` follows for each. All batches
 that arrive during one sync are stored by the next sync (group commit). As with LMDB, readers see a
 batch only when it is durable.
@@ -18,8 +18,8 @@ from random import Random
 
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import DiskId
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import Batch, BatchResult, EpochBatch
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import Batch, BatchResult, EpochBatch
 from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.virtual_time import MS, Schedule
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar, TypeVar
 
-from kvp2p.core.data.entry import ChunkId
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import NamespaceId
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.seeds import Seeds

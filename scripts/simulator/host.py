@@ -1,7 +1,7 @@
 """A simulated host: one node's process on virtual time. It drives the real replica machine.
 
 Decides: how effects are performed, what a crash leaves on the disk, and how a process restarts.
-Keeps true: the host's part of the contract in `kvp2p/core/machine/events.py`. Effects are performed
+Keeps true: the host's part of the contract in `kvp2p/core/member/events.py`. Effects are performed
 in order. Timers fire once. A `Serve` or a `Judge` is answered from a new transaction. A process
 that has ended receives nothing. If the machine raises an exception or breaks an invariant, the run
 ends.
@@ -24,8 +24,7 @@ from kvp2p.core.data.operations import Outcome
 from kvp2p.core.errors import RowsLost, StoreCorrupt
 from kvp2p.core.ids import DISK_BYTES, DiskId, NamespaceId, NodeId, Now
 from kvp2p.core.limits import CHUNK_PART_BYTES
-from kvp2p.core.machine.election.voting import Election
-from kvp2p.core.machine.events import (
+from kvp2p.core.member.events import (
     Connect,
     Disconnect,
     Effect,
@@ -44,15 +43,16 @@ from kvp2p.core.machine.events import (
     StopDialling,
     TimerFired,
 )
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.machine.shared_state import SharedState
-from kvp2p.core.transaction.apply import summarize
-from kvp2p.core.transaction.batches import Batch, BatchResult
-from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.judge import Judgement, WriteGroup, judge
-from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_request, serve
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.raft.election import Election
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.member.shared_state import SharedState
+from kvp2p.core.state.apply import summarize
+from kvp2p.core.state.batches import Batch, BatchResult
+from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.core.state.judge import Judgement, WriteGroup, judge
+from kvp2p.core.state.serving.snapshots import next_snapshot_request, serve
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import Page, page_of
 from kvp2p.store.reads.watch import EventGroup, Watch
 from scripts.programs.cluster.bit_flips import Flip

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.administrator import Administrator
 from scripts.simulator.checkers import Violation, check
 from scripts.simulator.cluster import Cluster, ClusterPlan

@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager, contextmanager
 from kvp2p.core.errors import LocalProtocolError
 from kvp2p.core.ids import DiskId
 from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.store_port import Identity
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import TABLE_KEY_BYTES_MAX, TABLE_NAMES
 from kvp2p.store.tables.meta import Decoded

@@ -5,7 +5,7 @@ datagrams for a while.
 
 Decides: when a link comes up, when a message arrives, and which messages are lost when a link ends
 or a queue is full.
-Keeps true: the promises of `kvp2p/core/machine/events.py` about links. `PeerUp` and `PeerDown`
+Keeps true: the promises of `kvp2p/core/member/events.py` about links. `PeerUp` and `PeerDown`
 alternate. Messages of one lane arrive in order. When a link ends, the last messages of each lane
 may be lost, and nothing arrives after `PeerDown`. A pair of nodes gets a new link only when the old
 one is down at both ends. The deadline of a `Forward` is converted to the receiver's clock.
@@ -36,7 +36,7 @@ from kvp2p.core.data.messages import (
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import NodeId
-from kvp2p.core.machine.events import Event, PeerDown, PeerUp, Received, SendFailed
+from kvp2p.core.member.events import Event, PeerDown, PeerUp, Received, SendFailed
 from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Credit, Ping, Pong

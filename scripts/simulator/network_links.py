@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from kvp2p.core.data.messages import Lane, Message
 from kvp2p.core.ids import NodeId
-from kvp2p.core.machine.events import Event
+from kvp2p.core.member.events import Event
 from scripts.simulator.clocks import Oscillator
 
 Direction = tuple[NodeId, NodeId]  # sender, receiver

@@ -14,11 +14,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from kvp2p.core.data.entry import is_tombstone, row_expires_at, row_version
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.row import is_tombstone, row_expires_at, row_version
 from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp, Version, version_stamp, with_stamp
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.key_history import keys_at
 from scripts.simulator.commit_ledger import CommitLedger

@@ -13,8 +13,8 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import counted_bytes, is_tombstone, row_value_at
 from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.data.row import counted_bytes, is_tombstone, row_value_at
 from kvp2p.core.data.system_rows import Quota
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
@@ -25,7 +25,7 @@ from kvp2p.core.ids import (
     version_term,
 )
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from scripts.simulator.feature import Feature, Stage
 from scripts.simulator.history import Ended, Invoked
 from scripts.simulator.host import Host

@@ -28,9 +28,9 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.system_rows import decode_namespace, namespace_of_key
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, moved_version
-from kvp2p.core.machine.events import Effect, Event, Judged, Notice, Received, Send
-from kvp2p.core.machine.shared_state import SharedState
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch, BatchResult
+from kvp2p.core.member.events import Effect, Event, Judged, Notice, Received, Send
+from kvp2p.core.member.shared_state import SharedState
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, BatchResult
 from scripts.simulator.atomic_views import AtomicViews
 from scripts.simulator.clocks import LeaderClocks
 from scripts.simulator.commit_ledger import CommitLedger

@@ -16,7 +16,7 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, LEADER_SKEW_MS_MAX, MEMBERS_MAX
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.all_features import FEATURES
 from scripts.simulator.client_habits import HABITS
 from scripts.simulator.clocks import DRIFT_PPM_MAX

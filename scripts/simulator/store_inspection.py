@@ -2,7 +2,7 @@
 
 Decides: what a `StoreState` says about a store.
 Keeps true: the state hash and the references to chunks are computed again from the rows,
-independently of the code in `core/transaction`.
+independently of the code in `core/state`.
 In and out: a read transaction of a simulated store or of a real node's file in; records out.
 """
 
@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
     ChunkId,
@@ -29,12 +29,12 @@ from kvp2p.core.data.entry import (
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import HISTORY_LINKS_MAX
-from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.garbage_collection import purge_at
-from kvp2p.core.transaction.lost_ranges import is_lost
-from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import ChunkState, ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import is_namespace_deleted
+from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.core.state.garbage_collection import purge_at
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.store_port import ChunkState, ReadTransaction, system_rows_under
+from kvp2p.core.state.system_state import is_namespace_deleted
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.large_values import read_whole_value
 from kvp2p.store.tables.layout import CHUNKS, HISTORY, STATE_MARK, decode_chunk_state

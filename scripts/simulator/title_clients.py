@@ -25,7 +25,7 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import ID_BYTES, NamespaceId
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.replica import KnownNamespaces
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.host import Host

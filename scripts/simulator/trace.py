@@ -15,8 +15,8 @@ from typing import Any
 from kvp2p.core.data import messages, operations
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.ids import FIRST_EPOCH, Version, version_epoch, version_stamp, version_term
-from kvp2p.core.machine import events
-from kvp2p.core.transaction import batches
+from kvp2p.core.member import events
+from kvp2p.core.state import batches
 from scripts.simulator.virtual_time import SECOND
 
 LINES_KEPT_MAX = 400

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvp2p.core.ids import NodeId, stamp_wall_ms
-from kvp2p.core.machine.events import Event, Start
-from kvp2p.core.transaction.batches import Batch, ForkBatch, LogTrim
+from kvp2p.core.member.events import Event, Start
+from kvp2p.core.state.batches import Batch, ForkBatch, LogTrim
 from scripts.simulator.host import EPOCH_MS, Host
 from scripts.simulator.virtual_time import MS, SECOND, Schedule
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import WATCH_WAIT_SECONDS
-from kvp2p.core.machine.events import Judged
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.member.events import Judged
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.watch import Position, expiries_upto
 from scripts.simulator.host import Host
 

@@ -14,11 +14,11 @@ from itertools import count
 from random import Random
 from typing import Final
 
-from kvp2p.core.data.entry import is_chunked
+from kvp2p.core.data.row import is_chunked
 from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import WATCH_STEP_ROWS_MAX
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import require_namespace
 from kvp2p.store.reads.watch import Event, Position, StopReason, Watch, encode_position
 from scripts.simulator.cluster import Cluster

@@ -29,7 +29,8 @@ from kvp2p.client import RequestFailed
 from kvp2p.client.admin_documents import BucketStatus, NamespaceStorage
 from kvp2p.client.status.wording import shown_time
 from kvp2p.client.steps import OnProgress
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.data.row import (
     Kind,
     decode_object,
     encode_object,
@@ -39,7 +40,6 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_version,
 )
-from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.ids import EpochId, NamespaceId, first_stamp_at, make_version
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.server.bucket.objects import BucketObjects

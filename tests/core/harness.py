@@ -13,19 +13,6 @@ from itertools import combinations
 from random import Random
 from typing import Any, TypeVar
 
-from kvp2p.core.data.entry import (
-    STATE_HASH_MASK,
-    ChunkId,
-    ChunkList,
-    Kind,
-    chunk_id,
-    decode_chunk_list,
-    decode_row,
-    encode_chunk_list,
-    encode_row,
-    row_chunks,
-    row_state_hash,
-)
 from kvp2p.core.data.log_entry import LogEntry, RowKey
 from kvp2p.core.data.messages import (
     Ack,
@@ -38,6 +25,19 @@ from kvp2p.core.data.messages import (
     SnapshotRequest,
 )
 from kvp2p.core.data.operations import Acknowledge, CreateNamespace, Ending, Operation, Outcome, Put
+from kvp2p.core.data.row import (
+    STATE_HASH_MASK,
+    ChunkId,
+    ChunkList,
+    Kind,
+    chunk_id,
+    decode_chunk_list,
+    decode_row,
+    encode_chunk_list,
+    encode_row,
+    row_chunks,
+    row_state_hash,
+)
 from kvp2p.core.data.system_rows import (
     SETTINGS_KEY,
     VOTERS_KEY,
@@ -65,7 +65,7 @@ from kvp2p.core.ids import (
     version_term,
 )
 from kvp2p.core.limits import SNAPSHOT_PARTS_MAX
-from kvp2p.core.machine.events import (
+from kvp2p.core.member.events import (
     AskMember,
     Await,
     Connect,
@@ -100,17 +100,17 @@ from kvp2p.core.machine.events import (
     TimerFired,
     Write,
 )
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, summarize, write_alone
-from kvp2p.core.transaction.batches import Batch, BatchResult
-from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.judge import judge
-from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_request, serve
-from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.row_runs import hash_runs
-from kvp2p.core.transaction.store_port import Identity
-from kvp2p.core.transaction.system_state import is_namespace_deleted
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import apply_batch, summarize, write_alone
+from kvp2p.core.state.batches import Batch, BatchResult
+from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.core.state.judge import judge
+from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.row_runs import hash_runs
+from kvp2p.core.state.serving.snapshots import next_snapshot_request, serve
+from kvp2p.core.state.store_port import Identity
+from kvp2p.core.state.system_state import is_namespace_deleted
 from kvp2p.store.tables.history import chunked_row_in
 from kvp2p.store.tables.layout import HISTORY
 from scripts.simulator.memory_store import MemoryStore

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import Kind, chunk_id, decode_row, encode_row
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
 from kvp2p.core.data.messages import Pull, PullEnd, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Outcome, Put
+from kvp2p.core.data.row import Kind, chunk_id, decode_row, encode_row
 from kvp2p.core.ids import (
     LAST_POSITION,
     SYSTEM_NAMESPACE,
@@ -18,8 +18,8 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.limits import PULL_BYTES_MAX, STAMP_MAX
-from kvp2p.core.transaction.apply import state_of
-from kvp2p.core.transaction.batches import (
+from kvp2p.core.state.apply import state_of
+from kvp2p.core.state.batches import (
     ApplyBatch,
     Batch,
     BatchResult,
@@ -28,8 +28,8 @@ from kvp2p.core.transaction.batches import (
     PurgeLimits,
     StoreState,
 )
-from kvp2p.core.transaction.judge import WriteGroup, judge
-from kvp2p.core.transaction.row_join import RowJoiner
+from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.row_join import RowJoiner
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Append, ChunkPart, Vote
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put
+from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
 from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, Version
-from kvp2p.core.machine.events import Received
+from kvp2p.core.member.events import Received
 from tests.core.harness import (
     SPACE,
     Cluster,

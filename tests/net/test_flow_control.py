@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.messages import LANE_OF, ChunkPart, Lane, Pull, PullEnd, PullResult
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.core.limits import (

@@ -4,7 +4,6 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.core.data.entry import ChunkId, encode_plain_row
 from kvp2p.core.data.log_entry import LogEntry, entry_of
 from kvp2p.core.data.messages import (
     Append,
@@ -19,6 +18,7 @@ from kvp2p.core.data.messages import (
     StageChunks,
     TailEntry,
 )
+from kvp2p.core.data.row import ChunkId, encode_plain_row
 from kvp2p.core.ids import VERSION_ZERO, Stamp, with_stamp
 from kvp2p.core.limits import GROUP_BYTES_MAX, TAIL_BYTES_MAX
 from kvp2p.net.link import Link

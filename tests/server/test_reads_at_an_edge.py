@@ -13,7 +13,7 @@ from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.transaction.apply import write_alone
+from kvp2p.core.state.apply import write_alone
 from kvp2p.server.api import server
 from kvp2p.server.config import CONFIG_FILE, load_config
 from kvp2p.server.listeners import open_unix_listener

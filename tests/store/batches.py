@@ -5,7 +5,6 @@ from itertools import islice
 from random import Random
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
-from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.data.log_entry import LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import (
@@ -16,6 +15,7 @@ from kvp2p.core.data.operations import (
     Operation,
     Put,
 )
+from kvp2p.core.data.row import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.ids import (
     FIRST_DISK,
@@ -34,9 +34,9 @@ from kvp2p.core.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.core.machine.replication.log import chunks_of_entry
-from kvp2p.core.transaction.apply import apply_batch, write_alone
-from kvp2p.core.transaction.batches import (
+from kvp2p.core.member.raft.log import chunks_of_entry
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import (
     AppendBatch,
     ApplyBatch,
     Batch,
@@ -49,9 +49,9 @@ from kvp2p.core.transaction.batches import (
     NodeStateBatch,
     PurgeLimits,
 )
-from kvp2p.core.transaction.judge import WriteGroup, judge
-from kvp2p.core.transaction.store_port import Identity
-from kvp2p.core.transaction.system_state import deleted_namespaces_with_rows, is_namespace_deleted
+from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.store_port import Identity
+from kvp2p.core.state.system_state import deleted_namespaces_with_rows, is_namespace_deleted
 from kvp2p.store.lmdb_store import LmdbStore
 from scripts.simulator.memory_store import MemoryStore
 

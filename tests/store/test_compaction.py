@@ -11,7 +11,7 @@ import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.errors import StoreError, StoreLocked
-from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.state.apply import apply_batch
 from kvp2p.server.node.status import store_gauges
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.encrypt_node import encrypt_node

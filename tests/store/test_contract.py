@@ -1,5 +1,5 @@
 """Both stores, on LMDB and in memory, fulfil the store port
-(`kvp2p/core/transaction/store_port.py`).
+(`kvp2p/core/state/store_port.py`).
 """
 
 import threading
@@ -21,7 +21,7 @@ from kvp2p.core.ids import (
     Stamp,
     version_stamp,
 )
-from kvp2p.core.transaction.store_port import Identity, NamespaceTotals, Purged, TermVote
+from kvp2p.core.state.store_port import Identity, NamespaceTotals, Purged, TermVote
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import CHUNKS, EXPIRY, HISTORY_INDEX, LONG_KEYS, ROWS, TABLE_NAMES
 from scripts.simulator.memory_store import MemoryStore

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.data.log_entry import Tail
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, EpochBatch
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, EpochBatch
 from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import IDENTITY, apply, draw_batches
 from tests.store.crash_images import ACKNOWLEDGED, MODES, Recording, draw_images, opener, record

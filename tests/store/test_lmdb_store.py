@@ -16,7 +16,7 @@ from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.errors import StoreError, StoreFormatError, StoreFull
 from kvp2p.core.ids import NamespaceId, NodeId
 from kvp2p.core.limits import STORE_RESERVE_BYTES
-from kvp2p.core.transaction.store_port import Identity, TermVote
+from kvp2p.core.state.store_port import Identity, TermVote
 from kvp2p.store import lmdb_store
 from kvp2p.store.lmdb_environment import DISK_FULL_BYTES, translate
 from kvp2p.store.lmdb_store import LmdbStore
@@ -408,7 +408,7 @@ def test_puts_use_at_most_half_of_the_reserve_while_an_old_reader_is_open(
 SHORT_WRITE = """
 import resource, sys
 from pathlib import Path
-from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.store.lmdb_store import LmdbStore
@@ -452,7 +452,7 @@ def test_partial_write_is_undone_and_raises_by_free_space(
 LIMITED = """
 import resource, sys
 from pathlib import Path
-from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import StoreFull
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.limits import STORE_RESERVE_BYTES

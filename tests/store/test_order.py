@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import (
     EXPIRY,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId
-from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, NamespaceSweep
+from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, NamespaceSweep
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.tables.layout import (
     CHUNKS,

@@ -8,9 +8,9 @@ import pytest
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.ids import FIRST_DISK, DiskId, EpochId
-from kvp2p.core.transaction.apply import summarize
-from kvp2p.core.transaction.batches import EpochBatch, NodeStateBatch
-from kvp2p.core.transaction.store_port import TermVote
+from kvp2p.core.state.apply import summarize
+from kvp2p.core.state.batches import EpochBatch, NodeStateBatch
+from kvp2p.core.state.store_port import TermVote
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.encrypt_node import encrypt_node
 from kvp2p.store.checks.salvage import needs_salvage, salvage

@@ -60,7 +60,7 @@ from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
-from kvp2p.core.transaction.chunk_rows import shown_row
+from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:

@@ -25,7 +25,9 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
+from kvp2p.core.data.row import (
     STATE_HASH_MASK,
     ChunkId,
     chunk_id,
@@ -34,8 +36,6 @@ from kvp2p.core.data.entry import (
     row_chunks,
     row_state_hash,
 )
-from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
@@ -47,10 +47,10 @@ from kvp2p.core.ids import (
     version_ms,
     with_stamp,
 )
-from kvp2p.core.transaction.pull_and_snapshot_sender import rows_of_snapshot
-from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import Purged, ReadTransaction
-from kvp2p.core.transaction.whole_state import why_rows_are_not_whole
+from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.serving.snapshots import rows_of_snapshot
+from kvp2p.core.state.store_port import Purged, ReadTransaction
+from kvp2p.core.state.whole_state import why_rows_are_not_whole
 
 LOG: Final = "log/"
 PARTS: Final = "parts/"

@@ -13,17 +13,17 @@ from itertools import takewhile
 from typing import Final, NamedTuple
 
 from kvp2p.core.archive.objects import RowPart, Segment, SnapshotManifest, StoredObject, data_hash
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import SnapshotPart
+from kvp2p.core.data.row import row_version
 from kvp2p.core.errors import ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import Version, version_ms, with_stamp
 from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.backlog import ARCHIVE_ROW
-from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch, NamespaceSweep, SnapshotBatch
-from kvp2p.core.transaction.store_port import WriteTransaction
-from kvp2p.core.transaction.system_state import deleted_namespaces_with_rows
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.backlog import ARCHIVE_ROW
+from kvp2p.core.state.batches import ApplyBatch, ChunkBatch, NamespaceSweep, SnapshotBatch
+from kvp2p.core.state.store_port import WriteTransaction
+from kvp2p.core.state.system_state import deleted_namespaces_with_rows
 
 NEWEST_MS: Final = 1 << 48  # later than every stamp; it asks for the last state
 # Behind a break in the log, this many segments are searched for one that bridges it. Guess.

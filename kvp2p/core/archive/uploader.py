@@ -41,16 +41,16 @@ from kvp2p.core.archive.objects import (
 )
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveProgress, ArchiveRow, archive_put
-from kvp2p.core.data.entry import row_value_at, row_version
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.data.row import row_value_at, row_version
 from kvp2p.core.errors import BucketError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms, version_stamp
 from kvp2p.core.limits import ARCHIVE_GAPS_MAX, ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
-from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.member.events import Notice
+from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.state.serving.snapshots import is_in_log
+from kvp2p.core.state.store_port import ReadTransaction
 
 _MS: Final = 1_000_000
 # The age of the archive is that of the first write among this many entries of the backlog.

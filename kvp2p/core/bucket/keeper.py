@@ -28,13 +28,13 @@ from kvp2p.core.bucket.keeper_state import (
 from kvp2p.core.bucket.placement import InheritedCopy, NamespaceMove, moving_namespace
 from kvp2p.core.bucket.sweep import sweep_regularly
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import row_value_at
 from kvp2p.core.data.operations import Outcome
+from kvp2p.core.data.row import row_value_at
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.member.events import Notice
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of
 
 ActionResult = FolderListing | list[bytes] | Outcome | ArchiveError | None
 

@@ -28,7 +28,9 @@ from kvp2p.core.bucket.keeper_state import (
 )
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import object_names
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.operations import Condition, Ending, Outcome, Put
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     decode_object,
     decode_row,
@@ -39,13 +41,11 @@ from kvp2p.core.data.entry import (
     row_value_bytes,
     row_version,
 )
-from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.data.operations import Condition, Ending, Outcome, Put
 from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.errors import ArchiveError, ObjectDamaged, RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.system_state import is_namespace_deleted
+from kvp2p.core.member.events import Notice
+from kvp2p.core.state.system_state import is_namespace_deleted
 
 _DAMAGE_ADVICE: Final = "`kvp2p scrub --bucket` lists such keys. Write them again, or delete them"
 _PASSING: Final = ("too_many_writes", "bad_expiry")  # refusals that are no problem

@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow, archive_put
 from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketRow, bucket_put
-from kvp2p.core.data.entry import is_value, row_version
 from kvp2p.core.data.operations import Condition, Delete, Operation
+from kvp2p.core.data.row import is_value, row_version
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
-from kvp2p.core.transaction.apply import current_ms_of
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.state.apply import current_ms_of
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of
 
 _DAY_SECONDS: Final = 86_400
 

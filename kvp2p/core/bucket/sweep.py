@@ -32,10 +32,10 @@ from kvp2p.core.bucket.keeper_state import (
     WorkStopped,
 )
 from kvp2p.core.data.bucket_row import BucketProgress, epoch_folder, object_name
-from kvp2p.core.data.entry import is_object, object_uploaded_ms, row_object_id
 from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.data.row import is_object, object_uploaded_ms, row_object_id
 from kvp2p.core.ids import version_ms
-from kvp2p.core.machine.events import Notice
+from kvp2p.core.member.events import Notice
 
 _TASK: Final = "the sweep"
 _SWEEPS_PER_HOLD: Final = 30  # so the row knows about as many names of lists

@@ -24,9 +24,9 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct, structs
 
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value
-from kvp2p.core.data.entry import row_expires_at, row_version
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
+from kvp2p.core.data.row import row_expires_at, row_version
 from kvp2p.core.data.system_rows import decode_value, encode_value, node_in_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 

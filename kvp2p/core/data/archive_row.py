@@ -13,9 +13,9 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import decode_value, encode_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 

@@ -18,10 +18,10 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, ValueObject, is_value
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
+from kvp2p.core.data.row import ROW_HEAD_BYTES, ValueObject, is_value
 from kvp2p.core.data.system_rows import decode_value, encode_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, Version, version_epoch
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_DEFAULT

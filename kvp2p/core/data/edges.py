@@ -23,10 +23,10 @@ from typing import Annotated, Final, NewType, TypeVar
 import msgspec
 from msgspec import Meta, Struct, structs
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, EpochId, NamespaceId, NodeId, Version
 from kvp2p.core.limits import (

@@ -4,7 +4,7 @@ Such a node starts a new epoch. Its log continues from a position of the old one
 
 Decides: up to which position the logs of two epochs are the same.
 Keeps true: I11. Nodes of different epochs exchange neither rows nor terms.
-`core/machine/election/epochs.py` decides when a node changes its epoch.
+`core/member/epochs.py` decides when a node changes its epoch.
 """
 
 from __future__ import annotations

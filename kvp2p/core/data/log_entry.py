@@ -24,7 +24,7 @@ from kvp2p.core.ids import (
 )
 
 RowKey = tuple[NamespaceId, bytes]
-KeyedRow = tuple[NamespaceId, bytes, bytes]  # namespace, key, row (layout: `entry.py`)
+KeyedRow = tuple[NamespaceId, bytes, bytes]  # namespace, key, row (layout: `row.py`)
 
 # A key of the expiry index: the unix second of the expiry (8 bytes), then a hash of the row's key.
 EXPIRY_KEY_BYTES: Final = 24

@@ -11,10 +11,10 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.fast_dataclass import fast_dataclass
 from kvp2p.core.ids import FIRST_DISK, FIRST_EPOCH, VERSION_ZERO, DiskId, EpochId, NodeId, Version
 
@@ -236,7 +236,7 @@ class PullEnd:
 
 
 class Run(NamedTuple):
-    """The hash of all rows in a range of keys (`transaction/row_runs.py`).
+    """The hash of all rows in a range of keys (`state/row_runs.py`).
 
     The range begins after the `upto` of the previous run, or after the `after` of the request. It
     includes its own `upto`.

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, ChunkId, decode_chunk_list
+from kvp2p.core.data.row import ROW_HEAD_BYTES, ChunkId, decode_chunk_list
 from kvp2p.core.ids import AccountId, NamespaceId, Version
 from kvp2p.core.limits import COUNTER_MAX
 

@@ -40,8 +40,8 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeGuard, TypeVa
 
 from msgspec import Meta, Struct, convert, to_builtins
 
-from kvp2p.core.data.entry import is_value, row_expires_at
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge, Condition, Put
+from kvp2p.core.data.row import is_value, row_expires_at
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
@@ -112,7 +112,7 @@ class StoredNamespace:
 
 
 class Quota(Struct, frozen=True, omit_defaults=True):
-    """How much an account may have. None means no limit. `core/transaction/quotas.py` enforces it.
+    """How much an account may have. None means no limit. `core/state/quotas.py` enforces it.
 
     `tokens` binds the account's own admins, and not those of the cluster.
     """

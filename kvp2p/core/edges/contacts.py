@@ -17,8 +17,8 @@ from msgspec import Struct, structs
 
 from kvp2p.core.data.edges import KeyId
 from kvp2p.core.edges.connection import MS, REPORT_NS
-from kvp2p.core.edges.directory import KnownEdge
-from kvp2p.core.edges.publisher import Contact
+from kvp2p.core.edges.publisher.directory import KnownEdge
+from kvp2p.core.edges.publisher.machine import Contact
 from kvp2p.core.ids import VERSION_ZERO, Version
 
 SILENT_MS: Final = 5 * REPORT_NS // 2 // MS  # then two reports are missing

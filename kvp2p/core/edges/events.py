@@ -26,10 +26,10 @@ from __future__ import annotations
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Acknowledge, Operation
 from kvp2p.core.data.system_rows import Token
-from kvp2p.core.edges.edge_store import EdgeBatch, EdgeResult
+from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult
 from kvp2p.core.edges.messages import EdgeMessage, SliceRequest
 from kvp2p.core.fast_dataclass import fast_dataclass
-from kvp2p.core.machine.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
+from kvp2p.core.member.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
 
 LinkId = int
 

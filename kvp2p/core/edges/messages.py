@@ -27,8 +27,8 @@ from kvp2p.core.data.edges import (
     Successions,
     Url,
 )
-from kvp2p.core.data.entry import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.row import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import EPOCH_BYTES, ID_BYTES, VERSION_BYTES, EpochId, NamespaceId, Version

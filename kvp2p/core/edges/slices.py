@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.row import (
     is_chunked,
     is_object,
     listed_chunks,
@@ -17,11 +17,11 @@ from kvp2p.core.data.entry import (
 )
 from kvp2p.core.edges.events import LinkId, ServeFromCache, Transmit
 from kvp2p.core.edges.messages import Slice, SliceRequest
-from kvp2p.core.edges.streams import Holding
+from kvp2p.core.edges.publisher.streams import Holding
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import CHUNK_PART_BYTES, EXPLANATION_CHARS_MAX
-from kvp2p.core.transaction.lost_ranges import is_lost
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.store_port import ReadTransaction
 
 NOT_CACHED: Final = "its cache does not have the value"
 

@@ -13,16 +13,16 @@ from itertools import pairwise
 
 from kvp2p.core import limits
 from kvp2p.core.data import messages
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
+from kvp2p.core.data.messages import Ack, Append, Forward, ForwardOutcome, Heartbeat, Message
+from kvp2p.core.data.row import (
     CHUNK_ID_BYTES,
     ChunkId,
     check_row,
     is_valid_plain_row,
     row_version,
 )
-from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
-from kvp2p.core.data.messages import Ack, Append, Forward, ForwardOutcome, Heartbeat, Message
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
     DISK_BYTES,
@@ -41,7 +41,7 @@ from kvp2p.core.ids import (
     with_stamp,
 )
 from kvp2p.core.limits import ENTRY_POSITIONS_MAX, MESH_MESSAGE_BYTES_MAX, STAMP_MAX, TERM_MAX
-from kvp2p.core.transaction.garbage_collection import is_purge_key
+from kvp2p.core.state.garbage_collection import is_purge_key
 from kvp2p.core.wire.cbor import (
     INT64_MAX,
     UINT32_MAX,

@@ -35,7 +35,6 @@ from __future__ import annotations
 from itertools import groupby
 from typing import assert_never
 
-from kvp2p.core.data.entry import decode_chunk_list, decode_object
 from kvp2p.core.data.operations import (
     JURISDICTIONS,
     MAY_BE_BY_TITLE,
@@ -57,6 +56,7 @@ from kvp2p.core.data.operations import (
     operation_bytes,
     plain_put,
 )
+from kvp2p.core.data.row import decode_chunk_list, decode_object
 from kvp2p.core.data.system_rows import TOKEN_HASH_BYTES
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.ids import (
@@ -81,7 +81,7 @@ from kvp2p.core.limits import (
     ROW_VALUE_BYTES_MAX,
     WRITE_BYTES_MAX,
 )
-from kvp2p.core.transaction.garbage_collection import is_purge_key
+from kvp2p.core.state.garbage_collection import is_purge_key
 from kvp2p.core.wire.cbor import CborValue, blob, fixed, flag, items, number, record, text
 
 # The flags of each kind of Put: is_chunked, is_atomic, to_bucket, is_object, is_increment.

@@ -35,8 +35,8 @@ from kvp2p.core.data.operations import Acknowledge, Put
 from kvp2p.core.errors import ArchiveError, BucketError
 from kvp2p.core.ids import Now
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.backlog import archive_of
+from kvp2p.core.member.events import Notice
+from kvp2p.core.state.backlog import archive_of
 from kvp2p.server import log_output
 from kvp2p.server.bucket.object_store import (
     Bucket,

@@ -38,7 +38,7 @@ from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePl
 from kvp2p.core.errors import ArchiveError, ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import LAST_POSITION, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
-from kvp2p.core.transaction.system_state import uses_bucket
+from kvp2p.core.state.system_state import uses_bucket
 from kvp2p.server.bucket.object_store import (
     Bucket,
     has_other_key,

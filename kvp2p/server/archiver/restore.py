@@ -32,8 +32,8 @@ from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, StoreError, StoreFull
 from kvp2p.core.ids import ID_BYTES, LAST_POSITION, SYSTEM_NAMESPACE, NodeId, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_DEFAULT
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.store_port import Identity
 from kvp2p.server.archiver.reader import ArchiveReader, RestoredState
 from kvp2p.server.bucket.object_store import sealed_archive_key
 from kvp2p.server.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY

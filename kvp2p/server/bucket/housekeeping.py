@@ -33,12 +33,12 @@ from kvp2p.core.bucket.keeper_state import (
     MoveValue,
     PutList,
 )
-from kvp2p.core.data.entry import decode_object, encode_chunk_list
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put
+from kvp2p.core.data.row import decode_object, encode_chunk_list
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import Now
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, WRITE_DEADLINE_MS, WRITE_TIMEOUT_MS_MAX
-from kvp2p.core.machine.events import Notice
+from kvp2p.core.member.events import Notice
 from kvp2p.server import log_output
 from kvp2p.server.bucket.object_store import Bucket, seal, unseal
 from kvp2p.server.bucket.objects import BucketObjects

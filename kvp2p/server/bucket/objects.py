@@ -18,7 +18,9 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.bucket_row import object_name, object_names
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import Tail
+from kvp2p.core.data.operations import Outcome, Put, Tokens
+from kvp2p.core.data.row import (
     ChunkList,
     ValueObject,
     chunk_id,
@@ -27,13 +29,11 @@ from kvp2p.core.data.entry import (
     make_object_id,
     row_value_at,
 )
-from kvp2p.core.data.log_entry import Tail
-from kvp2p.core.data.operations import Outcome, Put, Tokens
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
 from kvp2p.core.ids import VERSION_ZERO, version_ms, version_term
 from kvp2p.core.limits import CHUNK_BYTES, LEADER_SKEW_MS_MAX
-from kvp2p.core.transaction.judge import WriteGroup, judge
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.system_state import bucket_of
 from kvp2p.server.bucket.object_store import ObjectStoreBucket, directory_of
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher

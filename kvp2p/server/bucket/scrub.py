@@ -27,7 +27,8 @@ from msgspec import Struct
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.archive.objects import epoch_folders
 from kvp2p.core.data.bucket_row import epoch_folder, object_names
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.row import (
     ValueObject,
     chunk_id,
     decode_object,
@@ -36,10 +37,9 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_value_bytes,
 )
-from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.errors import BucketRefused, ObjectDamaged
 from kvp2p.core.limits import SCRUB_DAMAGE_MAX, WRITE_TIMEOUT_MS_MAX
-from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
+from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from kvp2p.server.bucket.object_store import ObjectStoreBucket, repeated
 from kvp2p.server.bucket.objects import decrypted_chunks
 from kvp2p.store.checks.consistency import Damage

@@ -20,7 +20,6 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.entry import decode_chunk_list, encode_object
 from kvp2p.core.data.operations import (
     Acknowledge,
     Ending,
@@ -31,6 +30,7 @@ from kvp2p.core.data.operations import (
     not_applied,
     write_bytes,
 )
+from kvp2p.core.data.row import decode_chunk_list, encode_object
 from kvp2p.core.errors import BucketError, RemoteProtocolError, StoreError
 from kvp2p.core.limits import (
     BUCKET_UPLOAD_BYTES_MAX,
@@ -38,7 +38,7 @@ from kvp2p.core.limits import (
     BUCKET_WRITE_BYTES_MAX,
     BUCKET_WRITES_MAX,
 )
-from kvp2p.core.transaction.judge import NOT_IN_BUCKET
+from kvp2p.core.state.judge import NOT_IN_BUCKET
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.server.bucket.objects import BucketObjects, UploadedObject
 from kvp2p.server.cache.value_cache import ByteBudget

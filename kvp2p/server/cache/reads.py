@@ -12,8 +12,8 @@ from io import BytesIO
 
 import trio
 
-from kvp2p.core.data.entry import ChunkList
 from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import ChunkList
 from kvp2p.core.errors import ValueUnavailable
 from kvp2p.core.limits import HTTP_MISS_STREAMS_MAX
 from kvp2p.server.http.value_stream import ValueStreams

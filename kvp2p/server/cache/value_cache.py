@@ -26,8 +26,8 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from kvp2p.core.data.entry import chunk_id, row_checksum_holds
 from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import chunk_id, row_checksum_holds
 from kvp2p.core.errors import StoreCorrupt, StoreError, ValueUnavailable
 from kvp2p.core.ids import EpochId, NamespaceId, Version
 from kvp2p.core.limits import (

@@ -17,7 +17,7 @@ from kvp2p.core.data.system_rows import ALL_KEYS, Permission, Token
 from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
-from kvp2p.core.transaction.apply import current_ms_of
+from kvp2p.core.state.apply import current_ms_of
 from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.token_check import TokenChecker, require_keys

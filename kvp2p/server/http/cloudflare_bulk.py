@@ -27,7 +27,7 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.row import (
     is_chunked,
     is_value,
     row_expires_at,

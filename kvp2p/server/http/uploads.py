@@ -20,8 +20,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from kvp2p.core.data.entry import ChunkId, ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put, Tokens, refused
+from kvp2p.core.data.row import ChunkId, ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     HTTP_BODY_BYTES_HELD_MAX,

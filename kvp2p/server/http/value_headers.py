@@ -1,7 +1,7 @@
 """The headers that a value keeps: Content-Type, Content-Encoding and Cache-Control.
 
 Decides: which of them are valid, and their stored form: whole header lines, ordered by name. They
-are a part of the metadata of a row (`core/data/entry.py`), so every copy of the row has them.
+are a part of the metadata of a row (`core/data/row.py`), so every copy of the row has them.
 Keeps true: stored lines have only these names and printable ASCII. A GET sends them unchanged.
 In and out: a mapping from names to texts in, lines out, and the reverse.
 Source: RFC 9110 (2022), section 8. S3 and R2 store the same headers with an object.
@@ -13,7 +13,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from kvp2p.core.data.entry import VALUE_HEADERS, decode_headers
+from kvp2p.core.data.row import VALUE_HEADERS, decode_headers
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_HEADERS_BYTES_MAX
 from kvp2p.server.http.json_text import ascii_json

@@ -40,15 +40,15 @@ from kvp2p.core.data.edges import (
     edge_key,
     edge_put,
 )
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, Tokens, refused
 from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import removed_members_of
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import removed_members_of
 from kvp2p.net.addresses import plain_address
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.joining import fingerprint_of

@@ -35,7 +35,6 @@ from kvp2p.core.data.admission import (
     key_hash,
 )
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
 from kvp2p.core.data.operations import (
     Acknowledge,
     Condition,
@@ -45,13 +44,14 @@ from kvp2p.core.data.operations import (
     Put,
     Tokens,
 )
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import StoreError, StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, WRITE_DEADLINE_MS
-from kvp2p.core.transaction.store_port import Identity, ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import (
+from kvp2p.core.state.store_port import Identity, ReadTransaction, system_rows_under
+from kvp2p.core.state.system_state import (
     occasion_for_new_signing_key,
     removed_members_of,
     voters_of,

@@ -21,10 +21,10 @@ from typing import Final
 import structlog
 import trio
 
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Acknowledge, Operation, Tokens, not_applied
-from kvp2p.core.edges.edge import EdgeMachine
-from kvp2p.core.edges.edge_store import EdgeBatch, EdgeResult, apply_edge_batch, summarize_edge
+from kvp2p.core.data.row import ChunkId
+from kvp2p.core.edges.edge.machine import EdgeMachine
+from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult, apply_edge_batch, summarize_edge
 from kvp2p.core.edges.events import (
     CallerWrite,
     EdgeEffect,
@@ -41,7 +41,7 @@ from kvp2p.core.edges.events import (
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import StoreFull, ValueUnavailable
 from kvp2p.core.ids import Now, Version
-from kvp2p.core.machine.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
+from kvp2p.core.member.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
 from kvp2p.net.clocks import MONOTONIC_CLOCK, WallClock
 from kvp2p.net.edge_links import EdgeLinks
 from kvp2p.server.cache.slice_server import SliceServer

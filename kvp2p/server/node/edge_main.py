@@ -25,7 +25,7 @@ from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.edges.events import Resync, Wake
 from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
-from kvp2p.core.transaction.apply import state_of
+from kvp2p.core.state.apply import state_of
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.claimed_addresses import ClaimedAddresses
 from kvp2p.net.edge_links import EdgeLinks

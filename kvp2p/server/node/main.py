@@ -20,8 +20,8 @@ from msgspec import structs
 
 from kvp2p.client.admin_documents import NodeStatus
 from kvp2p.core.data.messages import Member
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.system_state import bucket_of
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.mesh import Mesh
 from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog

@@ -3,7 +3,7 @@ effects that the machine returns, in order. A thread, `StoreWriter`, writes the 
 
 Decides: when events are handled, and how each effect becomes I/O.
 Keeps true:
-* Everything that `core/machine/events.py` demands of the host of a replica machine.
+* Everything that `core/member/events.py` demands of the host of a replica machine.
 * I9. The inbox is limited. Events of peers and local clients wait until it has room. Results of the
   store and timers do not wait, because the machine itself limits their number.
 In and out: events from links, local processes, the store thread and timers in; messages, batches
@@ -25,7 +25,6 @@ from typing import Generic, Protocol, TypeVar
 import structlog
 import trio
 
-from kvp2p.core.data.entry import ChunkId, is_value
 from kvp2p.core.data.messages import (
     Ack,
     Append,
@@ -38,6 +37,7 @@ from kvp2p.core.data.messages import (
     SnapshotRequest,
 )
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
+from kvp2p.core.data.row import ChunkId, is_value
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.errors import LinkClosed, StoreFull
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId, Now, Version
@@ -47,7 +47,7 @@ from kvp2p.core.limits import (
     INBOX_EVENTS_PER_PEER_MAX,
     STORE_REQUESTS_PER_PEER_MAX,
 )
-from kvp2p.core.machine.events import (
+from kvp2p.core.member.events import (
     Await,
     Connect,
     CopyFound,
@@ -83,14 +83,14 @@ from kvp2p.core.machine.events import (
     TimerFired,
     Write,
 )
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, summarize
-from kvp2p.core.transaction.batches import Batch, BatchResult
-from kvp2p.core.transaction.judge import judge
-from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_request, serve
-from kvp2p.core.transaction.store_port import ReadTransaction, WriteTransaction
-from kvp2p.core.transaction.system_state import voters_of
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import apply_batch, summarize
+from kvp2p.core.state.batches import Batch, BatchResult
+from kvp2p.core.state.judge import judge
+from kvp2p.core.state.serving.snapshots import next_snapshot_request, serve
+from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
+from kvp2p.core.state.system_state import voters_of
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, WallClock
 
 MS = 1_000_000

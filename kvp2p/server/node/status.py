@@ -37,11 +37,11 @@ from kvp2p.core.ids import (
     version_ms,
 )
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.machine.replication.repair import RepairState
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.machine.shared_state import SharedState
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.member.gossip.repair import RepairState
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.member.shared_state import SharedState
+from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.handshake import CHECKS, Refusal, versions_text

@@ -37,7 +37,7 @@ from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Append, Digest, Forward, ForwardOutcome
 from kvp2p.core.ids import Now
 from kvp2p.core.limits import SPAN_MARKS_MAX
-from kvp2p.core.machine.events import (
+from kvp2p.core.member.events import (
     Effect,
     Event,
     Judge,
@@ -49,8 +49,8 @@ from kvp2p.core.machine.events import (
     Reply,
     Write,
 )
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.transaction.batches import ApplyBatch
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.state.batches import ApplyBatch
 from kvp2p.server.node.replica_driver import ReplicaDriver
 
 SPANS_SECONDS = 5  # ample, because a measurement calls `take` several times a second

@@ -32,10 +32,10 @@ from kvp2p.core.edges.events import (
     Transmit,
     Wake,
 )
-from kvp2p.core.edges.publisher import PublisherMachine
+from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.ids import VERSION_ZERO, Now, moved_version
 from kvp2p.core.limits import PUBLISHER_FIRST_BYTES_MAX, PUBLISHER_UNPROVEN_MAX
-from kvp2p.core.machine.events import Notice
+from kvp2p.core.member.events import Notice
 from kvp2p.net.edge_links import EdgeLinks
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.rate_limited_log import RateLimitedLog

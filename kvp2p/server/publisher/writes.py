@@ -19,13 +19,6 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.entry import (
-    ChunkId,
-    decode_chunk_list,
-    decode_headers,
-    join_metadata,
-    split_metadata,
-)
 from kvp2p.core.data.operations import (
     Delete,
     Ending,
@@ -36,6 +29,13 @@ from kvp2p.core.data.operations import (
     not_applied,
     write_bytes,
 )
+from kvp2p.core.data.row import (
+    ChunkId,
+    decode_chunk_list,
+    decode_headers,
+    join_metadata,
+    split_metadata,
+)
 from kvp2p.core.edges.events import Submit
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import (
@@ -45,7 +45,7 @@ from kvp2p.core.limits import (
     UPLOAD_BYTES_WAITING_MAX,
     UPLOADS_MAX,
 )
-from kvp2p.core.machine.events import EndUpload, Reply, StageChunk
+from kvp2p.core.member.events import EndUpload, Reply, StageChunk
 from kvp2p.server.audit.audit_log import DELETE_KEY, PUT_KEY
 from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.server.http.error_statuses import ERROR_STATUSES, failure_of

@@ -37,7 +37,7 @@ import kvp2p
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError
-from kvp2p.core.transaction.whole_state import why_store_is_not_whole
+from kvp2p.core.state.whole_state import why_store_is_not_whole
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.supervisor.data_directory import NAME_FORM
 from kvp2p.store.atomic_file import replace_atomically, sync_directory

@@ -42,8 +42,8 @@ from kvp2p.core.data.voters import VoterId
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId, ClusterId, NodeId
-from kvp2p.core.transaction.apply import write_alone
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import write_alone
+from kvp2p.core.state.store_port import Identity
 from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.handshake import KEY_BYTES
 from kvp2p.net.joining import JoinToken, Welcome, join_as_edge, join_cluster, parse_join_token

@@ -41,9 +41,9 @@ from kvp2p.core.errors import (
     StoreFormatError,
 )
 from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, DiskId, EpochId
-from kvp2p.core.transaction.apply import apply_batch, mark_restored, write_alone
-from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
-from kvp2p.core.transaction.batches import ForkBatch
+from kvp2p.core.state.apply import apply_batch, mark_restored, write_alone
+from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.state.batches import ForkBatch
 from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.supervisor import backup
 from kvp2p.server.supervisor.backup import MANIFEST_FILE, STORE_FILE, Manifest, StoredFile

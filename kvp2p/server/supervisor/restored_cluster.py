@@ -28,16 +28,16 @@ from kvp2p.core.data.admission import (
     encode_authority,
 )
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, signing_occasion
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Delete, Ending, Operation, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, SYSTEM_NAMESPACE, DiskId, EpochId
 from kvp2p.core.limits import VOTERS_DEFAULT
-from kvp2p.core.transaction.apply import apply_batch, write_alone
-from kvp2p.core.transaction.batches import ForkBatch
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import settings_of
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import ForkBatch
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.state.system_state import settings_of
 from kvp2p.net.handshake import KEY_BYTES
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue, public_key_of
 from kvp2p.store.write_transaction import StoreWriteTransaction

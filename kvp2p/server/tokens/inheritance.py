@@ -17,7 +17,7 @@ from dataclasses import replace
 from kvp2p.core.data.system_rows import Ancestor, Token, token_key
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import TOKEN_ADDRESSES_MAX, TOKEN_ANCESTORS_MAX
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.server.tokens.token_limits import EXCLUDED, parse_range
 
 

@@ -24,8 +24,8 @@ from urllib.parse import unquote
 
 import structlog
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Tokens
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import (
     ALL_KEYS,
     NAMESPACE_PREFIX,
@@ -44,7 +44,7 @@ from kvp2p.core.data.system_rows import (
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import ACCESS_CACHED_MAX
-from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID, decode_name, title_in
 from kvp2p.server.tokens.shares import NO_TOKEN, Holder
 from kvp2p.server.tokens.url_tokens import IN_URL, StreamTokenClaims, parse_url_token

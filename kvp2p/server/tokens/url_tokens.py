@@ -46,7 +46,7 @@ from kvp2p.core.data.system_rows import (
 )
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.replica import View
 
 # The start of the `authorization` of a request that has a URL token. No header can contain a line

@@ -23,8 +23,8 @@ from typing import Annotated, Any, Final, cast, get_args
 import msgspec
 from msgspec import Meta, Struct
 
-from kvp2p.core.data.entry import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
+from kvp2p.core.data.row import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.data.system_rows import TOKEN_HASH_BYTES
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NodeId, Version

@@ -32,7 +32,6 @@ from itertools import chain
 import structlog
 import trio
 
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import (
     Acknowledge,
     Ending,
@@ -43,6 +42,7 @@ from kvp2p.core.data.operations import (
     refused,
     unknown,
 )
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError
 from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import (

@@ -27,8 +27,8 @@ import structlog
 import trio
 from msgspec import to_builtins
 
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens, refused
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import (
@@ -40,7 +40,7 @@ from kvp2p.core.limits import (
     LOCAL_UPLOADS_MAX,
     WRITE_TIMEOUT_MS_MAX,
 )
-from kvp2p.core.machine.events import AskMember, DocumentFound, DocumentMade, MakeDocument
+from kvp2p.core.member.events import AskMember, DocumentFound, DocumentMade, MakeDocument
 from kvp2p.net.clocks import WallClock
 from kvp2p.server.listeners import open_unix_listener
 from kvp2p.server.node.replica_driver import MS, OutcomeCallback, ReplicaDriver

@@ -34,7 +34,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
     ChunkId,
@@ -50,7 +51,6 @@ from kvp2p.core.data.entry import (
     row_state_hash,
     row_version,
 )
-from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.core.ids import (
     ID_BYTES,
@@ -62,12 +62,12 @@ from kvp2p.core.ids import (
     moved_version,
 )
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
-from kvp2p.core.transaction.chunk_rows import may_lack_chunks
-from kvp2p.core.transaction.garbage_collection import PURGE_MARK
-from kvp2p.core.transaction.lost_ranges import is_lost
-from kvp2p.core.transaction.quotas import count_usage
-from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import NO_TOTALS, NamespaceTotals, Usage
+from kvp2p.core.state.chunk_rows import may_lack_chunks
+from kvp2p.core.state.garbage_collection import PURGE_MARK
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.quotas import count_usage
+from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.store_port import NO_TOTALS, NamespaceTotals, Usage
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import backlog, history, layout
 from kvp2p.store.tables.layout import scan_rows, split_key

@@ -1,7 +1,7 @@
 """Salvage: remove the damaged records of a store, and make the rest consistent again.
 
 A node does this at its start, in one transaction, after any process has reported damage. It needs
-no peer. Afterwards the repair (`core/machine/replication/repair.py`) fetches what is lost.
+no peer. Afterwards the repair (`core/member/gossip/repair.py`) fetches what is lost.
 
 Decides: what the loss of a record means.
 
@@ -27,7 +27,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.row import (
     STATE_HASH_MASK,
     ChunkId,
     row_checksum_holds,
@@ -37,11 +37,11 @@ from kvp2p.core.data.entry import (
 from kvp2p.core.errors import StoreBeyondRepair
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, NamespaceId
 from kvp2p.core.limits import KEY_BYTES_MAX, LOST_RANGES_MAX
-from kvp2p.core.transaction.batches import RecountBatch
-from kvp2p.core.transaction.repair_rows import recount
-from kvp2p.core.transaction.row_join import RowJoiner
-from kvp2p.core.transaction.store_port import NO_TOTALS, RECOUNT_DUE, ChunkState, LostRange
-from kvp2p.core.transaction.system_state import deleted_namespaces_with_rows, live_namespaces
+from kvp2p.core.state.batches import RecountBatch
+from kvp2p.core.state.repair_rows import recount
+from kvp2p.core.state.row_join import RowJoiner
+from kvp2p.core.state.store_port import NO_TOTALS, RECOUNT_DUE, ChunkState, LostRange
+from kvp2p.core.state.system_state import deleted_namespaces_with_rows, live_namespaces
 from kvp2p.store.checks.consistency import tail_before_gap
 from kvp2p.store.checks.damage_flag import damaged_transaction
 from kvp2p.store.lmdb_store import LmdbStore

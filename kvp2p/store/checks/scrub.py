@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 
 import lmdb
 
-from kvp2p.core.data.entry import decode_row, is_value
+from kvp2p.core.data.row import decode_row, is_value
 from kvp2p.core.data.system_rows import decode_namespace, namespace_key
 from kvp2p.core.errors import RemoteProtocolError, StoreBeyondRepair, StoreCorrupt, StoreError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId

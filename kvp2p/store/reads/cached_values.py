@@ -33,7 +33,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from xxhash import xxh3_128_hexdigest
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import (
     ChunkList,
     decode_object,
     is_chunked,
@@ -42,10 +43,9 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_value_bytes,
 )
-from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RemoteProtocolError, StoreCorrupt, ValueUnavailable
 from kvp2p.core.limits import CACHE_WAIT_SECONDS, CHUNK_BYTES, EXPLANATION_CHARS_MAX
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.key_history import has_chunks
 from kvp2p.store.reads.large_values import chunk_list_of
 

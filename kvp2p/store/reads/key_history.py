@@ -17,7 +17,8 @@ from itertools import groupby, islice, takewhile
 from operator import itemgetter
 from typing import NamedTuple
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     ChunkId,
     chunk_id,
@@ -29,7 +30,6 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_version,
 )
-from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.core.ids import (
     ID_BYTES,
@@ -42,8 +42,8 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.limits import DELETES_SEARCHED_MAX
-from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.tables import history

@@ -5,7 +5,7 @@ Keeps true
   content, and the expected length. This check takes 0.3 ms for 256 KiB (measured).
 * I9: `OpenValue` has only one chunk at a time in memory.
 In and out: rows that readers see and their read transaction in, values out. Damage raises
-StoreCorrupt. `core/transaction/chunk_rows.py` decides which row readers see while chunks are
+StoreCorrupt. `core/state/chunk_rows.py` decides which row readers see while chunks are
 missing.
 """
 
@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from io import BytesIO
 
-from kvp2p.core.data.entry import ChunkList, chunk_id, decode_chunk_list, row_value_at
+from kvp2p.core.data.row import ChunkList, chunk_id, decode_chunk_list, row_value_at
 from kvp2p.core.errors import RemoteProtocolError, StoreCorrupt
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 
 
 def chunk_list_of(row: bytes) -> ChunkList:

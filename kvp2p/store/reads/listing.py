@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.row import (
     FLAG_METADATA,
     PLAIN_HEAD,
     ROW_HEAD_BYTES,
@@ -35,8 +35,8 @@ from kvp2p.core.data.system_rows import namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.core.limits import FLAGS_BYTES_MAX, FLAGS_MAX, KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
-from kvp2p.core.transaction.chunk_rows import shown_of
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.chunk_rows import shown_of
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.tables.layout import NEVER
 
 _VERSION = b"\x01"

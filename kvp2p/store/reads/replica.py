@@ -32,7 +32,9 @@ from weakref import WeakSet
 
 import lmdb
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import (
     PLAIN_HEAD,
     ROW_HEAD_BYTES,
     ROW_START,
@@ -47,8 +49,6 @@ from kvp2p.core.data.entry import (
     row_value_bytes,
     row_version,
 )
-from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     StoredNamespace,
@@ -64,9 +64,9 @@ from kvp2p.core.limits import (
     LIST_KEYS_MAX,
     WATCH_POLL_SECONDS,
 )
-from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
-from kvp2p.core.transaction.chunk_rows import shown_of, shown_row
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
+from kvp2p.core.state.chunk_rows import shown_of, shown_row
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore

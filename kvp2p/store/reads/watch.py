@@ -22,8 +22,8 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh32_digest
 
-from kvp2p.core.data.entry import is_tombstone, is_value, row_expires_at, row_value_at, row_version
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, RowKey
+from kvp2p.core.data.row import is_tombstone, is_value, row_expires_at, row_value_at, row_version
 from kvp2p.core.data.system_rows import namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (
@@ -39,11 +39,11 @@ from kvp2p.core.limits import (
     WATCH_TITLE_WAIT_SECONDS,
     WATCH_WAIT_SECONDS,
 )
-from kvp2p.core.transaction.chunk_rows import shown_of
-from kvp2p.core.transaction.garbage_collection import purge_at
-from kvp2p.core.transaction.lost_ranges import require_not_lost
-from kvp2p.core.transaction.pull_and_snapshot_sender import is_in_log, written_row
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.chunk_rows import shown_of
+from kvp2p.core.state.garbage_collection import purge_at
+from kvp2p.core.state.lost_ranges import require_not_lost
+from kvp2p.core.state.serving.snapshots import is_in_log, written_row
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.tables.layout import expiry_key
 

@@ -38,7 +38,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     counted_bytes,
     is_chunked,
@@ -49,8 +49,8 @@ from kvp2p.core.data.entry import (
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import VERSION_ZERO, Stamp, Version, version_stamp
 from kvp2p.core.limits import HISTORY_LINKS_MAX
-from kvp2p.core.transaction.chunk_rows import ChunkRows
-from kvp2p.core.transaction.store_port import Replacement
+from kvp2p.core.state.chunk_rows import ChunkRows
+from kvp2p.core.state.store_port import Replacement
 from kvp2p.store.tables.layout import (
     HASH_BYTES,
     HISTORY,

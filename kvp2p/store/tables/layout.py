@@ -12,7 +12,7 @@ length in bytes. In the file, checksums follow each value (`records.py`).
              blake2b-16(marker) ‖ rest of the key → row
     system_copies
              blake2b-16(namespace ‖ key) → a second copy of a system row, encoded as in `journal`
-    log      position 20 → namespace ‖ key, or a Purge (`core/transaction/garbage_collection.py`)
+    log      position 20 → namespace ‖ key, or a Purge (`core/state/garbage_collection.py`)
     tail     position 20 → an entry that is not known to be committed (`encode_tail_entry`)
     journal  version 20 ‖ blake2b-16(namespace ‖ key) → length of namespace and key 2 ‖ namespace ‖
              key ‖ a row that this node lost when it changed its epoch
@@ -58,10 +58,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Final, Protocol
 
-from kvp2p.core.data.entry import STATE_HASH_MASK
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
+from kvp2p.core.data.row import STATE_HASH_MASK
 from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NamespaceId, Version
-from kvp2p.core.transaction.store_port import ChunkState, NamespaceTotals, PendingRow, Usage
+from kvp2p.core.state.store_port import ChunkState, NamespaceTotals, PendingRow, Usage
 
 ROWS: Final = "rows"
 LONG_KEYS: Final = "long_keys"

@@ -22,7 +22,7 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, NodeId, Version
-from kvp2p.core.transaction.store_port import Identity, LostRange, Purged, Recount, TermVote
+from kvp2p.core.state.store_port import Identity, LostRange, Purged, Recount, TermVote
 from kvp2p.store.tables.history import HistoryTotals
 from kvp2p.store.tables.layout import META, TOTALS_BYTES, decode_totals, encode_totals, split_key
 from kvp2p.store.tables.records import intact_value

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from kvp2p import Replica
 from kvp2p.core.errors import StoreError
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from scripts.programs.bench.results import CannotMeasure
 
 POLL_SECONDS = 0.002

@@ -26,11 +26,11 @@ import kvp2p
 from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
-from kvp2p.core.transaction.apply import apply_batch, write_alone
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, SnapshotBatch
-from kvp2p.core.transaction.judge import WriteGroup, judge
-from kvp2p.core.transaction.pull_and_snapshot_sender import serve
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, SnapshotBatch
+from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.server.unix_socket.messages import LocalDecoder, SubmitWrite, encode_local
 from kvp2p.store.reads.replica import Replica

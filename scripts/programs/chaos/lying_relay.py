@@ -20,7 +20,7 @@ import structlog
 import trio
 from msgspec import structs
 
-from kvp2p.core.data.entry import Kind, encode_row, row_version
+from kvp2p.core.data.row import Kind, encode_row, row_version
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.events import Arrived, CloseLink, Dial, Transmit
 from kvp2p.core.edges.messages import Announce, Delta, EdgeMessage, Push, decode_signed, encode

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvp2p import Client, Replica
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_object
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_object
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY

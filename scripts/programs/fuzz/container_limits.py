@@ -65,8 +65,8 @@ from kvp2p.core.limits import (
     WRITE_CHUNK_PULLS_MAX,
     WRITE_QUEUE_MAX,
 )
-from kvp2p.core.machine.replication.leader_appends import OVERDUE_HEARTBEATS
-from kvp2p.core.machine.shared_state import Timer
+from kvp2p.core.member.raft.replication import OVERDUE_HEARTBEATS
+from kvp2p.core.member.shared_state import Timer
 
 _CHUNKS_KEPT_MAX: Final = (
     LARGE_WRITES_MAX * CHUNKS_PER_WRITE_MAX + UPLOADS_MAX * CHUNKS_PER_VALUE_MAX
@@ -258,8 +258,8 @@ EDGE_LIMITS: Final[dict[str, int]] = {
 # the codec or the store has checked, or they belong to the host.
 _OPAQUE: Final = (
     "kvp2p.core.data.messages",
-    "kvp2p.core.machine.settings",
-    "kvp2p.core.machine.events",
+    "kvp2p.core.member.settings",
+    "kvp2p.core.member.events",
     "kvp2p.core.data.operations",
     "kvp2p.core.edges.messages",
     "kvp2p.core.edges.events",

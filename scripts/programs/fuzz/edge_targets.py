@@ -19,7 +19,6 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.data.edges import SIGNING_KEY, Address, EdgeRow, Enrolment, edge_put
-from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -30,13 +29,14 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
 )
+from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.system_rows import encode_value, namespace_key
 from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import MS, dialler_context
-from kvp2p.core.edges.edge import EdgeMachine
-from kvp2p.core.edges.edge_store import apply_edge_batch, summarize_edge
+from kvp2p.core.edges.edge.machine import EdgeMachine
+from kvp2p.core.edges.edge.store import apply_edge_batch, summarize_edge
 from kvp2p.core.edges.messages import EdgeMessage, decode_message, decode_signed, encode
-from kvp2p.core.edges.publisher import PublisherMachine
+from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import RemoteProtocolError
@@ -49,11 +49,11 @@ from kvp2p.core.ids import (
     NodeId,
     Now,
 )
-from kvp2p.core.machine.events import PersistFailed, Reply, StageChunk
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, write_alone
-from kvp2p.core.transaction.batches import ChunkBatch
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.member.events import PersistFailed, Reply, StageChunk
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import ChunkBatch
+from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import encode_operations, encode_outcome
 from scripts.programs.fuzz.container_limits import EDGE_LIMITS, find_overlong

@@ -7,8 +7,8 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import Version
 from kvp2p.server.unix_socket.messages import ReadinessReport
 from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeCallback

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, encode_chunk_list, encode_row
 from kvp2p.core.data.log_entry import LogEntry, entry_of
 from kvp2p.core.data.messages import (
     Ack,
@@ -24,6 +23,7 @@ from kvp2p.core.data.messages import (
     Vote,
 )
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import ChunkId, ChunkList, Kind, encode_chunk_list, encode_row
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
@@ -36,7 +36,7 @@ from kvp2p.core.ids import (
     version_term,
 )
 from kvp2p.core.limits import ROSTER_ROWS_MAX, STAMP_MAX, TERM_MAX
-from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.member.machine import ReplicaMachine
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 
 _SPACE: Final = NamespaceId(b"F" * 16)

@@ -12,7 +12,6 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from kvp2p.core.data.entry import chunk_id, row_version
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry, Purge, RowKey
 from kvp2p.core.data.messages import (
@@ -47,6 +46,7 @@ from kvp2p.core.data.messages import (
     Vote,
 )
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome
+from kvp2p.core.data.row import chunk_id, row_version
 from kvp2p.core.ids import (
     FIRST_DISK,
     VERSION_ZERO,
@@ -58,9 +58,9 @@ from kvp2p.core.ids import (
     version_term,
 )
 from kvp2p.core.limits import PULL_BYTES_MAX, RELAYS_MAX, ROSTER_ROWS_MAX, WALL_MS_MAX
-from kvp2p.core.machine.election.voting import Role
-from kvp2p.core.transaction.pull_and_snapshot_sender import runs_after
-from kvp2p.core.transaction.row_runs import run_digest
+from kvp2p.core.member.raft.election import Role
+from kvp2p.core.state.row_runs import run_digest
+from kvp2p.core.state.serving.snapshots import runs_after
 from scripts.programs.fuzz.random_values import CONTENTS, ValueGenerator
 from scripts.programs.fuzz.replica_harness import SPACES, ReplicaHarness
 

@@ -11,7 +11,6 @@ from random import Random
 from typing import Final, TypeGuard, TypeVar
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -25,6 +24,7 @@ from kvp2p.core.data.operations import (
     UndeleteNamespace,
     encode_amount,
 )
+from kvp2p.core.data.row import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import (
     DISK_BYTES,

@@ -3,7 +3,7 @@
 Decides: what each step of a case does, and what is a failure. The machine must not raise an error
 or break its own `check`. It must not send messages that peers reject, leave a store that it cannot
 start from, or let a container exceed its limit.
-Keeps true: the harness does what a machine may expect of its host (`kvp2p/core/machine/events.py`),
+Keeps true: the harness does what a machine may expect of its host (`kvp2p/core/member/events.py`),
 so each failure is a bug of the machine. The same steps always have the same result.
 """
 
@@ -29,7 +29,7 @@ from kvp2p.core.ids import (
     Now,
     Version,
 )
-from kvp2p.core.machine.events import (
+from kvp2p.core.member.events import (
     Await,
     Effect,
     EndUpload,
@@ -58,12 +58,12 @@ from kvp2p.core.machine.events import (
     TimerFired,
     Write,
 )
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, mark_restored, summarize, write_alone
-from kvp2p.core.transaction.judge import judge
-from kvp2p.core.transaction.pull_and_snapshot_sender import serve
-from kvp2p.core.transaction.store_port import Identity, TermVote
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import apply_batch, mark_restored, summarize, write_alone
+from kvp2p.core.state.judge import judge
+from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.store_port import Identity, TermVote
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any
 
-from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.messages import Message
 from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.row import chunk_id
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
-from kvp2p.core.machine.election.voting import Role
+from kvp2p.core.member.raft.election import Role
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,

@@ -19,7 +19,6 @@ from typing import Final
 import trio
 from trio_websocket import ConnectionClosed
 
-from kvp2p.core.data.entry import ChunkId, ChunkList, encode_chunk_list
 from kvp2p.core.data.messages import (
     Append,
     ChunkMissing,
@@ -33,6 +32,7 @@ from kvp2p.core.data.messages import (
     RequestVote,
 )
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import ChunkId, ChunkList, encode_chunk_list
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import VERSION_ZERO, moved_version
 from kvp2p.core.wire.cbor import encode

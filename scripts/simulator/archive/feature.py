@@ -16,8 +16,8 @@ from kvp2p.core.archive.uploader import UploaderSettings, progress_of, waiting_s
 from kvp2p.core.bucket.promised_times import change_archive
 from kvp2p.core.ids import version_ms
 from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.batches import Batch
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.batches import Batch
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.hosts import ArchiverHost
 from scripts.simulator.archive.restores import RestoreChecker

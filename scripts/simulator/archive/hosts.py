@@ -23,7 +23,7 @@ from kvp2p.core.archive.uploader import (
 )
 from kvp2p.core.data.operations import Acknowledge, Outcome, Put, refused, unknown
 from kvp2p.core.errors import BucketError
-from kvp2p.core.machine.events import Notice, Write
+from kvp2p.core.member.events import Notice, Write
 from kvp2p.server.archiver.main import TICK_SECONDS, WRITE_DEADLINE_MS, perform
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.weather import BucketWeather

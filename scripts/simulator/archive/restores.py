@@ -18,7 +18,7 @@ from contextlib import nullcontext
 from kvp2p.core.archive.objects import StoreOrigin, epoch_folder
 from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.errors import ArchiveError
@@ -29,9 +29,9 @@ from kvp2p.core.ids import (
     Version,
     version_ms,
 )
-from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
-from kvp2p.core.transaction.batches import Batch
-from kvp2p.core.transaction.store_port import Identity, ReadTransaction
+from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.state.batches import Batch
+from kvp2p.core.state.store_port import Identity, ReadTransaction
 from kvp2p.server.archiver.reader import ArchiveReader
 from kvp2p.store.checks.consistency import StoreCheck
 from scripts.simulator.archive.bucket import MemoryBucket

@@ -13,7 +13,6 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.operations import (
     Delete,
     DeleteNamespace,
@@ -23,11 +22,12 @@ from kvp2p.core.data.operations import (
     Put,
     UndeleteNamespace,
 )
+from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of
 from scripts.simulator.bucket.hosts import KeeperHost
 from scripts.simulator.faults.all_faults import FAULTS
 from scripts.simulator.feature import Stage

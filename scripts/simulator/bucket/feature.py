@@ -12,7 +12,14 @@ from typing import Final
 from kvp2p.core.bucket.keeper_state import KeeperSettings
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import BucketRow, bucket_put, epoch_folder, object_names
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.operations import (
+    CreateNamespace,
+    Delete,
+    DeleteNamespace,
+    Operation,
+    UndeleteNamespace,
+)
+from kvp2p.core.data.row import (
     decode_object,
     is_object,
     object_uploaded_ms,
@@ -21,18 +28,11 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_value_bytes,
 )
-from kvp2p.core.data.operations import (
-    CreateNamespace,
-    Delete,
-    DeleteNamespace,
-    Operation,
-    UndeleteNamespace,
-)
 from kvp2p.core.errors import ObjectDamaged
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.transaction.batches import Batch
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
+from kvp2p.core.state.batches import Batch
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from scripts.simulator.archive.weather import BucketWeather, weather_kinds
 from scripts.simulator.bucket.clients import LOCAL, MOVED, BucketClients, storage_put
 from scripts.simulator.bucket.hosts import KeeperHost, first_of

@@ -29,18 +29,18 @@ from kvp2p.core.bucket.keeper_state import (
     PutList,
 )
 from kvp2p.core.data.bucket_row import epoch_folder, object_name, object_names
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.operations import Operation, Outcome, Put, refused, unknown
+from kvp2p.core.data.row import (
     ValueObject,
     decode_object,
     encode_object,
     make_object_id,
 )
-from kvp2p.core.data.operations import Operation, Outcome, Put, refused, unknown
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged
 from kvp2p.core.ids import Now, version_ms
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.member.events import Notice
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of
 from kvp2p.server.bucket.housekeeping import BUSY_SECONDS, TICK_SECONDS, perform_for_sweep
 from kvp2p.server.bucket.objects import chunks_of_put
 from scripts.simulator.archive.bucket import MemoryBucket

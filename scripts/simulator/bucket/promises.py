@@ -23,7 +23,9 @@ from kvp2p.core.archive.uploader import DeleteObjects
 from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, PutList
 from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.data.bucket_row import epoch_folder, object_name
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import (
     Kind,
     chunk_id,
     decode_object,
@@ -34,13 +36,11 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_object_id,
 )
-from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.lost_ranges import is_lost
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.feature import Stage
 from scripts.simulator.host import Host

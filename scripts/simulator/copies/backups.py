@@ -12,9 +12,9 @@ from functools import partial
 from typing import Final
 
 from kvp2p.core.ids import version_epoch
-from kvp2p.core.transaction.batches import Batch, SnapshotBatch
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.whole_state import why_store_is_not_whole
+from kvp2p.core.state.batches import Batch, SnapshotBatch
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.whole_state import why_store_is_not_whole
 from scripts.simulator.bucket.feature import Bucket
 from scripts.simulator.copies.committed_rows import CommittedRows
 from scripts.simulator.feature import Feature, Stage

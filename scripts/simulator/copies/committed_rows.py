@@ -10,13 +10,13 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import NamedTuple
 
-from kvp2p.core.data.entry import chunk_id, is_tombstone, row_chunks, row_expires_at
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.row import chunk_id, is_tombstone, row_chunks, row_expires_at
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, version_epoch, version_ms, with_stamp
-from kvp2p.core.transaction.backlog import ARCHIVE_ROW
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.backlog import ARCHIVE_ROW
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
+from kvp2p.core.state.store_port import ReadTransaction
 from scripts.simulator.commit_ledger import CommitLedger
 
 

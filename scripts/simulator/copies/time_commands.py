@@ -19,9 +19,9 @@ from kvp2p.core.bucket.promised_times import change_archive, change_bucket
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome
 from kvp2p.core.errors import RequestError
-from kvp2p.core.transaction.backlog import ARCHIVE_ROW, archive_of
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.host import Host

@@ -14,8 +14,8 @@ from functools import partial
 from itertools import count
 from typing import Final
 
-from kvp2p.core.data.entry import listed_chunks
 from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import listed_chunks
 from kvp2p.core.edges.events import EndFetch, Fetched, FetchValue, ServeFromCache
 from kvp2p.core.edges.messages import Slice
 from kvp2p.core.edges.slices import NOT_CACHED, refusal_of, slice_of

@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from kvp2p.core.data.entry import ChunkId, is_value, row_version
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put
+from kvp2p.core.data.row import ChunkId, is_value, row_version
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.core.machine.events import Await, EndUpload, StageChunk
-from kvp2p.core.transaction.chunk_rows import shown_row
+from kvp2p.core.member.events import Await, EndUpload, StageChunk
+from kvp2p.core.state.chunk_rows import shown_row
 from scripts.simulator.chunked_uploads import split_in_chunks
 from scripts.simulator.commit_ledger import Problem
 from scripts.simulator.edges.hosts import EdgeHost

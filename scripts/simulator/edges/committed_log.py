@@ -11,11 +11,11 @@ import re
 from dataclasses import dataclass, field
 
 from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_expires_at
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_expires_at
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, with_stamp
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, Batch
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
 from scripts.simulator.host import Host
 
 Patterns = tuple[str, ...]

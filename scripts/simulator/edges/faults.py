@@ -21,8 +21,8 @@ from kvp2p.core.data.edges import (
     edge_change,
     edge_key,
 )
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.operations import Condition, Operation, Put
+from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import NEVER

@@ -16,13 +16,13 @@ from typing import Final
 from msgspec import structs
 
 from kvp2p.core.data.edges import REVOKED_PREFIX
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import CACHE_WAIT_SECONDS
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from scripts.simulator.clocks import DRIFT_PPM_MAX, Oscillator
 from scripts.simulator.cluster import NotReached
 from scripts.simulator.edges.clients import EdgeClients

@@ -15,7 +15,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
-from kvp2p.core.edges.edge_store import (
+from kvp2p.core.edges.edge.store import (
     EdgeBatch,
     EdgeResult,
     EdgeStoreState,
@@ -24,7 +24,7 @@ from kvp2p.core.edges.edge_store import (
 )
 from kvp2p.core.edges.messages import Delta, EdgeMessage, Push, decode_signed
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
-from kvp2p.core.transaction.batches import Batch
+from kvp2p.core.state.batches import Batch
 from scripts.simulator.cluster import Cluster, ClusterPlan
 from scripts.simulator.edges.hosts import EdgeHost
 from scripts.simulator.edges.mesh import Mesh

@@ -15,12 +15,12 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Outcome, unknown
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import NEVER
-from kvp2p.core.edges.edge import EdgeMachine
-from kvp2p.core.edges.edge_store import (
+from kvp2p.core.edges.edge.machine import EdgeMachine
+from kvp2p.core.edges.edge.store import (
     EdgeBatch,
     EdgeResult,
     EdgeSummary,
@@ -29,12 +29,12 @@ from kvp2p.core.edges.edge_store import (
 )
 from kvp2p.core.edges.events import EdgeEffect, EdgeEvent, MemberClock, PublisherEffect, Wake
 from kvp2p.core.edges.messages import EdgeMessage
-from kvp2p.core.edges.publisher import PublisherMachine
+from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import Now
-from kvp2p.core.machine.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
-from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.member.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
+from kvp2p.core.member.machine import ReplicaMachine
 from scripts.simulator.clocks import Oscillator
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.edges.caches import SLICE_WAIT_MS, Cache

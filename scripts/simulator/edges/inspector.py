@@ -23,7 +23,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvp2p.core.data.edges import REVOKED_PREFIX, REWIND_KEY, edge_key
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     chunk_id,
     is_value,
@@ -31,17 +32,16 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_key, namespace_of_key
 from kvp2p.core.edges import messages
-from kvp2p.core.edges.edge_store import EdgeBatch, EnrolmentBatch, RewindBatch
+from kvp2p.core.edges.edge.store import EdgeBatch, EnrolmentBatch, RewindBatch
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, version_epoch
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.batches import HashBatch
-from kvp2p.core.transaction.chunk_rows import shown_of
-from kvp2p.core.transaction.lost_ranges import is_lost
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.member.events import Notice
+from kvp2p.core.state.batches import HashBatch
+from kvp2p.core.state.chunk_rows import shown_of
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.store_port import ReadTransaction
 from scripts.simulator.commit_ledger import Problem
 from scripts.simulator.edges.committed_log import CommittedLog, State
 from scripts.simulator.edges.hosts import EdgeHost

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.messages import (
     Announce,

@@ -22,8 +22,8 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.core.transaction.batches import AppendBatch, Batch
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.batches import AppendBatch, Batch
+from kvp2p.core.state.store_port import Identity
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost, Surroundings
 from scripts.simulator.edges.network import EdgeNetwork, Place

@@ -15,14 +15,14 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import (
     chunk_id,
     listed_chunks,
 )
-from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.transaction.chunk_rows import shown_of, shown_row
+from kvp2p.core.state.chunk_rows import shown_of, shown_row
 from kvp2p.store.reads.cached_values import needs_cache
 from scripts.simulator.commit_ledger import Problem
 from scripts.simulator.edges.hosts import EdgeHost

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from random import Random
 
 from kvp2p.core.ids import DISK_BYTES, DiskId
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import mark_restored
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import mark_restored
 from scripts.simulator.faults.nemesis import Nemesis
 from scripts.simulator.host import Host
 from scripts.simulator.memory_store import MemoryStore

@@ -12,7 +12,7 @@ from random import Random
 from typing import Final
 
 from kvp2p.core.ids import VERSION_BYTES, Version
-from kvp2p.core.machine.replication.log import chunks_of_entry
+from kvp2p.core.member.raft.log import chunks_of_entry
 from kvp2p.store.tables.layout import CHUNKS, JOURNAL, TAIL
 from scripts.simulator.faults.nemesis import Nemesis
 from scripts.simulator.host import Host

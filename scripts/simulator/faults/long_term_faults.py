@@ -18,7 +18,7 @@ from typing import Final
 
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.ids import DISK_BYTES, DiskId
-from kvp2p.core.transaction.apply import mark_restored
+from kvp2p.core.state.apply import mark_restored
 from scripts.simulator.cluster import Cluster
 from scripts.simulator.history import FaultEffect
 from scripts.simulator.host import Host

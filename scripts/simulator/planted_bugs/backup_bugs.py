@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.whole_state import why_rows_are_not_whole
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.whole_state import why_rows_are_not_whole
 from scripts.simulator.copies.backups import BackupCommand
 
 

@@ -13,15 +13,15 @@ from kvp2p.core.bucket.keeper import BucketKeeper
 from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, MoveValue
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import BUCKET_KEY, bucket_put, decode_bucket_row
-from kvp2p.core.data.entry import encode_plain_row, row_version
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.operations import Condition, Ending, Operation, Outcome
+from kvp2p.core.data.row import encode_plain_row, row_version
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Now
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.judge import Judgement, WriteGroup
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.judge import Judgement, WriteGroup
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of
 from scripts.simulator.bucket.hosts import Answer, KeeperHost
 from scripts.simulator.copies.time_commands import KEEP_S, TimeCommands
 from scripts.simulator.host import Host

@@ -6,8 +6,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvp2p.core.data.entry import row_chunks
-from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, ChunkBatch
+from kvp2p.core.data.row import row_chunks
+from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, ChunkBatch
 from scripts.simulator.host import Host
 
 

@@ -8,11 +8,11 @@ from kvp2p.core.data.log_entry import LogEntry, Tail
 from kvp2p.core.data.messages import Ack, Digest
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.ids import version_term
-from kvp2p.core.machine.events import Event, Received, Reply, Write
-from kvp2p.core.transaction.apply import apply_batch, state_of
-from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult
-from kvp2p.core.transaction.judge import Judgement, WriteGroup
-from kvp2p.core.transaction.store_port import ReadTransaction, WriteTransaction
+from kvp2p.core.member.events import Event, Received, Reply, Write
+from kvp2p.core.state.apply import apply_batch, state_of
+from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult
+from kvp2p.core.state.judge import Judgement, WriteGroup
+from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs.store_rules import StoreRules
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import cached_property
 
-from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import (
     Condition,
@@ -18,10 +17,11 @@ from kvp2p.core.data.operations import (
     named_by,
     refused,
 )
+from kvp2p.core.data.row import is_tombstone, row_version
 from kvp2p.core.ids import Version, moved_version
-from kvp2p.core.machine.events import Effect, Event, Reply, Write
-from kvp2p.core.transaction.judge import Judgement, WriteGroup
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.member.events import Effect, Event, Reply, Write
+from kvp2p.core.state.judge import Judgement, WriteGroup
+from kvp2p.core.state.store_port import ReadTransaction
 from scripts.simulator.host import Host
 from scripts.simulator.virtual_time import SECOND
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, ROW_START
+from kvp2p.core.data.row import ROW_HEAD_BYTES, ROW_START
 from kvp2p.core.ids import VERSION_BYTES
 from kvp2p.core.limits import ROW_VALUE_BYTES_MAX
 from kvp2p.store.tables.layout import ROWS

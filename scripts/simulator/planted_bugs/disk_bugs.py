@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from kvp2p.core.data.entry import STATE_HASH_MASK, is_tombstone, row_state_hash
+from kvp2p.core.data.row import STATE_HASH_MASK, is_tombstone, row_state_hash
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
-from kvp2p.core.transaction.row_join import state_hash_seed
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
+from kvp2p.core.state.row_join import state_hash_seed
 from scripts.simulator.host import Host
 from scripts.simulator.memory_store import MemoryStore
 

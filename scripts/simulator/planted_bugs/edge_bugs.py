@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from kvp2p.core.data.entry import chunk_id, is_tombstone
-from kvp2p.core.edges.edge_store import DeltaBatch, EdgeBatch, EdgeResult, EdgeSummary, PartBatch
+from kvp2p.core.data.row import chunk_id, is_tombstone
+from kvp2p.core.edges.edge.store import DeltaBatch, EdgeBatch, EdgeResult, EdgeSummary, PartBatch
 from kvp2p.core.edges.events import Arrived, EdgeEffect, EdgeEvent, PublisherEffect, PublisherEvent
 from kvp2p.core.edges.messages import Delta, Push, Slice, WriteRequest, decode_signed, encode
 from kvp2p.core.edges.signatures import PrivateKey

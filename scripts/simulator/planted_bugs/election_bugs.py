@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from kvp2p.core.data.messages import RequestVote, Vote
 from kvp2p.core.ids import FIRST_DISK, VERSION_BYTES, Version
-from kvp2p.core.machine.events import Event, Received, Send
+from kvp2p.core.member.events import Event, Received, Send
 from scripts.simulator.host import Host
 
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import ClassVar
 
 from kvp2p.core.ids import Now
-from kvp2p.core.machine.events import Event, Start
-from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock
+from kvp2p.core.member.events import Event, Start
+from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock
 from scripts.simulator.host import Host
 
 

@@ -10,7 +10,7 @@ from kvp2p.core.data.messages import Forward, ForwardOutcome
 from kvp2p.core.data.operations import Ending, not_applied
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.core.machine.events import Effect, Event, PeerDown, Received, Reply, Send, Write
+from kvp2p.core.member.events import Effect, Event, PeerDown, Received, Reply, Send, Write
 from scripts.simulator.host import Host
 from scripts.simulator.virtual_time import MS
 

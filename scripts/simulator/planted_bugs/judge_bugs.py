@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvp2p.core.data.operations import Put
-from kvp2p.core.transaction.judge import Judgement, WriteGroup
-from kvp2p.core.transaction.store_port import ReadTransaction, Usage
+from kvp2p.core.state.judge import Judgement, WriteGroup
+from kvp2p.core.state.store_port import ReadTransaction, Usage
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs.bucket_bugs import changed_view
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvp2p.core.transaction.apply import apply_batch, state_of
-from kvp2p.core.transaction.batches import Batch, BatchResult, SnapshotBatch
-from kvp2p.core.transaction.judge import Judgement, WriteGroup
-from kvp2p.core.transaction.store_port import ReadTransaction, WriteTransaction
+from kvp2p.core.state.apply import apply_batch, state_of
+from kvp2p.core.state.batches import Batch, BatchResult, SnapshotBatch
+from kvp2p.core.state.judge import Judgement, WriteGroup
+from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs.store_rules import StoreRules
 

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 
-from kvp2p.core.data.entry import is_tombstone, is_value
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Ending, refused
+from kvp2p.core.data.row import is_tombstone, is_value
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.machine.events import Await, Effect, Event, Reply
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.member.events import Await, Effect, Event, Reply
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import ListedKey, Page
 from scripts.simulator.host import Host
 from scripts.simulator.memory_store import MemoryStore

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvp2p.core.data.entry import join_rows
-from kvp2p.core.machine.events import Event, Start
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import Batch, BatchResult, RepairBatch
-from kvp2p.core.transaction.store_port import WriteTransaction
+from kvp2p.core.data.row import join_rows
+from kvp2p.core.member.events import Event, Start
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import Batch, BatchResult, RepairBatch
+from kvp2p.core.state.store_port import WriteTransaction
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs.store_rules import StoreRules
 

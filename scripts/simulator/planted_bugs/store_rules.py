@@ -7,9 +7,9 @@ In and out: `host_with_rules` makes a subclass of `Host` that uses the rules.
 
 from __future__ import annotations
 
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import Batch, BatchResult
-from kvp2p.core.transaction.store_port import WriteTransaction
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import Batch, BatchResult
+from kvp2p.core.state.store_port import WriteTransaction
 from scripts.simulator.host import Host
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from kvp2p.core.data.messages import Digest
 from kvp2p.core.ids import VERSION_ZERO
-from kvp2p.core.machine.events import Event, Received
+from kvp2p.core.member.events import Event, Received
 from scripts.simulator.host import Host
 
 

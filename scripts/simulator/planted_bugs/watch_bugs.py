@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import LogEntry, entry_of
+from kvp2p.core.data.row import row_version
 from kvp2p.core.ids import NamespaceId, with_stamp
-from kvp2p.core.machine.events import Effect, Send
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.member.events import Effect, Send
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.watch import NO_POSITION, EventGroup, EventKind, StopReason, Watch
 from scripts.simulator.host import Host
 

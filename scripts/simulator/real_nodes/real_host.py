@@ -23,7 +23,7 @@ from kvp2p.core.data.messages import Message
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.errors import StoreFull
 from kvp2p.core.ids import NodeId, Now
-from kvp2p.core.machine.events import (
+from kvp2p.core.member.events import (
     Effect,
     EndUpload,
     Event,
@@ -33,8 +33,8 @@ from kvp2p.core.machine.events import (
     Reply,
     Start,
 )
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.transaction.batches import Batch
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.state.batches import Batch
 from kvp2p.net.clocks import MonotonicClock, WallClock
 from kvp2p.net.mesh import Mesh
 from kvp2p.net.mesh_settings import MeshSettings

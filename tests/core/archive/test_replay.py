@@ -13,7 +13,7 @@ from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put
 from kvp2p.core.errors import ArchiveError, BucketError
 from kvp2p.core.ids import NamespaceId, version_ms
-from kvp2p.core.transaction.batches import ChunkBatch
+from kvp2p.core.state.batches import ChunkBatch
 from kvp2p.server.archiver.reader import ArchiveReader
 from kvp2p.server.bucket.object_store import seal, unseal
 from scripts.simulator.archive.hosts import KEY

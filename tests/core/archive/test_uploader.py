@@ -8,14 +8,14 @@ from msgspec import structs
 from kvp2p.core.archive.objects import SnapshotManifest
 from kvp2p.core.archive.uploader import BucketAction, DeleteObjects, ListFolder, PutObject
 from kvp2p.core.data.archive_row import ARCHIVE_KEY
-from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.row import chunk_id
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, version_ms
 from kvp2p.core.limits import ARCHIVE_GAPS_MAX
-from kvp2p.core.transaction.batches import ForkBatch
-from kvp2p.core.transaction.store_port import RECOUNT_DUE
+from kvp2p.core.state.batches import ForkBatch
+from kvp2p.core.state.store_port import RECOUNT_DUE
 from tests.core.archive.world import HOUR_S, World, started
 from tests.core.harness import apply
 

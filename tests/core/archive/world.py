@@ -25,9 +25,9 @@ from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Put, refused
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.batches import ChunkBatch
+from kvp2p.core.member.events import Notice
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.batches import ChunkBatch
 from kvp2p.server.archiver.main import perform
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.hosts import KEY

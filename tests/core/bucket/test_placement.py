@@ -8,7 +8,6 @@ import pytest
 
 from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, MoveValue
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import Kind
 from kvp2p.core.data.operations import (
     CreateNamespace,
     DeleteNamespace,
@@ -17,10 +16,11 @@ from kvp2p.core.data.operations import (
     UndeleteNamespace,
     refused,
 )
+from kvp2p.core.data.row import Kind
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import TTL_SECONDS_MIN
-from kvp2p.core.transaction.store_port import RECOUNT_DUE
+from kvp2p.core.state.store_port import RECOUNT_DUE
 from tests.core.bucket.world import LARGE, THRESHOLD, World
 from tests.core.harness import ACCOUNT, SPACE
 

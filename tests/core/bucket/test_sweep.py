@@ -12,7 +12,7 @@ from kvp2p.core.bucket.keeper_state import KeeperAction, KeeperSettings, PutList
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome, Put, refused, unknown
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import VERSION_ZERO
-from kvp2p.core.transaction.store_port import RECOUNT_DUE, WriteTransaction
+from kvp2p.core.state.store_port import RECOUNT_DUE, WriteTransaction
 from tests.core.bucket.world import KEEP_S, LARGE, World
 from tests.core.harness import SPACE, version
 

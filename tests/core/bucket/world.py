@@ -27,7 +27,8 @@ from kvp2p.core.data.bucket_row import (
     object_name,
     object_names,
 )
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import (
     Entry,
     ValueObject,
     decode_object,
@@ -35,13 +36,12 @@ from kvp2p.core.data.entry import (
     encode_object,
     make_object_id,
 )
-from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.errors import ObjectDamaged
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NamespaceId, Now
-from kvp2p.core.machine.events import Notice
-from kvp2p.core.transaction.batches import ForkBatch
-from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
+from kvp2p.core.member.events import Notice
+from kvp2p.core.state.batches import ForkBatch
+from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from kvp2p.server.bucket.objects import chunks_of_put
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.bucket.hosts import first_of, perform_in_memory

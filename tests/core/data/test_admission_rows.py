@@ -24,8 +24,8 @@ from kvp2p.core.data.admission import (
     key_hash,
 )
 from kvp2p.core.data.edges import EdgeRow, EdgeTerms, decode_row_value
-from kvp2p.core.data.entry import Kind, encode_row, row_expires_at
 from kvp2p.core.data.operations import Condition
+from kvp2p.core.data.row import Kind, encode_row, row_expires_at
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.ids import VERSION_ZERO, NodeId
 

@@ -8,7 +8,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.operations import (
+    OPERATION_OVERHEAD_BYTES,
+    CreateNamespace,
+    Delete,
+    DeleteNamespace,
+    Put,
+    RenameNamespace,
+    operation_bytes,
+)
+from kvp2p.core.data.row import (
     FLAG_METADATA,
     FLAG_METADATA_ASCII,
     ROW_HEAD_BYTES,
@@ -24,15 +33,6 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.operations import (
-    OPERATION_OVERHEAD_BYTES,
-    CreateNamespace,
-    Delete,
-    DeleteNamespace,
-    Put,
-    RenameNamespace,
-    operation_bytes,
-)
 from kvp2p.core.errors import ConfigError, RemoteProtocolError
 from kvp2p.core.ids import Version, next_stamp, stamp_wall_ms, version_stamp
 from kvp2p.core.limits import (
@@ -42,7 +42,7 @@ from kvp2p.core.limits import (
     STAMP_MAX,
     STAMP_OBSERVED_MAX,
 )
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from tests.core.harness import ACCOUNT, SPACE, value_row, version
 
 versions = st.builds(version, st.integers(1, 5), st.integers(0, 3))

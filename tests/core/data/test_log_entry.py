@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import LogEntry, Tail
+from kvp2p.core.data.row import row_version
 from kvp2p.core.ids import VERSION_ZERO, Version, version_stamp
 from tests.core.harness import log_entry, version
 

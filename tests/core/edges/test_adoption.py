@@ -14,19 +14,19 @@ from kvp2p.core.data.edges import (
     edge_adoption,
     edge_put,
 )
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Ending, Operation, Put
+from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges.connection import dialler_context
 from kvp2p.core.edges.events import MemberClock
 from kvp2p.core.edges.messages import Challenge, EdgeProof, Goodbye, Renewal
-from kvp2p.core.edges.publisher import PublisherMachine
+from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
-from kvp2p.core.transaction.apply import apply_batch, write_alone
-from kvp2p.core.transaction.batches import ForkBatch
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import ForkBatch
+from kvp2p.core.state.store_port import Identity
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.edges.world import (
     ACCOUNT,

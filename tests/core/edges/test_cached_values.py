@@ -7,7 +7,8 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.bucket_row import BucketRow, bucket_put
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.operations import CreateNamespace, Put, RenameNamespace
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     ValueObject,
     chunk_id,
@@ -16,9 +17,9 @@ from kvp2p.core.data.entry import (
     make_object_id,
     row_version,
 )
-from kvp2p.core.data.operations import CreateNamespace, Put, RenameNamespace
 from kvp2p.core.data.system_rows import decode_namespace, namespace_key, namespace_put
-from kvp2p.core.edges import cached_namespaces, events
+from kvp2p.core.edges import events
+from kvp2p.core.edges.edge import cached_namespaces
 from kvp2p.core.edges.messages import EdgeMessage, Push, Slice, SliceRequest
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import CHUNK_BYTES, CHUNK_PART_BYTES, EDGE_PUSH_BYTES_MAX

@@ -4,14 +4,14 @@ import pytest
 
 from kvp2p.core.data.operations import RenameNamespace
 from kvp2p.core.edges import events
-from kvp2p.core.edges.clock import EdgeClock
-from kvp2p.core.edges.edge_store import SnapshotEnd, apply_edge_batch
+from kvp2p.core.edges.edge.clock import EdgeClock
+from kvp2p.core.edges.edge.store import SnapshotEnd, apply_edge_batch
 from kvp2p.core.edges.messages import (
     Challenge,
     Delta,
     Push,
 )
-from kvp2p.core.edges.publisher import PublisherMachine
+from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.ids import VERSION_ZERO, EpochId
 from tests.core.edges.world import (
     CLUSTER_KEY,

@@ -12,9 +12,9 @@ from kvp2p.core.edges.contacts import (
     newest_reports,
     page_of,
 )
-from kvp2p.core.edges.directory import KnownEdge
 from kvp2p.core.edges.messages import EdgeReport
-from kvp2p.core.edges.publisher import Contact
+from kvp2p.core.edges.publisher.directory import KnownEdge
+from kvp2p.core.edges.publisher.machine import Contact
 from kvp2p.core.ids import VERSION_ZERO, Version
 
 HOUR_MS = 3_600_000

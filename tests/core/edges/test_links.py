@@ -26,7 +26,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
 from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
-from kvp2p.core.transaction.batches import ForkBatch
+from kvp2p.core.state.batches import ForkBatch
 from scripts.simulator.memory_store import MemoryStore
 from tests.core.edges.world import (
     CLUSTER,
@@ -153,7 +153,7 @@ def test_message_of_the_wrong_side_closes_the_link() -> None:
 
 
 def test_flood_from_one_address_ends_no_other_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.core.edges.publisher.PUBLISHER_UNPROVEN_MAX", EDGE_LINKS_MAX)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.machine.PUBLISHER_UNPROVEN_MAX", EDGE_LINKS_MAX)
     world = World()
     (edge,) = world.add_site(1)
     for target in (edge, world.member):
@@ -164,7 +164,7 @@ def test_flood_from_one_address_ends_no_other_handshake(monkeypatch: pytest.Monk
 
 
 def test_silent_and_surplus_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.core.edges.publisher.PUBLISHER_UNPROVEN_MAX", EDGE_LINKS_MAX)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.machine.PUBLISHER_UNPROVEN_MAX", EDGE_LINKS_MAX)
     world = World()
     (edge,) = world.add_site(1)
     for target in (edge, world.member):
@@ -173,7 +173,7 @@ def test_silent_and_surplus_connections_are_closed(monkeypatch: pytest.MonkeyPat
         assert all(one.links for one in others)
         world.run(12)
         assert not any(one.links for one in others)
-    monkeypatch.setattr("kvp2p.core.edges.publisher.PUBLISHER_LINKS_MAX", 1)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.machine.PUBLISHER_LINKS_MAX", 1)
     assert "1 links to edges already" in refusal(world.raw(world.member))
 
 
@@ -193,7 +193,7 @@ def test_edge_accepts_a_limited_number_of_links(monkeypatch: pytest.MonkeyPatch)
     target, first, second = world.add_site(3)
     copies = [pose_as(world, target, first) for _ in range(3)]
     assert [bool(one.links) for one in copies] == [False, True, True]
-    monkeypatch.setattr("kvp2p.core.edges.links.EDGE_LINKS_MAX", 2)
+    monkeypatch.setattr("kvp2p.core.edges.edge.links.EDGE_LINKS_MAX", 2)
     assert "accepted 2 links already" in refusal(pose_as(world, target, second))
 
 
@@ -219,7 +219,7 @@ def test_removed_edge_gets_nothing_that_was_written_after_its_removal() -> None:
 def test_relay_that_forgets_revocations_refuses_all_older_certificates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvp2p.core.edges.links.EDGE_REVOCATIONS_MAX", 1)
+    monkeypatch.setattr("kvp2p.core.edges.edge.links.EDGE_REVOCATIONS_MAX", 1)
     world = World()
     root, removed, other = world.add_site(3)
     world.add_edge("far")

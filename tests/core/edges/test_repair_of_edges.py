@@ -6,13 +6,13 @@ from random import Random
 
 import pytest
 
-from kvp2p.core.data.entry import row_chunks
 from kvp2p.core.data.operations import Delete, RenameNamespace
+from kvp2p.core.data.row import row_chunks
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges.events import Resync
 from kvp2p.core.edges.messages import Part, PartRequest, RangeDelta, decode_signed
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.machine.events import PersistFailed
+from kvp2p.core.member.events import PersistFailed
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.checks.salvage import rebuild
 from kvp2p.store.tables.layout import ROWS

@@ -3,8 +3,8 @@
 import pytest
 
 from kvp2p.core.data.edges import SIGNING_KEY, matches
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, chunk_id, row_version
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, chunk_id, row_version
 from kvp2p.core.data.system_rows import StoredNamespace, decode_token, namespace_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import dialler_context
@@ -29,9 +29,9 @@ from kvp2p.core.edges.slices import refusal_of, serve_slice
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp, Version, moved_version
 from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, STAMP_MAX
-from kvp2p.core.transaction.apply import current_ms_of
-from kvp2p.core.transaction.batches import ApplyBatch, PurgeLimits
-from kvp2p.core.transaction.judge import WriteGroup, judge
+from kvp2p.core.state.apply import current_ms_of
+from kvp2p.core.state.batches import ApplyBatch, PurgeLimits
+from kvp2p.core.state.judge import WriteGroup, judge
 from tests.core.edges.test_transfers import fill, trim_log
 from tests.core.edges.world import (
     ACCOUNT,
@@ -209,7 +209,7 @@ def test_edge_trims_its_log() -> None:
 
 
 def test_long_log_of_other_namespaces_is_passed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.core.edges.streams.DELTA_POSITIONS_MAX", 100)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.streams.DELTA_POSITIONS_MAX", 100)
     world = World()
     edge = world.add_edge("till")
     world.run(1)

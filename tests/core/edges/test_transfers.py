@@ -5,7 +5,6 @@ from random import Random
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
@@ -14,8 +13,9 @@ from kvp2p.core.data.operations import (
     RenameNamespace,
     UndeleteNamespace,
 )
+from kvp2p.core.data.row import chunk_id
 from kvp2p.core.edges import events
-from kvp2p.core.edges.edge_store import DeltaBatch, PartBatch, apply_edge_batch
+from kvp2p.core.edges.edge.store import DeltaBatch, PartBatch, apply_edge_batch
 from kvp2p.core.edges.messages import (
     Delta,
     EdgeMessage,
@@ -31,9 +31,9 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Stamp, Version
 from kvp2p.core.limits import RUN_DIGEST_BYTES, RUNS_MAX, STAMP_MAX
-from kvp2p.core.transaction.apply import write_alone
-from kvp2p.core.transaction.batches import LogTrim
-from kvp2p.core.transaction.row_runs import hash_runs
+from kvp2p.core.state.apply import write_alone
+from kvp2p.core.state.batches import LogTrim
+from kvp2p.core.state.row_runs import hash_runs
 from kvp2p.store.reads.listing import require_namespace
 from tests.core.edges.test_links import pose_as
 from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
@@ -110,7 +110,7 @@ def test_edges_that_start_together_fetch_each_part_over_the_uplink_once() -> Non
 def test_new_namespace_under_a_pattern_arrives_and_a_deleted_one_goes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvp2p.core.edges.edge_store.SNAPSHOT_ROWS_COMPARED_MAX", 50)
+    monkeypatch.setattr("kvp2p.core.edges.edge.store.SNAPSHOT_ROWS_COMPARED_MAX", 50)
     world = World()
     fill(world, 300)
     edge = world.add_edge("till")
@@ -456,7 +456,7 @@ def test_part_waits_for_the_deltas_before_it_at_a_relay() -> None:
 
 
 def test_relay_keeps_a_limited_size_of_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.core.edges.transfers.EDGE_PARTS_BYTES_MAX", 150_000)
+    monkeypatch.setattr("kvp2p.core.edges.edge.transfers.EDGE_PARTS_BYTES_MAX", 150_000)
     world = World()
     fill(world, 1_500)
     first = world.add_edge("e0", "shop")

@@ -3,8 +3,8 @@
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Ending, Operation, Put
+from kvp2p.core.data.row import chunk_id
 from kvp2p.core.data.system_rows import Permission, hash_token
 from kvp2p.core.edges import events
 from kvp2p.core.edges.messages import (
@@ -17,7 +17,7 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import EDGE_UPLOADS_MAX
-from kvp2p.core.machine.events import Await, EndUpload, StageChunk
+from kvp2p.core.member.events import Await, EndUpload, StageChunk
 from scripts.simulator.virtual_time import SECOND
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, World, large_put
 
@@ -230,10 +230,10 @@ def test_uploads_end_with_their_link() -> None:
 
 def test_waiting_requests_are_limited_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
     world, edge = writable()
-    monkeypatch.setattr("kvp2p.core.edges.edge_writes.EDGE_UPLOAD_CHUNKS_MAX", 1)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.edge_writes.EDGE_UPLOAD_CHUNKS_MAX", 1)
     assert [edge.outcome(one).code for one in upload(edge, [b"a", b"b"])] == ["", "overloaded"]
-    monkeypatch.setattr("kvp2p.core.edges.edge_writes.EDGE_WRITES_MAX", 1)
-    monkeypatch.setattr("kvp2p.core.edges.caller_requests.EDGE_WRITES_MAX", 2)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.edge_writes.EDGE_WRITES_MAX", 1)
+    monkeypatch.setattr("kvp2p.core.edges.edge.caller_requests.EDGE_WRITES_MAX", 2)
     requests = [edge.write(PUT), edge.write(PUT), edge.write(PUT), wait_for(edge, world.put(b"x"))]
     assert [edge.outcome(one).code for one in requests] == ["", *["overloaded"] * 3]
     assert (len(world.member.got(WriteRequest)), len(world.member.got(UploadChunk))) == (2, 2)
@@ -243,7 +243,7 @@ def test_more_links_let_a_stolen_edge_upload_no_more(monkeypatch: pytest.MonkeyP
     world, edge = writable()
     copy = EdgeNode(world, "copy", edge.store.copy(), edge.secret)
     world.run(5)
-    monkeypatch.setattr("kvp2p.core.edges.edge_writes.EDGE_UPLOAD_CHUNKS_MAX", 1)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.edge_writes.EDGE_UPLOAD_CHUNKS_MAX", 1)
     assert edge.outcome(upload(edge, [b"a"])[0]).code == ""
     assert copy.outcome(upload(copy, [b"b"])[0]).code == "overloaded"
     edge.handle(EndUpload(7))

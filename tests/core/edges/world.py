@@ -26,7 +26,9 @@ from kvp2p.core.data.edges import (
     edge_key,
     edge_put,
 )
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.messages import Member
+from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, Put, refused
+from kvp2p.core.data.row import (
     ChunkList,
     chunk_id,
     decode_row,
@@ -34,8 +36,6 @@ from kvp2p.core.data.entry import (
     is_tombstone,
     row_version,
 )
-from kvp2p.core.data.messages import Member
-from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, Put, refused
 from kvp2p.core.data.system_rows import (
     Permission,
     Token,
@@ -44,20 +44,20 @@ from kvp2p.core.data.system_rows import (
     hash_token,
 )
 from kvp2p.core.edges import events
-from kvp2p.core.edges.edge import EdgeMachine
-from kvp2p.core.edges.edge_store import apply_edge_batch, summarize_edge
+from kvp2p.core.edges.edge.machine import EdgeMachine
+from kvp2p.core.edges.edge.store import apply_edge_batch, summarize_edge
 from kvp2p.core.edges.messages import EdgeMessage, Push, Slice, decode_message, encode
-from kvp2p.core.edges.publisher import PublisherMachine
+from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.edges.slices import NOT_CACHED, refusal_of, serve_slice, slice_of
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, NamespaceId, NodeId, Now, Version
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.machine.events import EndUpload, Notice, PersistFailed, Reply, StageChunk
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, write_alone
-from kvp2p.core.transaction.batches import Batch, ChunkBatch
-from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.member.events import EndUpload, Notice, PersistFailed, Reply, StageChunk
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import Batch, ChunkBatch
+from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.core.state.store_port import Identity
 from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.virtual_time import MS, SECOND, Schedule
 

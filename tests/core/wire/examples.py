@@ -1,6 +1,6 @@
 """Values that several tests of the wire format use."""
 
-from kvp2p.core.data.entry import ChunkId, Kind, encode_row
+from kvp2p.core.data.row import ChunkId, Kind, encode_row
 from kvp2p.core.ids import DiskId, EpochId, NamespaceId, Stamp, Version, make_version
 
 NAMESPACE = NamespaceId(b"n" * 16)

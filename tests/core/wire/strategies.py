@@ -2,7 +2,6 @@
 
 from hypothesis import strategies as st
 
-from kvp2p.core.data.entry import ChunkId, ChunkList, Kind, encode_chunk_list, encode_row
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Purge, RowKey
 from kvp2p.core.data.messages import (
@@ -53,6 +52,7 @@ from kvp2p.core.data.operations import (
     UndeleteNamespace,
     named_by,
 )
+from kvp2p.core.data.row import ChunkId, ChunkList, Kind, encode_chunk_list, encode_row
 from kvp2p.core.ids import (
     AccountId,
     DiskId,
@@ -78,7 +78,7 @@ from kvp2p.core.limits import (
     STAMP_MAX,
     WALL_MS_MAX,
 )
-from kvp2p.core.transaction.garbage_collection import is_purge_key
+from kvp2p.core.state.garbage_collection import is_purge_key
 from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong
 from kvp2p.server.unix_socket.messages import (
     AwaitVersion,

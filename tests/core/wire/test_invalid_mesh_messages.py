@@ -5,9 +5,9 @@ from typing import Any
 import cbor2
 import pytest
 
-from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.messages import Pull
 from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.limits import (
     CHUNK_BYTES,

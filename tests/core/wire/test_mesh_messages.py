@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvp2p.core.data.entry import ChunkId, Kind, encode_row
 from kvp2p.core.data.log_entry import LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import (
     Ack,
@@ -41,6 +40,7 @@ from kvp2p.core.data.operations import (
     operation_bytes,
     refused,
 )
+from kvp2p.core.data.row import ChunkId, Kind, encode_row
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, AccountId, ClusterId, NamespaceId, NodeId, Stamp
 from kvp2p.core.limits import (
@@ -60,9 +60,9 @@ from kvp2p.core.limits import (
     WALL_MS_MAX,
     WRITE_BYTES_MAX,
 )
-from kvp2p.core.transaction.apply import write_alone
-from kvp2p.core.transaction.judge import WriteGroup, judge
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import write_alone
+from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong

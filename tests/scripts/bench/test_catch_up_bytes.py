@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.ids import VERSION_ZERO
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.catch_up_bytes import (
@@ -72,7 +72,7 @@ def test_node_that_was_cut_off_receives_only_what_it_missed() -> None:
     }
     effort = Effort(repetitions=1, is_quick=True)
     # No writes after the cut: how many of them arrive twice depends on the speed of this machine.
-    # tests/core/machine/replication/test_replication.py counts them without a real clock.
+    # tests/core/member/raft/test_replication.py counts them without a real clock.
     figure = measure(effort, nodes=3, cut_s=8, after_s=0, settings=settings)
     cells = {name: spread for row in figure.rows for name, spread in row.cells.items()}
     times = ("caught_up_s", "equal_s")  # these depend on the speed of this machine

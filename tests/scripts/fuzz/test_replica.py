@@ -6,7 +6,7 @@ import pytest
 
 from kvp2p.core.data.messages import Digest, Vote
 from kvp2p.core.ids import FIRST_DISK
-from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.member.machine import ReplicaMachine
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from scripts.programs.fuzz.container_limits import LIMITS
 from scripts.programs.fuzz.replica_harness import ReplicaHarness

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.client_habits import HABITS
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.faults.all_faults import SCENARIOS

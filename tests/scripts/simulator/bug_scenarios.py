@@ -11,8 +11,8 @@ from kvp2p.core.data.messages import Ack, Append, Heartbeat, Lane, Message, Requ
 from kvp2p.core.data.operations import Condition, Ending, Put, RenameNamespace
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_term
-from kvp2p.core.machine.events import Effect, Send
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.events import Effect, Send
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.faults.clock_faults import AHEAD_MS
 from scripts.simulator.faults.scenarios.damage_scenarios import FRAGILE_KEYS, damage_rows
 from scripts.simulator.host import Host

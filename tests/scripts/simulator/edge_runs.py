@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import product
 
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.edges.hosts import EdgeHost
 from scripts.simulator.run_plan import RunPlan

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.checkers import Violation, check
 from scripts.simulator.cluster import Cluster, ClusterPlan
 from scripts.simulator.host import Host

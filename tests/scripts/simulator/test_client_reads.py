@@ -2,7 +2,7 @@
 
 from kvp2p.core.data.operations import DeleteNamespace, refused
 from kvp2p.core.ids import Version
-from kvp2p.core.machine.events import Await, Event, Reply
+from kvp2p.core.member.events import Await, Event, Reply
 from scripts.simulator.history import Alarm, LinearizableRead, Listing, Read
 from scripts.simulator.host import Host
 from tests.scripts.simulator.simulated_cluster import NAMESPACE, SimulatedCluster

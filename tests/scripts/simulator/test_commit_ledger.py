@@ -3,8 +3,8 @@
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import DiskId, EpochId, version_term
-from kvp2p.core.transaction.batches import AppendBatch, ApplyBatch, ForkBatch
-from kvp2p.core.transaction.judge import WriteGroup, judge
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, ForkBatch
+from kvp2p.core.state.judge import WriteGroup, judge
 from scripts.simulator.history import Alarm
 from scripts.simulator.host import EPOCH_MS, Host
 from tests.scripts.simulator.simulated_cluster import NAMESPACE, SimulatedCluster

@@ -13,11 +13,11 @@ import pytest
 
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.core.machine.events import Write
+from kvp2p.core.member.events import Write
 from scripts.simulator.host import Host
 from scripts.simulator.planted_bugs import PLANTED_BUGS
 from scripts.simulator.virtual_time import MS
-from tests.core.transaction.test_increments import increment
+from tests.core.state.test_increments import increment
 from tests.scripts.simulator.simulated_cluster import NAMESPACE, SimulatedCluster
 
 pytestmark = pytest.mark.slow

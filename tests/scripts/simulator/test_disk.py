@@ -3,8 +3,8 @@
 import pytest
 
 from kvp2p.core.ids import AccountId, ClusterId, NodeId
-from kvp2p.core.transaction.batches import Batch, BatchResult, NodeStateBatch
-from kvp2p.core.transaction.store_port import Identity, TermVote
+from kvp2p.core.state.batches import Batch, BatchResult, NodeStateBatch
+from kvp2p.core.state.store_port import Identity, TermVote
 from scripts.simulator.disk import Disk
 from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.seeds import Seeds

@@ -6,8 +6,8 @@ import pytest
 
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Ending, Outcome, Put
 from kvp2p.core.ids import DISK_BYTES, DiskId
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.transaction.apply import mark_restored
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.state.apply import mark_restored
 from kvp2p.store.tables import history
 from scripts.simulator.checkers import check
 from scripts.simulator.chunked_uploads import CHUNK_BYTES

@@ -1,4 +1,4 @@
-"""Simulated links keep the promises of `kvp2p/core/machine/events.py`, whatever happens to them."""
+"""Simulated links keep the promises of `kvp2p/core/member/events.py`, whatever happens to them."""
 
 from collections.abc import Callable
 
@@ -7,7 +7,7 @@ import pytest
 from kvp2p.core.data.messages import Forward, Pull, PullEnd, PullResult, Roster
 from kvp2p.core.data.operations import DeleteNamespace
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, NodeId, version_stamp, with_stamp
-from kvp2p.core.machine.events import Event, PeerDown, Received, SendFailed
+from kvp2p.core.member.events import Event, PeerDown, Received, SendFailed
 from scripts.simulator.clocks import Oscillator
 from scripts.simulator.network import Network
 from scripts.simulator.network_links import NetworkProfile

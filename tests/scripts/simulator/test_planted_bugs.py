@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.transaction.batches import Batch
+from kvp2p.core.state.batches import Batch
 from scripts.programs.simulate.grading import finders_of
 from scripts.simulator import simulation as simulation_module
 from scripts.simulator.checkers import CHECKERS

@@ -6,8 +6,8 @@ import pytest
 
 from kvp2p.core.data.operations import Condition, Ending, Outcome, Put
 from kvp2p.core.ids import version_stamp
-from kvp2p.core.machine.events import Await, Effect, Notice
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.events import Await, Effect, Notice
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.host import Host
 from tests.scripts.simulator.simulated_cluster import NAMESPACE, SimulatedCluster
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvp2p.core.data.operations import Delete
-from kvp2p.core.machine.events import Event, Write
+from kvp2p.core.member.events import Event, Write
 from scripts.simulator import simulation
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.faults.nemesis import FaultPlan

@@ -8,9 +8,9 @@ from zlib import crc32
 import pytest
 
 from kvp2p.core.ids import Now
-from kvp2p.core.machine.election.voting import Election
-from kvp2p.core.machine.events import Effect, Event
-from kvp2p.core.machine.shared_state import SharedState
+from kvp2p.core.member.events import Effect, Event
+from kvp2p.core.member.raft.election import Election
+from kvp2p.core.member.shared_state import SharedState
 from kvp2p.store.checks.consistency import Damage, StoreCheck
 from scripts.simulator import simulation as simulation_module
 from scripts.simulator.all_features import FEATURES

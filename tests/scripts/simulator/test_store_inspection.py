@@ -4,8 +4,8 @@ from pathlib import Path
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
-from kvp2p.core.transaction.apply import write_alone
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import write_alone
+from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
 from scripts.simulator.history import StoreState, content_of
 from scripts.simulator.memory_store import MemoryStore

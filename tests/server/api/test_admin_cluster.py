@@ -10,8 +10,8 @@ from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.system_rows import LEADER_KEY, ClusterSettings, encode_leader, removed_key
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import NodeStateBatch
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import NodeStateBatch
 from kvp2p.server.api.admin.cluster import parse_settings
 from kvp2p.server.unix_socket.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
 from tests.server.api.test_admin_routes import Served, serving_api

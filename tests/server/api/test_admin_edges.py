@@ -31,8 +31,8 @@ from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport, page_of
 from kvp2p.core.edges.messages import BEYOND_FORK
 from kvp2p.core.edges.signatures import next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, NodeId, Stamp, make_version
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import NodeStateBatch
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import NodeStateBatch
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.audit.settings import AuditSettings
 from tests.core.edges.test_false_keys import Deception

@@ -34,9 +34,9 @@ from kvp2p.core.data.system_rows import (
     token_key,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
-from kvp2p.core.transaction.apply import apply_batch, write_alone
-from kvp2p.core.transaction.batches import JournalTrim, NodeStateBatch
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import JournalTrim, NodeStateBatch
+from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.server.api import server
 from kvp2p.server.config import load_config

@@ -17,8 +17,8 @@ from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.ids import NamespaceId, NodeId
 from kvp2p.core.limits import MEMBERS_MAX
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import NodeStateBatch
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import NodeStateBatch
 from kvp2p.server.api.metrics import INTERVALS_MAX, Intervals
 from kvp2p.server.gateway.counters import Counters
 from scripts.programs.cluster.ports import choose_ports

@@ -11,7 +11,7 @@ import trio
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import Permission, Token, encode_token
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.transaction.apply import write_alone
+from kvp2p.core.state.apply import write_alone
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.api.app import Api
 from kvp2p.server.audit.audit_log import AuditLog

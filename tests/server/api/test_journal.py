@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Put, refused
+from kvp2p.core.data.row import (
     ChunkList,
     Kind,
     chunk_id,
@@ -17,8 +19,6 @@ from kvp2p.core.data.entry import (
     encode_chunk_list,
     encode_row,
 )
-from kvp2p.core.data.log_entry import KeyedRow
-from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Put, refused
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     EpochId,

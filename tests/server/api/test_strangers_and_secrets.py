@@ -13,8 +13,8 @@ import trio
 from hypercorn.trio.tcp_server import TCPServer
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import Permission, hash_token
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import (

@@ -11,8 +11,8 @@ from typing import Any, cast
 import pytest
 import trio
 
-from kvp2p.core.data.entry import ValueObject
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, refused, unknown
+from kvp2p.core.data.row import ValueObject
 from kvp2p.core.errors import BucketError, StoreCorrupt
 from kvp2p.core.ids import FIRST_EPOCH
 from kvp2p.server.bucket.objects import UploadedObject, chunks_of_put

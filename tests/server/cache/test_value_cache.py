@@ -13,13 +13,13 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from kvp2p.core.data.entry import Kind, encode_row, row_version
 from kvp2p.core.data.log_entry import entry_of
 from kvp2p.core.data.operations import CreateNamespace, Delete
+from kvp2p.core.data.row import Kind, encode_row, row_version
 from kvp2p.core.errors import StoreError, ValueUnavailable
 from kvp2p.core.ids import moved_version, version_stamp
 from kvp2p.core.limits import CACHE_FETCHES_MAX, CACHE_FREE_BYTES_MIN, CHUNK_BYTES
-from kvp2p.core.transaction.batches import ApplyBatch
+from kvp2p.core.state.batches import ApplyBatch
 from kvp2p.server.cache.reads import CacheReads
 from kvp2p.server.cache.value_cache import Fetch, ValueCache
 from kvp2p.server.listeners import open_cache_listener

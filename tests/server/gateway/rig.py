@@ -18,7 +18,6 @@ from typing import Any, Self
 
 import trio
 
-from kvp2p.core.data.entry import ChunkId, ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
@@ -28,6 +27,7 @@ from kvp2p.core.data.operations import (
     Put,
     RenameNamespace,
 )
+from kvp2p.core.data.row import ChunkId, ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
 from kvp2p.core.ids import (
     FIRST_EPOCH,
@@ -42,9 +42,9 @@ from kvp2p.core.ids import (
     next_stamp,
 )
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.transaction.apply import apply_batch, write_alone
-from kvp2p.core.transaction.batches import ChunkBatch
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import ChunkBatch
+from kvp2p.core.state.store_port import Identity
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.server.audit.audit_log import AuditLog

@@ -7,7 +7,7 @@ import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, Outcome
 from kvp2p.core.ids import FIRST_DISK, EpochId, NamespaceId
-from kvp2p.core.transaction.batches import ForkBatch
+from kvp2p.core.state.batches import ForkBatch
 from tests.server.gateway.rig import (
     ACCOUNT,
     NAMESPACE,

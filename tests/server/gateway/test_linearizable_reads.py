@@ -17,7 +17,7 @@ from kvp2p.core.data.operations import (
     refused,
 )
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId
-from kvp2p.core.transaction.store_port import PendingRow
+from kvp2p.core.state.store_port import PendingRow
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.unix_socket.messages import SubmitWrite
 from tests.server.gateway.rig import (

@@ -6,7 +6,7 @@ import pytest
 
 from kvp2p.core.data.operations import refused
 from kvp2p.core.ids import FIRST_EPOCH, DiskId, EpochId, Stamp, make_version, moved_version
-from kvp2p.core.transaction.batches import ForkBatch
+from kvp2p.core.state.batches import ForkBatch
 from tests.server.gateway.rig import rig, version_of
 from tests.store.batches import apply
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from kvp2p.core.data.entry import chunk_id
 from kvp2p.core.data.operations import Ending, Outcome, refused
+from kvp2p.core.data.row import chunk_id
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     HTTP_STREAM_NOT_SENT_BYTES,
@@ -16,7 +16,7 @@ from kvp2p.core.limits import (
     INLINE_VALUE_BYTES_MAX,
     STORE_STREAMS_MAX,
 )
-from kvp2p.core.transaction.store_port import PendingRow
+from kvp2p.core.state.store_port import PendingRow
 from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.http import value_stream as streams_module

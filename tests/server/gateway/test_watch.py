@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
+from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.ids import Stamp
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import LogTrim
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import LogTrim
 from kvp2p.server.config import HttpSettings
 from kvp2p.server.gateway.connection import new_client
 from kvp2p.server.unix_socket.messages import ReadinessReport

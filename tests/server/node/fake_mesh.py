@@ -12,7 +12,9 @@ from typing import Any
 import trio
 import trio.testing
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.messages import Member, Message
+from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, Put
+from kvp2p.core.data.row import (
     ChunkId,
     ChunkList,
     chunk_id,
@@ -21,8 +23,6 @@ from kvp2p.core.data.entry import (
     encode_chunk_list,
     is_chunked,
 )
-from kvp2p.core.data.messages import Member, Message
-from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome, Put
 from kvp2p.core.data.system_rows import (
     SETTINGS_KEY,
     VOTERS_KEY,
@@ -34,10 +34,10 @@ from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, NamespaceId, NodeId, Version
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import write_alone
-from kvp2p.core.transaction.chunk_rows import shown_row
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import write_alone
+from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.core.state.store_port import Identity
 from kvp2p.server.node.replica_driver import ReplicaDriver
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.write_transaction import StoreWriteTransaction

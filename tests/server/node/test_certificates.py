@@ -17,10 +17,10 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
 )
-from kvp2p.core.data.entry import Kind, encode_row
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import RequestError, StoreFormatError, StoreFull
 from kvp2p.core.ids import DISK_BYTES, SYSTEM_NAMESPACE, DiskId, NodeId, Version
-from kvp2p.core.transaction.apply import mark_restored
+from kvp2p.core.state.apply import mark_restored
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.handshake import Refusal
 from kvp2p.net.tcp import PeerCertificate

@@ -16,7 +16,7 @@ from kvp2p.core.data.messages import Forward, ForwardOutcome, Message, SnapshotP
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.ids import NodeId, version_term
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from tests.server.node.fake_mesh import (
     QUICK,
     FakeMesh,

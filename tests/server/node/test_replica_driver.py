@@ -11,7 +11,6 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.core.data.entry import Kind, chunk_id, encode_row
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import (
     ChunkMissing,
@@ -29,6 +28,7 @@ from kvp2p.core.data.messages import (
     SnapshotRequest,
 )
 from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.data.row import Kind, chunk_id, encode_row
 from kvp2p.core.data.system_rows import (
     SETTINGS_KEY,
     ClusterSettings,
@@ -42,7 +42,7 @@ from kvp2p.core.limits import (
     INBOX_EVENTS_PER_PEER_MAX,
     STORE_REQUESTS_PER_PEER_MAX,
 )
-from kvp2p.core.machine.events import (
+from kvp2p.core.member.events import (
     Await,
     Effect,
     Event,
@@ -55,7 +55,7 @@ from kvp2p.core.machine.events import (
     Start,
     TimerFired,
 )
-from kvp2p.core.machine.replica import ReplicaMachine
+from kvp2p.core.member.machine import ReplicaMachine
 from kvp2p.net.clocks import MonotonicClock
 from kvp2p.server.node.replica_driver import ReplicaDriver
 from tests.server.node.fake_mesh import (

@@ -12,8 +12,8 @@ from typing import NoReturn
 import pytest
 import trio
 
-from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.log_entry import entry_of
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import StoreError, StoreFull
 from kvp2p.core.ids import (
     FIRST_EPOCH,
@@ -24,8 +24,8 @@ from kvp2p.core.ids import (
     Version,
     make_version,
 )
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
 from kvp2p.server.node.replica_driver import BatchOutcome, StoreWriter
 from tests.server.node.fake_mesh import GatedStore, make_store
 from tests.waiting import until

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.messages import Digest
 from kvp2p.core.data.operations import Ending, Outcome
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import Permission, decode_token, hash_token, token_key
 from kvp2p.core.ids import NodeId
-from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.server.audit.audit_log import AuditLog
 from kvp2p.server.audit.settings import AuditSettings
 from kvp2p.server.node.main import LeadershipRecord

@@ -7,7 +7,7 @@ from kvp2p.core.data.messages import Digest, ForwardOutcome
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import LOCAL_MESSAGE_BYTES_MAX, SPAN_MARKS_MAX
-from kvp2p.core.machine.events import Received, Write
+from kvp2p.core.member.events import Received, Write
 from kvp2p.net.clocks import WallClock
 from kvp2p.server.node.write_tracing import WriteTracer
 from tests.server.node.fake_mesh import (

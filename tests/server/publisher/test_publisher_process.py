@@ -17,8 +17,8 @@ import pytest
 import trio
 
 from kvp2p import Client
-from kvp2p.core.data.entry import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.operations import Acknowledge, Delete, Ending, Operation, Outcome, Put
+from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import CHUNK_BYTES, EDGE_UPLOADS_MAX, UNAUTHENTICATED_LINKS_MAX, UPLOADS_MAX

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.ids import ID_BYTES, NodeId
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import SnapshotBatch
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import SnapshotBatch
+from kvp2p.core.state.store_port import Identity
 from kvp2p.server.supervisor.data_directory import settings_text
 from kvp2p.server.supervisor.restored_cluster import found_restored_cluster
 from kvp2p.store.lmdb_store import LmdbStore

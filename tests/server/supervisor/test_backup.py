@@ -32,9 +32,9 @@ from kvp2p.core.ids import (
     make_version,
     version_stamp,
 )
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import SnapshotBatch
-from kvp2p.core.transaction.system_state import voters_of
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import SnapshotBatch
+from kvp2p.core.state.system_state import voters_of
 from kvp2p.server.supervisor import backup as backup_module
 from kvp2p.server.supervisor.backup import MANIFEST_BYTES, make_backup, stream_backup
 from kvp2p.server.supervisor.data_directory import Created, create_cluster

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import decode_row
+from kvp2p.core.data.row import decode_row
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import ConfigError, MasterKeyError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, version_stamp
-from kvp2p.core.transaction.apply import summarize
+from kvp2p.core.state.apply import summarize
 from kvp2p.net.joining import JoinToken
 from kvp2p.server.config import load_config
 from kvp2p.server.supervisor import data_directory

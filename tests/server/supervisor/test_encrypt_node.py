@@ -12,7 +12,7 @@ import pytest
 
 from kvp2p.core.errors import ConfigError, MasterKeyError, StoreFull, StoreLocked
 from kvp2p.core.limits import STORE_RESERVE_BYTES
-from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.state.apply import apply_batch
 from kvp2p.server.config import load_config
 from kvp2p.server.supervisor import encrypt_node as module
 from kvp2p.server.supervisor.backup import make_backup

@@ -13,17 +13,17 @@ from kvp2p.core.data.admission import (
     join_token_creation,
 )
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.edges.signatures import newest_key
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import MEMBERS_MAX
-from kvp2p.core.transaction.apply import summarize, write_alone
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
-from kvp2p.core.transaction.system_state import occasion_for_new_signing_key
+from kvp2p.core.state.apply import summarize, write_alone
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.state.system_state import occasion_for_new_signing_key
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.server.supervisor.restored_cluster import found_restored_cluster
 from kvp2p.store.lmdb_store import LmdbStore

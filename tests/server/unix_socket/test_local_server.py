@@ -16,10 +16,10 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.log_entry import entry_of
 from kvp2p.core.data.messages import ChunkPart, Digest, Lane
 from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.ids import (
     FIRST_EPOCH,
     DiskId,
@@ -31,8 +31,8 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.limits import CHUNK_BYTES, CLOCK_REPORT_MS_MIN
-from kvp2p.core.machine.garbage_collection.leader_clock import LeaderClock
-from kvp2p.core.transaction.apply import mark_restored, write_alone
+from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock
+from kvp2p.core.state.apply import mark_restored, write_alone
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.link import Traffic
 from kvp2p.net.link_opening import FailedDial

@@ -1,7 +1,7 @@
 """The queue of chunks: order, limits, and what it releases."""
 
-from kvp2p.core.data.entry import ChunkId
 from kvp2p.core.data.operations import Outcome
+from kvp2p.core.data.row import ChunkId
 from kvp2p.core.limits import LOCAL_CHUNKS_IN_FLIGHT_MAX, LOCAL_CHUNKS_QUEUED_MAX
 from kvp2p.server.unix_socket.messages import LocalEndUpload, LocalStageChunk
 from kvp2p.server.unix_socket.node_client import ChunkQueue, PendingRequest

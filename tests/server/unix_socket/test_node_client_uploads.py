@@ -8,8 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.core.data.entry import ChunkId, chunk_id
 from kvp2p.core.data.operations import Ending, Outcome
+from kvp2p.core.data.row import ChunkId, chunk_id
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.server.unix_socket import node_client
 from kvp2p.server.unix_socket.messages import (

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.entry import ChunkId, Kind, chunk_id, encode_row
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
+from kvp2p.core.data.row import ChunkId, Kind, chunk_id, encode_row
 from kvp2p.core.ids import FIRST_DISK, EpochId, NamespaceId
-from kvp2p.core.transaction.batches import ChunkBatch, EpochBatch, JournalTrim
-from kvp2p.core.transaction.store_port import ChunkState
+from kvp2p.core.state.batches import ChunkBatch, EpochBatch, JournalTrim
+from kvp2p.core.state.store_port import ChunkState
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import (

@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
+from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
+from kvp2p.core.data.row import (
     STATE_HASH_MASK,
     Kind,
     counted_bytes,
@@ -15,16 +18,13 @@ from kvp2p.core.data.entry import (
     is_tombstone,
     row_state_hash,
 )
-from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
-from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, EpochId, NamespaceId
-from kvp2p.core.transaction.batches import EpochBatch, JournalBatch, NamespaceSweep, SnapshotBatch
-from kvp2p.core.transaction.pull_and_snapshot_sender import serve
-from kvp2p.core.transaction.quotas import count_usage
-from kvp2p.core.transaction.row_join import state_hash_seed
-from kvp2p.core.transaction.store_port import NamespaceTotals, Usage
+from kvp2p.core.state.batches import EpochBatch, JournalBatch, NamespaceSweep, SnapshotBatch
+from kvp2p.core.state.quotas import count_usage
+from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.store_port import NamespaceTotals, Usage
 from kvp2p.store.checks.consistency import Damage, StoreCheck
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import (

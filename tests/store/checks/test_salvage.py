@@ -9,14 +9,14 @@ from random import Random
 
 import pytest
 
-from kvp2p.core.data.entry import row_chunks
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Put
+from kvp2p.core.data.row import row_chunks
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.errors import RowsLost, StoreBeyondRepair, StoreCorrupt, StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId
-from kvp2p.core.transaction.batches import ChunkBatch, RepairBatch
-from kvp2p.core.transaction.pull_and_snapshot_sender import serve
+from kvp2p.core.state.batches import ChunkBatch, RepairBatch
+from kvp2p.core.state.serving.snapshots import serve
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.checks.salvage import needs_salvage, salvage
 from kvp2p.store.checks.scrub import scrub

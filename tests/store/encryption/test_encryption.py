@@ -15,12 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvp2p import Replica
-from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import StoreCorrupt, StoreFormatError
 from kvp2p.core.ids import FIRST_DISK, Stamp
 from kvp2p.core.limits import STAMP_MAX
-from kvp2p.core.transaction.apply import apply_batch
+from kvp2p.core.state.apply import apply_batch
 from kvp2p.store.checks.salvage import salvage
 from kvp2p.store.encryption import data_keys, master_key, whole_store
 from kvp2p.store.encryption.data_keys import (

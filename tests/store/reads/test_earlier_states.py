@@ -9,7 +9,9 @@ from random import Random
 
 import pytest
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.messages import PullResult
+from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.row import (
     Kind,
     encode_plain_row,
     encode_row,
@@ -17,13 +19,11 @@ from kvp2p.core.data.entry import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.messages import PullResult
-from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import FIRST_DISK, EpochId, Stamp, Version, version_stamp
 from kvp2p.core.limits import STAMP_MAX
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import (
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import (
     ApplyBatch,
     EpochBatch,
     ForkBatch,
@@ -31,7 +31,7 @@ from kvp2p.core.transaction.batches import (
     PurgeLimits,
     SnapshotBatch,
 )
-from kvp2p.core.transaction.row_join import RowJoiner
+from kvp2p.core.state.row_join import RowJoiner
 from kvp2p.store.reads.key_history import PastKey, deleted_keys, has_chunks, keys_at
 from kvp2p.store.tables import history
 from kvp2p.store.tables.layout import HISTORY, HISTORY_KEYS

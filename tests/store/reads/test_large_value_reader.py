@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Replica
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
+from kvp2p.core.data.row import (
     ChunkId,
     ChunkList,
     Kind,
@@ -15,14 +17,12 @@ from kvp2p.core.data.entry import (
     encode_chunk_list,
     encode_row,
 )
-from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import AccountId, NamespaceId, Stamp, Version
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import ApplyBatch, ChunkBatch
+from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.large_values import chunk_list_of
 from tests.store import batches

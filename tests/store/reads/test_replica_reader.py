@@ -14,10 +14,10 @@ from kvp2p import Replica
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
-from kvp2p.core.machine.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
-from kvp2p.core.transaction.apply import apply_batch
-from kvp2p.core.transaction.batches import NamespaceSweep
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import NamespaceSweep
+from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.listing import Page, is_hidden
 from kvp2p.store.tables.layout import ROWS

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from kvp2p.core.data.entry import row_value_at
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
+from kvp2p.core.data.row import row_value_at
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import VERSION_ZERO, Version
 from kvp2p.core.limits import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
-from kvp2p.core.transaction.batches import ApplyBatch, ChunkBatch, SnapshotBatch
-from kvp2p.core.transaction.pull_and_snapshot_sender import serve
+from kvp2p.core.state.batches import ApplyBatch, ChunkBatch, SnapshotBatch
+from kvp2p.core.state.serving.snapshots import serve
 from kvp2p.store.reads.watch import Event, StopReason, Watch, encode_position
 from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import (

@@ -9,7 +9,7 @@ import pytest
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.ids import FIRST_DISK, EpochId
 from kvp2p.core.limits import WATCH_WAIT_SECONDS
-from kvp2p.core.transaction.batches import ForkBatch, SnapshotBatch
+from kvp2p.core.state.batches import ForkBatch, SnapshotBatch
 from kvp2p.store.reads.watch import StopReason, Watch, encode_position
 from scripts.simulator.memory_store import MemoryStore
 from tests.store.batches import apply, at

@@ -37,7 +37,7 @@ from kvp2p.core.data.system_rows import (
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, EpochId, NamespaceId, NodeId
 from kvp2p.core.limits import TTL_SECONDS_MIN
-from kvp2p.core.transaction.system_state import occasion_for_new_signing_key
+from kvp2p.core.state.system_state import occasion_for_new_signing_key
 from kvp2p.net.joining import SECRET_BYTES, Welcome
 from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.listing import encode_cursor

@@ -17,9 +17,9 @@ from kvp2p.core.data.admission import (
     join_token_creation,
 )
 from kvp2p.core.data.edges import EdgeTerms
-from kvp2p.core.data.entry import row_expires_at
 from kvp2p.core.data.messages import Pull
 from kvp2p.core.data.operations import Delete
+from kvp2p.core.data.row import row_expires_at
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId

@@ -14,7 +14,6 @@ from dataclasses import replace
 import trio
 from trio_websocket import ConnectionClosed
 
-from kvp2p.core.data.entry import Kind, encode_row
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry, entry_of
 from kvp2p.core.data.messages import (
@@ -33,6 +32,7 @@ from kvp2p.core.data.messages import (
 )
 from kvp2p.core.data.messages import Member as Row
 from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.edges.messages import Goodbye
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import (

@@ -14,12 +14,12 @@ import trio
 from kvp2p import Client, Replica
 from kvp2p.core.bucket.keeper_state import KeeperSettings
 from kvp2p.core.data.bucket_row import BucketProgress, BucketRow, bucket_put
-from kvp2p.core.data.entry import Kind, decode_row
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import Kind, decode_row
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
+from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from kvp2p.server.bucket.housekeeping import Housekeeping
 from kvp2p.server.bucket.objects import BucketObjects
 from kvp2p.server.bucket.writes import BucketWrites

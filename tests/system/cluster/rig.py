@@ -24,8 +24,8 @@ import trio
 
 from kvp2p import Replica
 from kvp2p.client import Namespace
-from kvp2p.core.data.entry import ChunkId, row_chunks
 from kvp2p.core.data.operations import Operation, Outcome
+from kvp2p.core.data.row import ChunkId, row_chunks
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.server.supervisor.process_group import group_members
 from kvp2p.server.unix_socket.messages import SubmitWrite

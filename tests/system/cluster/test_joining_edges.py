@@ -24,7 +24,7 @@ from kvp2p.core.data.system_rows import hash_token
 from kvp2p.core.edges.signatures import PrivateKey, newest_key
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.net.joining import JoinToken, _join, _join_as_edge, parse_join_token
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.server.supervisor.data_directory import create_edge

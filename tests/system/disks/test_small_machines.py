@@ -12,7 +12,7 @@ import pytest
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.errors import StoreFull
 from kvp2p.core.limits import STORE_RESERVE_BYTES
-from kvp2p.core.transaction.apply import write_alone
+from kvp2p.core.state.apply import write_alone
 from kvp2p.server.config import MAP_BYTES_MAX
 from kvp2p.server.supervisor.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore

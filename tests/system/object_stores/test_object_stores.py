@@ -20,8 +20,8 @@ from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import BucketRefused
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.system_state import bucket_of
 from kvp2p.server.bucket import folder_listing
 from kvp2p.server.bucket.object_store import ObjectStoreBucket
 from kvp2p.server.supervisor.data_directory import create_cluster

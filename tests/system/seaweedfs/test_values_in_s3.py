@@ -16,8 +16,8 @@ import pytest
 
 from kvp2p import Replica
 from kvp2p.core.data.bucket_row import BucketRow, bucket_put, object_names
-from kvp2p.core.data.entry import decode_object, row_value_at
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.row import decode_object, row_value_at
 from kvp2p.core.errors import BucketRefused, ObjectDamaged
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.server.bucket.object_store import ObjectStoreBucket

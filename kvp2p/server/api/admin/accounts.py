@@ -24,8 +24,8 @@ from kvp2p.client.admin_documents import (
     AccountList,
 )
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
 from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
 from kvp2p.core.data.system_rows import (
     DEFAULT_QUOTA,
     Account,
@@ -46,7 +46,7 @@ from kvp2p.core.limits import (
     TOKENS_MAX,
     TOKENS_RESERVED,
 )
-from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.server.api.admin.cluster import parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write

@@ -39,9 +39,9 @@ from kvp2p.core.limits import (
     ARCHIVE_RETENTION_SECONDS_MIN,
     URL_CHARS_MAX,
 )
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of, uses_bucket
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of, uses_bucket
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import json_response, read_object, require_acked

@@ -23,13 +23,13 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
 )
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value, row_version
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import AUTHORITY_NAMES_CHARS_MAX
-from kvp2p.core.transaction.system_state import removed_members_of, voters_of
+from kvp2p.core.state.system_state import removed_members_of, voters_of
 from kvp2p.net.joining import fingerprint_of
 from kvp2p.net.tls.names import LOOPBACK_NAMES, address_of, authority_names, spelled
 from kvp2p.server.api.admin.permissions import ClusterPermissions

@@ -30,9 +30,9 @@ from kvp2p.core.data.bucket_row import (
     BucketRow,
     epoch_folder,
 )
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_version
 from kvp2p.core.data.operations import Operation
 from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.row import ROW_HEAD_BYTES, row_version
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import ArchiveError, BucketError, RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
@@ -43,9 +43,9 @@ from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MAX,
     BUCKET_THRESHOLD_BYTES_MIN,
 )
-from kvp2p.core.transaction.backlog import archive_of
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import bucket_of, bucket_progress_of
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from kvp2p.server.api.admin.archive import require_apart, run_probe, write_rows
 from kvp2p.server.api.admin.cluster import parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions

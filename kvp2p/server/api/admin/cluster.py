@@ -20,7 +20,6 @@ from starlette.responses import Response
 from kvp2p.client.admin_documents import LeaderInfo, ListedMember, SettingsInfo
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import admitted_key, admitted_with
-from kvp2p.core.data.entry import row_value_at, row_version
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import (
     ACKNOWLEDGE_NAMES,
@@ -30,12 +29,13 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
 )
+from kvp2p.core.data.row import row_value_at, row_version
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
 from kvp2p.core.limits import KEEP_DELETED_S_MAX, VOTERS_MAX, WRITE_DEADLINE_MS
-from kvp2p.core.transaction.store_port import ReadTransaction
-from kvp2p.core.transaction.system_state import no_vote_members_of, settings_of
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import no_vote_members_of, settings_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write
 from kvp2p.server.api.json_responses import begin_write, json_response, read_object, require_acked

@@ -15,8 +15,8 @@ from kvp2p.client.admin_documents import EdgeInfo
 from kvp2p.core.data.edges import KeyId, SigningRow
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges.contacts import SILENT_MS, ContactPage, LastReport
-from kvp2p.core.edges.directory import KnownEdge
 from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.ids import version_epoch
 
 _COPIED_MS: Final = 4 * SILENT_MS  # two processes count as a problem for so long; guess

@@ -38,8 +38,8 @@ from kvp2p.core.data.edges import (
     edge_put,
     edge_rewind,
 )
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
+from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.edges.contacts import (
     ROUND_MS,
@@ -49,7 +49,7 @@ from kvp2p.core.edges.contacts import (
     LastReport,
     newest_reports,
 )
-from kvp2p.core.edges.directory import Directory, KnownEdge
+from kvp2p.core.edges.publisher.directory import Directory, KnownEdge
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NodeId
 from kvp2p.core.limits import (

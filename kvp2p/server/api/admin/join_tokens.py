@@ -29,8 +29,8 @@ from kvp2p.core.data.admission import (
     join_token_id,
 )
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value, matches
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, row_expires_at
 from kvp2p.core.data.operations import Acknowledge, Delete
+from kvp2p.core.data.row import ROW_HEAD_BYTES, row_expires_at
 from kvp2p.core.data.system_rows import Permission, decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -43,7 +43,7 @@ from kvp2p.core.limits import (
     MEMBERS_MAX,
     NAMESPACE_TITLE_CHARS_MAX,
 )
-from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.net.joining import SECRET_BYTES, JoinToken, fingerprint_of
 from kvp2p.server.api.admin.authority import authority_of
 from kvp2p.server.api.admin.permissions import ClusterPermissions

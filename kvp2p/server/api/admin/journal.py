@@ -23,7 +23,21 @@ from kvp2p.client.admin_documents import JournalRow, JournalStep
 from kvp2p.client.status.bucket import shown_storage
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.edges import SIGNING_KEY
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.operations import (
+    Condition,
+    CreateNamespace,
+    Delete,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    RenameNamespace,
+    chunked_value_bytes,
+    chunks_of,
+    refused,
+)
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     ChunkId,
     Kind,
@@ -39,20 +53,6 @@ from kvp2p.core.data.entry import (
     row_value_at,
     row_value_bytes,
     row_version,
-)
-from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.data.operations import (
-    Condition,
-    CreateNamespace,
-    Delete,
-    Ending,
-    Operation,
-    Outcome,
-    Put,
-    RenameNamespace,
-    chunked_value_bytes,
-    chunks_of,
-    refused,
 )
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import BucketError, ObjectDamaged, RemoteProtocolError, RequestError
@@ -74,7 +74,7 @@ from kvp2p.core.limits import (
     TTL_SECONDS_MIN,
     WRITE_DEADLINE_MS,
 )
-from kvp2p.core.transaction.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.server.api.admin.cluster import empty_response, parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded

@@ -7,7 +7,7 @@ Keeps true:
 * I9. A document is limited before and after it is unpacked. A status that is too long keeps its
   totals, and leaves out its lists.
 * Documents are made here, and not in the node process, where a long status would delay writes.
-In and out: queries of the node process in, documents out. `core/machine/membership/questions.py`
+In and out: queries of the node process in, documents out. `core/member/membership/questions.py`
 finds the way to a member.
 """
 

@@ -20,15 +20,15 @@ from kvp2p.client.admin_documents import (
     NamespaceFlags,
 )
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.flags import why_not_a_flag
+from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
+from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     is_value,
     row_expires_at,
     row_value_at,
     row_version,
 )
-from kvp2p.core.data.flags import why_not_a_flag
-from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
 from kvp2p.core.data.system_rows import (
     Permission,
     StoredNamespace,
@@ -41,7 +41,7 @@ from kvp2p.core.ids import (
     NamespaceId,
     version_ms,
 )
-from kvp2p.core.transaction.store_port import NO_TOTALS, ReadTransaction, system_rows_under
+from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
 from kvp2p.server.api.admin.archive import write_rows
 from kvp2p.server.api.admin.cluster import parse_hex
 from kvp2p.server.api.admin.permissions import ClusterPermissions

@@ -24,7 +24,6 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.operations import (
     Acknowledge,
     Condition,
@@ -35,6 +34,7 @@ from kvp2p.core.data.operations import (
     Tokens,
     unknown,
 )
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, parse_id
@@ -48,7 +48,7 @@ from kvp2p.core.limits import (
     TOKEN_REQUESTS_PER_SECOND_MAX,
     WRITE_DEADLINE_MS,
 )
-from kvp2p.core.transaction.store_port import system_rows_under
+from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.server.api.admin.accounts import account_info, find_account
 from kvp2p.server.api.admin.permissions import ClusterPermissions
 from kvp2p.server.api.guard import guarded, submit_write

@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, defstruct
 
 from kvp2p.client import admin_documents as admin
 from kvp2p.core import limits
-from kvp2p.core.data.entry import VALUE_HEADERS
+from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import Applied
 from kvp2p.server.api.admin.accounts import QUOTAS

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvp2p.core.data.entry import is_object, is_value
+from kvp2p.core.data.row import is_object, is_value
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX
 from kvp2p.server.gateway.current_view import CurrentView
 from kvp2p.server.gateway.request.client_address import is_from_proxy

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from msgspec.json import encode
 
-from kvp2p.core.data.entry import is_value, row_value_at
 from kvp2p.core.data.flags import parse_flag
+from kvp2p.core.data.row import is_value, row_value_at
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import FLAGS_CACHED_BYTES_MAX, FLAGS_CACHED_SECONDS
 from kvp2p.server.gateway.flags.rule_values import RuleFailed, RuleRun, value_of

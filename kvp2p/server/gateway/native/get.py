@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
-from kvp2p.core.data.entry import is_value, row_value_at, row_version
 from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import is_value, row_value_at, row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId
@@ -24,7 +24,7 @@ from kvp2p.core.limits import (
     LIST_VALUES_BYTES_MAX,
     PENDING_VERSIONS_MAX,
 )
-from kvp2p.core.transaction.chunk_rows import shown_of
+from kvp2p.core.state.chunk_rows import shown_of
 from kvp2p.server.gateway.current_view import READ, CurrentView
 from kvp2p.server.gateway.request.exchange import Exchange, Response, Route, ValueFormat
 from kvp2p.server.gateway.request.query import (

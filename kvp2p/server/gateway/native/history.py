@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 import trio
 
-from kvp2p.core.data.entry import is_tombstone, row_version
 from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import is_tombstone, row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (
@@ -38,7 +38,7 @@ from kvp2p.core.limits import (
     LIST_KEYS_MAX,
     LIST_ROWS_SCANNED_MAX,
 )
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.server.audit.authors import LoggedAuthor, find_authors
 from kvp2p.server.gateway.current_view import READ, CurrentView
 from kvp2p.server.gateway.native.get import NATIVE_FORMAT, RAW_FORMAT, prefix_query

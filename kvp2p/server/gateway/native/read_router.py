@@ -22,9 +22,9 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.entry import row_version
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.row import row_version
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import Version, version_term
 from kvp2p.core.limits import WATCH_POLL_SECONDS, WRITE_DEADLINE_MS

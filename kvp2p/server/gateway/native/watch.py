@@ -36,8 +36,8 @@ from kvp2p.core.limits import (
     WATCH_HEARTBEAT_SECONDS,
     WATCH_POLL_SECONDS,
 )
-from kvp2p.core.transaction.lost_ranges import require_not_lost
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.lost_ranges import require_not_lost
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.server.gateway.connection.response_sender import ResponseSender
 from kvp2p.server.gateway.current_view import READ, CurrentView
 from kvp2p.server.gateway.native.get import prefix_query

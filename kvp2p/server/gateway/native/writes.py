@@ -10,7 +10,6 @@ import secrets
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvp2p.core.data.entry import join_metadata
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -19,6 +18,7 @@ from kvp2p.core.data.operations import (
     Put,
     encode_amount,
 )
+from kvp2p.core.data.row import join_metadata
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, NamespaceId, Version

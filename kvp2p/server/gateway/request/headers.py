@@ -16,8 +16,8 @@ from functools import lru_cache
 from itertools import product
 from typing import Final
 
-from kvp2p.core.data.entry import VALUE_HEADERS
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
+from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import (

@@ -12,7 +12,7 @@ import re
 from binascii import hexlify
 from typing import Final
 
-from kvp2p.core.data.entry import ChunkList, row_value_bytes, row_version
+from kvp2p.core.data.row import ChunkList, row_value_bytes, row_version
 from kvp2p.server.gateway.request.exchange import Exchange, Route
 from kvp2p.server.gateway.response.responses import HEADS, error_response
 from kvp2p.server.http.value_stream import Source

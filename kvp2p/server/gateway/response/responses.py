@@ -18,7 +18,7 @@ from email.utils import formatdate
 from http import HTTPStatus
 from typing import Final
 
-from kvp2p.core.data.entry import row_expires_at, row_header_lines, row_value_bytes
+from kvp2p.core.data.row import row_expires_at, row_header_lines, row_value_bytes
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import EXPLANATION_CHARS_MAX
 from kvp2p.server.http.error_statuses import (

@@ -15,7 +15,8 @@ from typing import Final
 
 import structlog
 
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import (
     FLAG_METADATA,
     is_value,
     row_header_lines,
@@ -23,7 +24,6 @@ from kvp2p.core.data.entry import (
     row_value_bytes,
     row_version,
 )
-from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RequestError, StoreCorrupt, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import (

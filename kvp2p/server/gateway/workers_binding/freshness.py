@@ -21,7 +21,7 @@ import trio
 
 from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, ResponseInvalid
 from kvp2p.client.steps import ConnectionLost, Response
-from kvp2p.core.data.entry import row_value_at
+from kvp2p.core.data.row import row_value_at
 from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE

@@ -8,7 +8,7 @@ from __future__ import annotations
 import signal
 from functools import partial
 
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.bare_websocket import mb_per_s, other_end
 from scripts.programs.bench.effort import Effort

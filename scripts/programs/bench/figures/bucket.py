@@ -24,7 +24,8 @@ from msgspec.structs import replace
 
 from kvp2p import Replica
 from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketProgress, bucket_put
-from kvp2p.core.data.entry import (
+from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.data.row import (
     ChunkId,
     ChunkList,
     ValueObject,
@@ -32,11 +33,10 @@ from kvp2p.core.data.entry import (
     make_object_id,
     row_version,
 )
-from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CACHE_BYTES_DEFAULT, CHUNK_BYTES, VALUE_BYTES_MAX
-from kvp2p.core.transaction.apply import write_alone
-from kvp2p.core.transaction.system_state import bucket_of
+from kvp2p.core.state.apply import write_alone
+from kvp2p.core.state.system_state import bucket_of
 from kvp2p.store.lmdb_environment import bytes_of
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY

@@ -9,7 +9,7 @@ import signal
 from functools import partial
 
 from kvp2p.core.ids import Version
-from kvp2p.core.transaction.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill, write_keys

@@ -23,7 +23,7 @@ from typing import Any
 
 import trio
 
-from kvp2p.core.data.entry import ROW_HEAD_BYTES
+from kvp2p.core.data.row import ROW_HEAD_BYTES
 from kvp2p.core.ids import ID_BYTES
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import Cluster, cluster

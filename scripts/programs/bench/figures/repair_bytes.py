@@ -16,19 +16,19 @@ from random import Random
 from typing import cast
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.entry import encode_plain_row
 from kvp2p.core.data.messages import ChunkPull, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Operation, Put
+from kvp2p.core.data.row import encode_plain_row
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, NamespaceId, NodeId, Now
-from kvp2p.core.machine import events
-from kvp2p.core.machine.replica import ReplicaMachine
-from kvp2p.core.machine.settings import ReplicaSettings
-from kvp2p.core.transaction.apply import apply_batch, summarize, write_alone
-from kvp2p.core.transaction.judge import judge
-from kvp2p.core.transaction.pull_and_snapshot_sender import next_snapshot_request, serve
-from kvp2p.core.transaction.row_runs import run_digest
-from kvp2p.core.transaction.store_port import Identity
+from kvp2p.core.member import events
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.apply import apply_batch, summarize, write_alone
+from kvp2p.core.state.judge import judge
+from kvp2p.core.state.row_runs import run_digest
+from kvp2p.core.state.serving.snapshots import next_snapshot_request, serve
+from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.store.lmdb_store import LmdbStore

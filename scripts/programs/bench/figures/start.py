@@ -7,7 +7,7 @@ import time
 
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.transaction.apply import write_alone
+from kvp2p.core.state.apply import write_alone
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import STORE_DIRECTORY
 from scripts.programs.bench.effort import Effort

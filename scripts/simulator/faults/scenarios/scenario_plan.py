@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.faults.disk_faults import UNMARKED_PURGE_AFTER_MS
 from scripts.simulator.workload import WorkloadPlan

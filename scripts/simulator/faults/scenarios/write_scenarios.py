@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvp2p.core.transaction.batches import ApplyBatch
+from kvp2p.core.state.batches import ApplyBatch
 from scripts.simulator.faults.nemesis import Nemesis
 from scripts.simulator.faults.scenarios.scenario import Steps, either, wait
 from scripts.simulator.faults.scenarios.scenario_plan import VOTERS

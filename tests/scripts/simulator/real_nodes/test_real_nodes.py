@@ -4,7 +4,7 @@ import pytest
 
 from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.machine.settings import ReplicaSettings
+from kvp2p.core.member.settings import ReplicaSettings
 from scripts.simulator.cluster import ClusterPlan
 from scripts.simulator.faults.all_faults import SCENARIOS
 from scripts.simulator.faults.nemesis import FaultPlan

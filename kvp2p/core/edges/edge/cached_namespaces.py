@@ -1,0 +1,85 @@
+"""The namespaces of which an edge stores all rows, but no chunks. Its cache has their large values.
+
+Decides: which namespaces these are, and what happens to the rows of one that enters or leaves them.
+* One that enters ends the pending states of its rows, and drops their chunks.
+* One that leaves pulls the missing chunks, one row after the other. These rows are not pending,
+  because readers see them and get their values through the cache. So they cause no lag.
+Keeps true: a row lacks chunks only if it is pending, or its namespace is cached or converting.
+In and out: a write transaction in. Each call changes a limited number of rows [I9].
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from msgspec import structs
+
+from kvp2p.core.data.edges import Caching, matches
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import ROW_HEAD_BYTES, ChunkId, row_chunks
+from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
+from kvp2p.core.limits import CHUNKS_SWEPT_MAX
+from kvp2p.core.state.chunk_rows import ChunkRows
+from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction, system_rows_under
+
+
+def follow_patterns(txn: WriteTransaction, patterns: tuple[str, ...]) -> None:
+    """Store which namespaces the patterns match now, and which of them must be converted."""
+    before = txn.edge_progress.caching
+    if not (patterns or before.patterns or before.namespaces):
+        return
+    named = [
+        decode_namespace(key, row[ROW_HEAD_BYTES:])
+        for key, row in system_rows_under(txn, NAMESPACE_PREFIX)
+    ]
+    cached = {one.namespace for one in named if matches(patterns, one, txn.identity.account)}
+    # The rows of a namespace that the edge has lost will be removed. No source has their chunks.
+    lost = {*before.namespaces, *before.converting} - {one.namespace for one in named}
+    cached.update(one for one in lost if next(txn.rows(one), None))
+    caching = structs.replace(before, patterns=patterns)
+    if changed := cached ^ set(before.namespaces):
+        # Those that need no network come first.
+        order = sorted({*before.converting, *changed}, key=lambda one: (one not in cached, one))
+        caching = Caching(patterns, tuple(sorted(cached)), tuple(order))
+    _store(txn, caching)
+
+
+def convert_rows(txn: WriteTransaction, chunks: ChunkRows) -> None:
+    """Convert the next rows. Stop before a row whose chunks must be pulled."""
+    caching = txn.edge_progress.caching
+    if not caching.converting:
+        return
+    namespace, upto, work = caching.converting[0], caching.converted_upto, 0
+    while work < CHUNKS_SWEPT_MAX:
+        found = next(txn.rows(namespace, after=upto or None), None)
+        if found is None:
+            _store(txn, Caching(caching.patterns, caching.namespaces, caching.converting[1:]))
+            return
+        key, row = found
+        if namespace not in caching.namespaces:
+            if any(_missing_chunks(txn, row)):
+                break
+        else:
+            chunks.drop_contents(row)
+        upto, work = key, work + 1 + len(row_chunks(row))
+    _store(txn, structs.replace(caching, converted_upto=upto))
+
+
+def chunks_to_pull(txn: ReadTransaction) -> list[tuple[RowKey, ChunkId]]:
+    """Return the chunks for which `convert_rows` waits, each with its row."""
+    caching = txn.edge_progress.caching
+    if not caching.converting or (namespace := caching.converting[0]) in caching.namespaces:
+        return []
+    rows = islice(txn.rows(namespace, after=caching.converted_upto or None), 1)
+    return [((namespace, key), chunk) for key, row in rows for chunk in _missing_chunks(txn, row)]
+
+
+def _missing_chunks(txn: ReadTransaction, row: bytes) -> Iterator[ChunkId]:
+    for chunk in row_chunks(row):
+        if (state := txn.chunk_state(chunk)) is not None and not state.is_stored:
+            yield chunk
+
+
+def _store(txn: WriteTransaction, caching: Caching) -> None:
+    txn.set_edge_progress(structs.replace(txn.edge_progress, caching=caching))

@@ -1,0 +1,251 @@
+"""Writes, linearizable reads and waits for a version, for the clients of an edge.
+
+Decides: when a write is sent to a member, and when its caller gets the outcome.
+Keeps true
+* I10. A write is sent once, on this edge's own link to a member, and in the order of arrival. Its
+  deadline on the member's clock is never later than the caller's. It is *unknown* only after that.
+* The reply to an acknowledged write waits until readers of this edge see it, for a limited time.
+* E6. The edge adds no right of its own: the member judges the caller's token.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from kvp2p.core.data.operations import (
+    Ending,
+    Outcome,
+    chunked_value_bytes,
+    not_applied,
+    refused,
+    unknown,
+)
+from kvp2p.core.edges.connection import MS, NOT_WRITABLE
+from kvp2p.core.edges.edge.links import Links
+from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.edge.tree import STALE_NS
+from kvp2p.core.edges.events import CallerWrite
+from kvp2p.core.edges.messages import Graft, UploadChunk, UploadEnd, WriteRequest, WriteResponse
+from kvp2p.core.ids import Version
+from kvp2p.core.limits import (
+    CHUNK_STORE_TIMEOUT_MS,
+    EDGE_MESSAGE_BYTES_MAX,
+    EDGE_QUEUE_BYTES_MAX,
+    EDGE_WRITES_MAX,
+    HELD_REPLY_MS,
+    WRITE_LARGE_MS_PER_MIB,
+)
+from kvp2p.core.member.events import Await, Reply, StageChunk
+from kvp2p.core.member.garbage_collection.leader_clock import DRIFT_PARTS
+from kvp2p.core.wire import cbor
+from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
+
+_CONNECT_NS: Final = 3_000 * MS  # how long a write waits for a link; guess
+_PULL_NS: Final = 250 * MS  # a caller waits this long for the tree, and then between pulls; guess
+_LEADERLESS_NS: Final = 5_000 * MS  # for a missing leader, an edge changes its member this often
+_SENT_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX // 2
+_NOT_CAUGHT_UP: Final = refused(
+    "not_caught_up", "this edge does not show all writes up to the requested version yet"
+)
+
+
+@dataclass(slots=True)
+class _Passed:
+    """A write or a chunk, from its arrival until the member has answered."""
+
+    event: CallerWrite | StageChunk
+    arrived_ns: int
+    deadline_ns: int
+    link: EdgeLink | None = None
+    size: int = 0
+
+
+@dataclass(slots=True)
+class _HeldAnswer:
+    """A reply that waits until readers see a version. `late` is the reply at the deadline."""
+
+    version: Version
+    deadline_ns: int
+    pull_at_ns: int
+    outcome: Outcome
+    late: Outcome
+
+
+class CallerRequests:
+    """Passes writes to a member, and answers the clients of this edge."""
+
+    def __init__(self, state: EdgeState, links: Links) -> None:
+        self.state = state
+        self.links = links
+        self._passed: dict[int, _Passed] = {}
+        self._waiting: dict[int, _HeldAnswer] = {}
+        self._link: EdgeLink | None = None  # the member keeps uploads only for one link
+        self._leaderless: EdgeLink | None = None  # it is closed when it has answered all requests
+        self._pulled_ns = 0
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a caller waits for a reply."""
+        return bool(self._passed or self._waiting)
+
+    def write_refusal(self) -> str:
+        """Return why this edge passes on no writes, or ""."""
+        certificate = self.state.certificate
+        is_read_only = certificate is not None and not certificate.is_writable
+        return self.state.enrolment.refusal or (NOT_WRITABLE if is_read_only else "")
+
+    def on_write(self, event: CallerWrite | StageChunk) -> None:
+        state = self.state
+        is_read = isinstance(event, CallerWrite) and not event.operations
+        if refusal := (state.enrolment.refusal if is_read else self.write_refusal()):
+            self._reply(event.request, not_applied("member_required", refusal))
+        elif isinstance(event, CallerWrite) and not (is_read or event.token):
+            reason = "a write through an edge needs a token, also on a port that reads without one"
+            self._reply(event.request, not_applied("unauthorized", reason))
+        elif self._has_room(event.request):
+            deadline_ns = state.now_ns + CHUNK_STORE_TIMEOUT_MS * MS
+            if isinstance(event, CallerWrite):
+                deadline_ns = event.deadline_ns
+            self._passed[event.request] = _Passed(event, state.now_ns, deadline_ns)
+
+    def on_await(self, event: Await) -> None:
+        if self._has_room(event.request):
+            pull_at_ns, outcome = self.state.now_ns + _PULL_NS, Outcome(Ending.ACKED)
+            self._waiting[event.request] = _HeldAnswer(
+                event.version, event.deadline_ns, pull_at_ns, outcome, _NOT_CAUGHT_UP
+            )
+
+    def on_upload_end(self, upload: int) -> None:
+        if self._link is not None and self._link.number in self.state.links:
+            self.state.send(self._link, UploadEnd(upload))
+
+    def _has_room(self, request: int) -> bool:
+        if len(self._passed) + len(self._waiting) < EDGE_WRITES_MAX:
+            return True
+        reason = f"{EDGE_WRITES_MAX} requests already wait at this edge"
+        self._reply(request, not_applied("overloaded", reason))
+        return False
+
+    def _reply(self, request: int, outcome: Outcome) -> None:
+        self.state.effects.append(Reply(request, outcome))
+
+    def on_response(self, link: EdgeLink, response: WriteResponse) -> None:
+        state = self.state
+        outcome = decode_outcome(cbor.decode(response.outcome, EDGE_MESSAGE_BYTES_MAX))
+        passed = self._passed.get(response.request)
+        if passed is None or passed.link is not link:
+            return
+        del self._passed[response.request]
+        if outcome.code == "no_leader":
+            outcome = outcome._replace(message=f"the member {link.name} says: {outcome.message}")
+            if state.now_ns > link.began_ns + _LEADERLESS_NS:
+                self._leaderless = link
+        event, version = passed.event, outcome.version
+        if not isinstance(event, CallerWrite) or outcome.ending is not Ending.ACKED or not version:
+            self._reply(event.request, outcome)
+            return
+        waiting = _HeldAnswer(version, passed.deadline_ns, 0, outcome, _NOT_CAUGHT_UP)
+        if event.operations:
+            large_ms = chunked_value_bytes(event.operations) * WRITE_LARGE_MS_PER_MIB >> 20
+            until_ns = min(passed.deadline_ns, state.now_ns + (HELD_REPLY_MS + large_ms) * MS)
+            seen, late = outcome._replace(visible=True), outcome._replace(visible=False)
+            waiting = _HeldAnswer(version, until_ns, state.now_ns + _PULL_NS, seen, late)
+        self._waiting[event.request] = waiting
+
+    # --- what is due
+
+    def advance(self) -> None:
+        link = self._leaderless
+        if link is not None and all(one.link is not link for one in self._passed.values()):
+            self._leaderless = None
+            if link.number in self.state.links:
+                self.links.leave_member(link, "it reaches no leader")
+        if self._passed:
+            self._pass_on()
+        if self._waiting:
+            self._release()
+
+    def _pass_on(self) -> None:
+        state = self.state
+        self.links.keep_member()
+        member = state.member_link()
+        if not self._is_alive(self._link):
+            self._link = member
+        link = self._link
+        is_open = link is not None and self._is_alive(link) and self.links.has_fresh_clock(link)
+        sent_bytes = 0
+        for request, passed in list(self._passed.items()):
+            if passed.link is not None:
+                sent_bytes += passed.size
+                self._await_response(request, passed, passed.link)
+            elif state.is_due(passed.deadline_ns):
+                self._end(request, not_applied("deadline_passed", "the write waited at this edge"))
+            elif link is not None and is_open:
+                if sent_bytes < _SENT_BYTES_MAX:
+                    sent_bytes += self._send(passed, link)
+            elif state.is_due(passed.arrived_ns + _CONNECT_NS):
+                why = state.enrolment.refusal or self.links.failure or "no answer"
+                self._end(request, not_applied("no_leader", f"this edge reaches no member ({why})"))
+
+    def _is_alive(self, link: EdgeLink | None) -> bool:
+        """Return False also if heartbeats are missing. A write on such a link would end unknown."""
+        if link is None or link is self._leaderless or link.number not in self.state.links:
+            return False
+        since_ns = max(link.heard_ns, link.grafted_ns)
+        return not link.is_grafted or self.state.now_ns < since_ns + STALE_NS
+
+    def _send(self, passed: _Passed, link: EdgeLink) -> int:
+        event = passed.event
+        if isinstance(event, StageChunk):
+            self.state.send(link, UploadChunk(event.request, event.upload, event.content))
+            passed.size = len(event.content)
+        else:
+            # The member read its clock before the reading arrived here. Its clock may be slower.
+            member_ns, own_ns = link.clocks_ns
+            left_ns = event.deadline_ns - own_ns
+            deadline_ns = member_ns + left_ns - left_ns // DRIFT_PARTS
+            operations = cbor.encode(encode_operations(event.operations))
+            self.state.send(
+                link,
+                WriteRequest(
+                    event.request, deadline_ns, operations, event.acknowledge, event.token
+                ),
+            )
+            passed.size = len(operations) + len(event.token)
+        passed.link, passed.arrived_ns = link, self.state.now_ns
+        return passed.size
+
+    def _await_response(self, request: int, passed: _Passed, link: EdgeLink) -> None:
+        state, event = self.state, passed.event
+        is_write = isinstance(event, CallerWrite) and bool(event.operations)
+        is_linked = link.number in state.links
+        if not state.is_due(passed.deadline_ns) and (is_linked or is_write):
+            return
+        reason = f"the member {link.name} has not answered"
+        self._end(request, unknown(reason) if is_write else not_applied("unavailable", reason))
+        if is_linked and link.heard_ns <= passed.arrived_ns:
+            self.links.close(link, "it does not answer")
+
+    def _end(self, request: int, outcome: Outcome) -> None:
+        del self._passed[request]
+        self._reply(request, outcome)
+
+    def _release(self) -> None:
+        state, store = self.state, self.state.store
+        visible = store.pending.visible(store.position)
+        needs_pull = False
+        for request, waiting in list(self._waiting.items()):
+            if waiting.version <= visible and not store.epoch.excludes(waiting.version):
+                self._reply(request, self._waiting.pop(request).outcome)
+            elif state.is_due(waiting.deadline_ns):
+                self._reply(request, self._waiting.pop(request).late)
+            elif waiting.version > state.head and state.is_due(waiting.pull_at_ns):
+                needs_pull = True
+        # The version may be that of another namespace, which only the next heartbeat would pass.
+        if needs_pull and state.is_following and (link := state.member_link()) is not None:
+            self.links.keep_member()
+            if state.is_due(self._pulled_ns + _PULL_NS):
+                self._pulled_ns = state.now_ns
+                state.send(link, Graft(state.head, is_once=True))
+                state.is_due(self._pulled_ns + _PULL_NS)

@@ -1,0 +1,82 @@
+"""What an edge knows of the cluster's clock: the earliest and the latest time that it may show.
+
+Decides: by which time values expire (the earliest), from which the lag counts (the latest), and
+whether the time in a delta is credible.
+Keeps true
+* E5. Only a member's answer to a request sets the latest time, and its round trip counts. So
+  neither a relay nor a tunnel can hide a delay of more than TOLERANCE_MS, plus any forward jump of
+  the cluster's clock that this edge has not seen.
+* I7. A delta raises the earliest time, but not beyond the latest. So the replay of a delta from a
+  clock that was wrong expires no value.
+In and out: signed readings in; milliseconds since 1970 out.
+Source: Cristian, *Probabilistic clock synchronization* (1989).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvp2p.core.edges.messages import Delta
+from kvp2p.core.ids import VERSION_ZERO, Version
+from kvp2p.core.member.garbage_collection.leader_clock import DRIFT_PARTS
+
+TOLERANCE_MS: Final = 1_000  # for a round trip, and for an hour's drift of two clocks; guess
+
+
+class EdgeClock:
+    """Until a member has answered, `is_known` is False, and both times rest on the wall clock."""
+
+    def __init__(self, uptime_ms: Callable[[], int], guess_ms: int, signed_ms: int) -> None:
+        """`guess_ms` is the wall clock plus the stored offset. `signed_ms` is a past time."""
+        self.is_known = False
+        self._uptime_ms = uptime_ms
+        self._read_at_ms = uptime_ms()
+        # Both are the times at `_read_at_ms`.
+        self._earliest_ms = self._latest_ms = max(guess_ms, signed_ms)
+        # A machine whose clock has gone back cannot tell for how long it was off.
+        self._lost_ms = self._earliest_ms - guess_ms
+        self._has_jumped = False
+        self._set_back_at = VERSION_ZERO  # a delta that ends earlier may be from the former clock
+
+    def _elapsed_ms(self, drift: int) -> int:
+        """Return the time since the last answer: at least (-1), as measured (0) or at most (1)."""
+        elapsed_ms = self._uptime_ms() - self._read_at_ms
+        return elapsed_ms + drift * (elapsed_ms // DRIFT_PARTS)
+
+    def earliest_ms(self) -> int:
+        """Return a time that the cluster's clock has reached."""
+        return self._earliest_ms + self._elapsed_ms(-1)
+
+    def age_ms(self, signed_ms: int) -> int:
+        """Return how long ago the cluster's clock may have shown a time."""
+        latest_ms = self._latest_ms + self._elapsed_ms(0) - TOLERANCE_MS if self.is_known else 0
+        return max(latest_ms, self.earliest_ms()) + self._lost_ms - signed_ms
+
+    def add_delta(self, delta: Delta) -> bool:
+        """Use the time in a delta if it is credible. Return whether it is."""
+        if self.is_known and delta.clock_ms > self._latest_ms + self._elapsed_ms(1) + TOLERANCE_MS:
+            self._has_jumped = True  # from now on, a delta that is late could look new
+        if self._has_jumped or delta.upto < self._set_back_at:
+            return False
+        self._earliest_ms += max(0, delta.clock_ms - self.earliest_ms())
+        return True
+
+    def add_answer(self, clock_ms: int, round_trip_ms: int, position: Version) -> int:
+        """Use the answer of a member at a position. Return by how much the clock was set back."""
+        earliest_ms, latest_ms = self.earliest_ms(), self._latest_ms + self._elapsed_ms(1)
+        is_set_back = earliest_ms > clock_ms + round_trip_ms + TOLERANCE_MS
+        self._earliest_ms, self._latest_ms = clock_ms, clock_ms + round_trip_ms
+        if self.is_known and not is_set_back:  # what was known before may be more precise
+            self._earliest_ms = max(clock_ms, earliest_ms)
+            if clock_ms <= latest_ms:
+                self._latest_ms = min(self._latest_ms, latest_ms)
+        self._set_back_at = position if is_set_back else min(position, self._set_back_at)
+        self._read_at_ms, self._lost_ms = self._uptime_ms(), 0
+        self.is_known, self._has_jumped = True, False
+        return earliest_ms - clock_ms if is_set_back else 0
+
+    @property
+    def is_precise(self) -> bool:
+        """Whether the last answer has told the time within TOLERANCE_MS."""
+        return self._latest_ms - self._earliest_ms <= TOLERANCE_MS

@@ -1,0 +1,614 @@
+"""The links of an edge: whom it dials, whom it accepts, and the renewal of its certificate.
+
+Decides
+* An edge dials a member only while it needs one. It tries the members in a random order, and then
+  tunnels through other edges.
+* The root of a site also dials some other members once. It moves to one that answers sooner.
+* It links to its first neighbour that answers in the order of names, and to a random one. So the
+  links of a site form a ring with shortcuts.
+Keeps true: E3. A neighbour has a certificate for the same site and stream, from the newest signing
+key that this edge knows. Its link closes before this edge passes on a row after its revocation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from kvp2p.core.data.edges import REVOKED_PREFIX, Address, stream_of
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.row import row_version
+from kvp2p.core.edges.connection import (
+    HANDSHAKE_NS,
+    MS,
+    NEVER,
+    Allowance,
+    dialler_context,
+    listener_context,
+)
+from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.events import CloseLink, Dial, LinkId, LinkOpened
+from kvp2p.core.edges.messages import (
+    BEYOND_FORK,
+    NONCE_BYTES,
+    NOT_ADMITTED,
+    RENEW,
+    Challenge,
+    EdgeCertificate,
+    EdgeProof,
+    Goodbye,
+    Renew,
+    Renewal,
+    decode_signed,
+)
+from kvp2p.core.edges.signatures import Purpose, context, is_signed, newest_key
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.limits import (
+    EDGE_CERTIFICATE_MS,
+    EDGE_LINKS_MAX,
+    EDGE_NEIGHBOURS_MAX,
+    EDGE_REVOCATIONS_MAX,
+    EXPLANATION_CHARS_MAX,
+)
+from kvp2p.core.places import Places
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
+
+# All of these are guesses.
+_RENEWAL_NS: Final = 3_600_000 * MS
+_OPEN_RENEWAL_NS: Final = 600_000 * MS  # on an open link, whose clock reading must stay fresh
+_EARLY_RENEWAL_NS: Final = 10_000 * MS  # a hint causes a renewal at most this often
+_SLOW_RENEWAL_NS: Final = 30_000 * MS  # after a slow answer, which makes the lag look too large
+_NEXT_DIAL_NS: Final = 400 * MS  # then dial the next member too, as RFC 8305 does with addresses
+_BACKOFF_NS_MAX: Final = 5_000 * MS
+_NEIGHBOUR_BACKOFF_NS_MAX: Final = 30_000 * MS
+_NEIGHBOUR_DIAL_NS: Final = 3_000 * MS
+_REFUSED_NS: Final = 30_000 * MS
+_MEMBER_IDLE_NS: Final = 60_000 * MS
+MEMBER_SILENCE_NS: Final = 20_000 * MS  # enough for the largest delta at 128 kbit/s
+_SILENCE_NS: Final = 150_000 * MS
+_RACE_AFTER_NS: Final = 5_000 * MS  # by then the trees of a site have merged
+_NEAR_NS: Final = 30 * MS  # a member whose link opens in this time is near enough
+_ADDRESSES_NS: Final = 60_000 * MS  # a root that cannot reach a neighbour renews this often
+_DIALS_MAX: Final = 6  # to members, and again to neighbours
+_RELAYS_MAX: Final = 2  # the first one, which `--via` may have named, and the last that worked
+_NOT_MEMBER: Final = (
+    "it has not proved that it is a member: it may be behind or removed, or its cluster was "
+    "restored to a time before this edge's signing key. To follow such a cluster, join it with "
+    "`kvp2p init` and an empty directory"
+)
+_NOT_ADOPTED: Final = (
+    "it claims that its cluster was restored from an archive. This edge keeps its data, and "
+    "follows that cluster only after an administrator runs `kvp2p edge adopt` there"
+)
+_UNPROVEN: Final = (_NOT_MEMBER, _NOT_ADOPTED)
+
+
+class Way(NamedTuple):
+    """A way to a member: its URL, or that of an edge that tunnels to some member."""
+
+    url: str
+    is_tunnel: bool = False
+
+
+class Links:
+    """Opens and closes links. `join` has the URLs from the settings: of members or of relays.
+
+    `report` sends a report on a link, with a reading of the cluster's clock and a problem.
+    """
+
+    def __init__(
+        self,
+        state: EdgeState,
+        url: str,
+        join: tuple[str, ...],
+        on_rewind: Callable[[Epoch], None],
+        report: Callable[[EdgeLink, int, str], None],
+    ) -> None:
+        self.state = state
+        self.ways: list[Way] = []
+        self._url, self._join = url, join
+        self._failures = ["", ""]  # of the last direct dial, and of the last one through a relay
+        self._on_rewind = on_rewind
+        self._report = report
+        self._unproven = Places[LinkId](EDGE_LINKS_MAX)
+        self._dials = 0
+        self._attempts = 0
+        self._dial_at_ns = 0
+        self._member_used_ns = -NEVER
+        self._renewed_ns = -NEVER
+        # After a power cut all edges start at once. Those with a certificate can wait a little.
+        self._renew_at_ns = state.now_ns + (
+            int(state.random.random() * 2_000 * MS) if state.certificate else 0
+        )
+        self._revoked: dict[str, Version] = {}
+        self._void_before = VERSION_ZERO
+        self._signed_ms = state.current_ms  # the latest clock that a member has signed
+        self._shortcut = state.random.random()
+        self._retries: dict[str, tuple[int, int]] = {}  # by name: when to dial, and the back-off
+        self._review_at_ns = 0
+        self._raced_ns = -NEVER
+        self._order_ways()
+
+    @property
+    def failure(self) -> str:
+        """Why the last dials to a member have failed, or ""."""
+        return "; ".join(filter(None, self._failures))
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the edge gets no deltas, and has dialled several members in vain."""
+        state = self.state
+        has_failed = self.failure and self._attempts > min(3, len(state.enrolment.members))
+        return state.upstream is None and bool(has_failed or state.enrolment.refusal)
+
+    def is_claimed(self, url: str) -> bool:
+        """Return whether only another edge has named a URL, and no member or setting [E9]."""
+        members = self.state.enrolment.members
+        return url not in self._join and all(member.url != url for member in members)
+
+    def _order_ways(self) -> None:
+        enrolment, random = self.state.enrolment, self.state.random
+        members, relays = [one.url for one in enrolment.members], list(enrolment.relays)
+        unknown = [url for url in self._join if url not in members + relays]
+        direct = sorted(map(Way, members + unknown), key=lambda _: random.random())
+        relays += unknown + [one.url for one in enrolment.neighbours[:3]]
+        tunnels = (Way(url, is_tunnel=True) for url in dict.fromkeys(relays))
+        self.ways = [*direct[:3], *tunnels, *direct[3:]]
+
+    # --- what is due
+
+    def advance(self) -> None:
+        state = self.state
+        if state.is_due(self._renew_at_ns) and (link := state.member_link()) is not None:
+            self._ask_renewal(link)
+        if state.needs_member:
+            self._dial_member()
+        else:
+            self._attempts = 0
+        upstream = state.upstream
+        if upstream is not None and upstream.is_member and upstream.opening_ns > _NEAR_NS:
+            self._race(upstream)
+        if state.is_due(self._review_at_ns):
+            # The state of the links changes seldom, so do not look at them after each event.
+            wake_at_ns, state.wake_at_ns = state.wake_at_ns, state.now_ns + MEMBER_SILENCE_NS
+            self._close_unused(self._dial_neighbours())
+            self._review_at_ns = state.wake_at_ns
+            state.wake_at_ns = min(state.wake_at_ns, wake_at_ns)
+
+    def review(self, at_ns: int = 0) -> None:
+        """Look at the links again, now or at the latest at a time."""
+        self._review_at_ns = min(self._review_at_ns, at_ns)
+
+    def expect_answer(self, link: EdgeLink) -> None:
+        """Close a link unless a message arrives soon."""
+        patience_ns = MEMBER_SILENCE_NS if link.is_member else _NEIGHBOUR_DIAL_NS
+        link.answer_due_ns = min(link.answer_due_ns, self.state.now_ns + patience_ns)
+        self.review(link.answer_due_ns)
+
+    def keep_member(self) -> None:
+        """Keep the link to a member open for a while, because a client has used it."""
+        self._member_used_ns = self.state.now_ns
+
+    def _ask_renewal(self, link: EdgeLink) -> None:
+        if not link.renew_sent_ns:
+            link.renew_sent_ns = self.state.now_ns
+            self.state.send(link, Renew())
+            self.expect_answer(link)
+
+    def _dial_member(self) -> None:
+        state = self.state
+        links = [one for one in state.links.values() if one.is_member]
+        opened = [one for one in links if one.is_open]
+        if opened and not self._is_other_member_due(opened):
+            return
+        if len(links) >= _DIALS_MAX or not state.is_due(self._dial_at_ns):
+            return
+        busy = {Way(one.url, one.is_tunnel) for one in links}
+        way = next((one for one in self.ways if one not in busy), self.ways[0])
+        if way in busy and any(one.tls_key and not one.is_open for one in links):
+            return  # the line is slow, and a second handshake would not be quicker
+        self.ways.remove(way)
+        self.ways.append(way)
+        self._dial("", way.url, is_member=True, is_tunnel=way.is_tunnel)
+        self._attempts += 1
+        # An edge with neighbours waits longer: it is enough that one of them gets through.
+        longest_ns = _BACKOFF_NS_MAX * (1 + len(state.open_links(to_members=False)))
+        doublings = min(max(0, self._attempts - 3), 10)
+        wait_ns = min(_NEXT_DIAL_NS << doublings, longest_ns)
+        self._dial_at_ns = state.now_ns + (state.jitter(wait_ns) if doublings else wait_ns)
+        state.is_due(self._dial_at_ns)
+
+    def _is_other_member_due(self, opened: list[EdgeLink]) -> bool:
+        """Return whether the open links to members bring no deltas, although they were asked to."""
+        state = self.state
+        if state.upstream is not None or not all(one.is_grafted for one in opened):
+            return False
+        newest = max(opened, key=lambda one: one.began_ns)
+        if not state.is_due(newest.clocks_ns[1] + 2_000 * MS):
+            return False
+        if len(opened) > 1 and state.is_due(newest.began_ns + MEMBER_SILENCE_NS):
+            self.close(opened[0], "it brings nothing new")
+        return len(opened) < 2
+
+    def _race(self, upstream: EdgeLink) -> None:
+        """Dial other members. Give up each dial that is not clearly quicker than the upstream's."""
+        state = self.state
+        if state.is_due(max(upstream.began_ns + _RACE_AFTER_NS, self._raced_ns + _RENEWAL_NS)):
+            self._raced_ns = state.now_ns
+            others = [one for one in self.ways if not one.is_tunnel and one.url != upstream.url]
+            for way in others[: _DIALS_MAX - 1]:
+                link = self._dial("", way.url, is_member=True)
+                link.is_race, link.answer_due_ns = True, state.now_ns + upstream.opening_ns * 4 // 5
+                self.review()
+
+    def _dial(self, name: str, url: str, *, is_member: bool, is_tunnel: bool = False) -> EdgeLink:
+        state = self.state
+        self._dials += 1
+        link = self._add(-self._dials, is_member=is_member, name=name)
+        link.url, link.is_tunnel = url, is_tunnel
+        state.effects.append(Dial(link.number, url, is_tunnel))
+        return link
+
+    def _add(self, number: int, *, is_member: bool, name: str) -> EdgeLink:
+        now_ns = self.state.now_ns
+        link = EdgeLink(number, is_member, name, now_ns, Allowance(now_ns), heard_ns=now_ns)
+        link.answer_due_ns = now_ns + (HANDSHAKE_NS if is_member else _NEIGHBOUR_DIAL_NS)
+        self.state.links[number] = link
+        self.state.is_due(link.answer_due_ns)
+        self.review(link.answer_due_ns)
+        return link
+
+    def _dial_neighbours(self) -> list[EdgeLink]:
+        """Dial the two neighbours that this edge should have, and return their open links."""
+        state, known = self.state, self.state.enrolment.neighbours
+        if state.enrolment.refusal:
+            return []
+        # Of two links between two edges, both keep the one that the first in order has dialled.
+        links = [one for one in state.links.values() if not one.is_member]
+        links.sort(key=lambda one: (one.is_open, (one.number < 0) == (state.name < one.name)))
+        by_name = {one.name: one for one in links}
+        dials_left = _DIALS_MAX - sum(one.number < 0 and not one.is_open for one in links)
+        chosen: list[EdgeLink] = []
+        start = 1 + int(self._shortcut * (len(known) - 1))
+        for order in (known, known[start:] + known[:start]):
+            for name, url in map(structs.astuple, order):
+                link = by_name.get(name)
+                if link is not None and link.is_open:
+                    if link in chosen:
+                        continue
+                    chosen.append(link)
+                    break
+                retry = self._retries.get(name)
+                if link is None and dials_left > 0 and state.is_due(retry[0] if retry else 0):
+                    self._dial(name, url, is_member=False)
+                    by_name[name], dials_left = state.links[-self._dials], dials_left - 1
+                if retry is None:
+                    break  # wait for the result of the first dial
+        return chosen
+
+    def _close_unused(self, chosen: list[EdgeLink]) -> None:
+        state = self.state
+        for link in list(state.links.values()):
+            silence_ns = MEMBER_SILENCE_NS if link.is_member and link.is_grafted else _SILENCE_NS
+            if state.is_due(min(link.answer_due_ns, link.heard_ns + silence_ns)):
+                self.on_ended(link, "it does not answer")
+                state.effects.append(CloseLink(link.number))
+            elif link.number > 0 or link.is_grafted or link.subscribed_at is not None:
+                continue
+            elif link.is_member:
+                is_idle = state.is_due(self._member_used_ns + _MEMBER_IDLE_NS)
+                if is_idle and not state.needs_member and link.is_open:
+                    self.close(link)
+                elif is_idle:
+                    state.is_due(state.now_ns + 1_000 * MS)
+            elif link.is_open and link not in chosen:
+                self.close(link)
+
+    # --- the end of a link
+
+    def close(self, link: EdgeLink, reason: str = "", code: str = "") -> None:
+        """Close a link, and tell the other end why."""
+        state = self.state
+        state.send(link, Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))
+        state.effects.append(CloseLink(link.number))
+        self.on_ended(link, reason)
+
+    def leave_member(self, link: EdgeLink, reason: str) -> None:
+        """Close the link to a member, and dial the others first."""
+        self.close(link, reason)
+        self.ways.sort(key=lambda way: way == Way(link.url, link.is_tunnel))
+
+    def reject(self, link: EdgeLink, reason: str) -> None:
+        """Close a link whose other end has broken the protocol."""
+        state = self.state
+        state.counters.rejected_links += 1
+        if link.is_open or link.number < 0:  # any program can make an incoming connection fail
+            state.notice("edge_link_rejected", "warning", peer=link.name or link.url, reason=reason)
+        if link.is_open:
+            state.penalize(link.name)
+        self.close(link, reason)
+
+    def on_ended(self, link: EdgeLink, reason: str) -> None:
+        state = self.state
+        del state.links[link.number]
+        self._unproven.release(link.number)
+        if state.upstream is link:
+            state.upstream = None
+            state.notice("upstream_lost", upstream=link.name, reason=reason)
+        if link.is_member and not (link.is_open or link.is_race):
+            way, last = f"{'via ' * link.is_tunnel}{link.url}: ", self._failures[link.is_tunnel]
+            # After a restore, the addresses of the lost members must not hide the one that answers.
+            if last.startswith(way) or reason in _UNPROVEN or not last.endswith(_UNPROVEN):
+                self._failures[link.is_tunnel] = way + reason
+        elif not link.is_member and link.number < 0:
+            has_lasted = link.is_open and state.now_ns - link.began_ns > _NEIGHBOUR_BACKOFF_NS_MAX
+            previous_ns = 0 if has_lasted else self._retries.get(link.name, (0, 0))[1]
+            wait_ns = min(2 * previous_ns or 1_000 * MS, _NEIGHBOUR_BACKOFF_NS_MAX)
+            self._retries[link.name] = (state.now_ns + state.jitter(wait_ns), wait_ns)
+            if state.upstream is not None and state.upstream.is_member:
+                # The neighbour may have another address, and be the root of a second tree.
+                self._renew_at_ns = min(self._renew_at_ns, self._renewed_ns + _ADDRESSES_NS)
+        self.review()
+
+    def on_goodbye(self, link: EdgeLink, goodbye: Goodbye) -> None:
+        state = self.state
+        state.effects.append(CloseLink(link.number))
+        is_proven_member = link.is_member and link.nonce
+        # The reason may enter the status and the reports of this edge [E9].
+        reason = goodbye.reason if is_proven_member else f"it says {goodbye.reason!r}"
+        self.on_ended(link, reason if goodbye.reason else "the other end has closed the link")
+        if goodbye.code == RENEW:
+            self.renew_early()
+        elif goodbye.code == NOT_ADMITTED and is_proven_member:
+            self._on_refused(goodbye.reason)
+
+    def _on_refused(self, reason: str) -> None:
+        """Stop passing on deltas. Try again later, because this member may be wrong."""
+        state = self.state
+        if state.enrolment.refusal != reason:
+            state.notice("edge_refused", "error", reason=reason)
+            state.use(structs.replace(state.enrolment, refusal=reason))
+            state.store_enrolment()
+            self._attempts = 0
+        self._renew_at_ns = 0
+        if self._attempts >= len(state.enrolment.members):
+            self._dial_at_ns = state.now_ns + state.jitter(_REFUSED_NS)
+        self._close_others(None, reason)
+
+    def _close_others(self, kept: EdgeLink | None, reason: str) -> None:
+        for link in list(self.state.links.values()):
+            if link is not kept and link.tls_key:
+                self.close(link, reason, "" if link.is_member else RENEW)
+
+    def renew_early(self) -> None:
+        """Ask a member soon, because something suggests that the certificate is out of date."""
+        state = self.state
+        soon_ns = max(state.now_ns, self._renewed_ns + _EARLY_RENEWAL_NS)
+        self._renew_at_ns = min(self._renew_at_ns, soon_ns + state.jitter(1_000 * MS))
+
+    # --- the handshake
+
+    def on_opened(self, event: LinkOpened) -> None:
+        state = self.state
+        if event.link < 0:
+            if (link := state.links.get(event.link)) is not None:
+                link.tls_key, link.opening_ns = event.tls_key, state.now_ns - link.began_ns
+                link.answer_due_ns += HANDSHAKE_NS * link.is_race
+            return
+        if (loser := self._unproven.take(event.link, event.address)) is not None:
+            self.close(state.links[loser], "too many connections are not authenticated yet")
+        link = self._add(event.link, is_member=False, name="")
+        link.tls_key, link.nonce = event.tls_key, state.random.randbytes(NONCE_BYTES)
+        if state.certificate is None or state.enrolment.refusal:
+            self.close(link, "this edge has no valid certificate")
+            return
+        proof = state.private_key.sign(listener_context(state.cluster, link.tls_key))
+        head = (WIRE_VERSION, state.cluster, state.name, link.nonce, proof)
+        state.send(link, Challenge(*head, certificate=state.enrolment.certificate))
+
+    def on_challenge(self, link: EdgeLink, challenge: Challenge) -> None:
+        state = self.state
+        if challenge.cluster != state.cluster:
+            raise RemoteProtocolError("it belongs to another cluster")
+        if challenge.wire_version != WIRE_VERSION:
+            raise RemoteProtocolError(
+                f"it has wire version {challenge.wire_version}, and this edge {WIRE_VERSION}; run "
+                "the same release of kvp2p on both"
+            )
+        covered = listener_context(state.cluster, link.tls_key)
+        if link.is_member and challenge.certificate:
+            # No fault: a member behind NAT may have the same private address in another network.
+            self.close(link, "this address belongs to an edge, not to a member")
+            return
+        if link.is_member:
+            key = newest_key(state.cluster, state.enrolment.key, challenge.keys)
+            if not is_signed(key.public_key, covered, challenge.proof):
+                if not challenge.withholds_keys:
+                    raise RemoteProtocolError(_NOT_MEMBER)
+                if _NOT_ADOPTED not in self.failure:
+                    state.notice("edge_not_adopted", "warning", peer=link.url, reason=_NOT_ADOPTED)
+                self.close(link, _NOT_ADOPTED)
+                return
+            link.name = challenge.name
+            if key != state.enrolment.key:
+                state.notice("signing_key_changed", generation=key.generation)
+                state.use(structs.replace(state.enrolment, key=key, certificate=b""))
+                state.store_enrolment()
+                self._renew_at_ns = 0
+                self._close_others(link, "the cluster has a new signing key")
+        elif not self._admit(link, challenge.certificate, covered, challenge.proof):
+            return
+        link.nonce, link.renew_sent_ns = challenge.nonce, state.now_ns
+        proof = state.private_key.sign(dialler_context(state.cluster, link.tls_key, link.nonce))
+        certificate = b"" if link.is_member else state.enrolment.certificate
+        state.send(link, EdgeProof(state.name, proof, self._url, certificate))
+
+    def on_proof(self, link: EdgeLink, proof: EdgeProof) -> None:
+        state = self.state
+        covered = dialler_context(state.cluster, link.tls_key, link.nonce)
+        if not self._admit(link, proof.certificate, covered, proof.proof):
+            return
+        accepted = [one for one in state.open_links(to_members=False) if one.number > 0]
+        same = [one for one in accepted if one.name == link.name]
+        if len(same) > 2:  # a link from before its restart, or a copy of its directory
+            self.close(same[0], "this edge has newer links from the same name")
+        elif len(accepted) > EDGE_LINKS_MAX:
+            self.close(link, f"this edge has accepted {EDGE_LINKS_MAX} links already")
+        elif proof.valid_url and Address(link.name, proof.url) not in state.enrolment.neighbours:
+            self._remember([*state.enrolment.neighbours, Address(link.name, proof.url)])
+            state.store_enrolment()
+
+    def _admit(self, link: EdgeLink, signed: bytes, covered: bytes, proof: bytes) -> bool:
+        """Open the link to a neighbour, or close it and return False."""
+        state = self.state
+        key = state.enrolment.key.public_key
+        if not is_signed(key, context(Purpose.CERTIFICATE, state.cluster), signed):
+            self.close(link, "the certificates of the two edges have different signing keys", RENEW)
+            self.renew_early()
+            return False
+        certificate = decode_signed(signed, EdgeCertificate)
+        if not is_signed(certificate.public_key, covered, proof):
+            raise RemoteProtocolError("it does not have the key of its certificate")
+        if objection := self._objection(certificate):
+            self.close(link, objection, RENEW)
+            return False
+        if link.number < 0 and certificate.name != link.name:
+            self.close(link, f"this address belongs to {certificate.name} now")
+            return False
+        link.name, link.certificate, link.is_open = certificate.name, certificate, True
+        self._unproven.release(link.number)
+        link.answer_due_ns = NEVER
+        self.review()
+        return True
+
+    def _objection(self, other: EdgeCertificate) -> str:
+        own = self.state.certificate
+        if own is None or other.name == own.name:
+            return "an edge does not link to itself, or without a certificate"
+        if own.site is None or (other.site, stream_of(other.namespaces)) != (
+            own.site,
+            self.state.stream,
+        ):
+            return "the two edges have different sites or namespaces"
+        return f"the certificate of {other.name} is void" if self._is_void(other) else ""
+
+    def _is_void(self, certificate: EdgeCertificate) -> bool:
+        revoked_at = max(self._void_before, self._revoked.get(certificate.name, VERSION_ZERO))
+        has_expired = certificate.issued_ms + EDGE_CERTIFICATE_MS < self._signed_ms
+        return certificate.position < revoked_at or has_expired
+
+    def on_signed_rows(
+        self, clock_ms: int, rows: Iterable[tuple[NamespaceId, bytes, bytes, *tuple[object, ...]]]
+    ) -> None:
+        """Close the links whose certificates are void by these rows, or by this time."""
+        state = self.state
+        self._signed_ms = max(self._signed_ms, clock_ms)
+        for namespace, key, row, *_ in rows:
+            if namespace == SYSTEM_NAMESPACE and key.startswith(REVOKED_PREFIX):
+                name = key.removeprefix(REVOKED_PREFIX).decode("ascii", "replace")
+                self._revoked[name] = max(self._revoked.get(name, VERSION_ZERO), row_version(row))
+                if len(self._revoked) > EDGE_REVOCATIONS_MAX:
+                    oldest = min(self._revoked, key=self._revoked.__getitem__)
+                    self._void_before = max(self._void_before, self._revoked.pop(oldest))
+        for link in list(state.links.values()):
+            if link.certificate is not None and self._is_void(link.certificate):
+                self.close(link, f"the certificate of {link.name} is void", RENEW)
+        if state.certificate is not None and self._is_void(state.certificate):
+            self.renew_early()
+
+    # --- renewal
+
+    def on_renewal(self, link: EdgeLink, renewal: Renewal) -> None:
+        state = self.state
+        key = state.enrolment.key.public_key
+        if not is_signed(key, context(Purpose.CERTIFICATE, state.cluster), renewal.certificate):
+            raise RemoteProtocolError("its certificate for this edge has an invalid signature")
+        certificate = decode_signed(renewal.certificate, EdgeCertificate)
+        epoch = Epoch(renewal.epoch, renewal.forks)
+        is_beyond_fork = epoch.id != state.epoch.id and not epoch.includes(state.epoch, state.head)
+        # A permission from before the two epochs parted was meant for an earlier fork.
+        may_rewind = renewal.rewind is not None and not state.epoch.includes(epoch, renewal.rewind)
+        if is_beyond_fork and not may_rewind:
+            reason = (
+                f"{BEYOND_FORK} {epoch.id.hex()}, which lacks writes that this edge has. The edge "
+                "keeps its data until an administrator runs `kvp2p edge rewind`"
+            )
+            self._report(link, renewal.clock_ms, reason)
+            self.leave_member(link, "it is in another epoch")
+            # This member may be the only one that is left in its epoch.
+            if state.upstream is None and self._attempts >= len(state.enrolment.members):
+                self._on_refused(reason)
+            return
+        revoked_at = self._revoked.get(state.name, VERSION_ZERO)
+        if certificate.position < revoked_at and not is_beyond_fork:
+            self.close(link, "it is behind, and does not know of the last change of this edge")
+            return
+        age_ms = (state.now_ns - (link.renew_sent_ns or link.began_ns)) // MS
+        state.set_clock(renewal.clock_ms, age_ms, certificate.position)
+        self._signed_ms = max(certificate.issued_ms, min(self._signed_ms, renewal.clock_ms))
+        link.is_open, link.renew_sent_ns, link.answer_due_ns = True, 0, NEVER
+        link.clocks_ns = (renewal.mono_ns, state.now_ns)
+        if epoch.id != state.epoch.id:
+            self._close_others(link, "the cluster has begun a new epoch")
+            if is_beyond_fork:
+                self._revoked, self._void_before = {}, VERSION_ZERO
+                self._on_rewind(epoch)
+            else:
+                state.epoch = epoch
+        # New edges that start together get their answers before any of their addresses is stored.
+        is_too_early = state.certificate is None and certificate.site and not renewal.neighbours
+        self._enrol(link, renewal)
+        self._failures, self._renewed_ns = ["", ""], state.now_ns
+        # Each renewal brings a member a report. So no relay can have this edge forgotten.
+        renewal_ns = min(_RENEWAL_NS, renewal.forget_after_s * 1_000 * MS or NEVER)
+        renewal_ns = renewal_ns if state.clock.is_precise else _SLOW_RENEWAL_NS
+        renewal_ns = _EARLY_RENEWAL_NS // 2 if is_too_early else renewal_ns
+        self._renew_at_ns = state.now_ns + state.jitter(renewal_ns)
+        self.review()
+
+    def _enrol(self, link: EdgeLink, renewal: Renewal) -> None:
+        state = self.state
+        before, stream = state.enrolment, state.stream
+        members, relays = renewal.members or before.members, before.relays
+        if link.is_tunnel and link.url not in relays:
+            # This may be the only way to a member, even when the relay is no neighbour any more.
+            relays = (*relays[: _RELAYS_MAX - 1], link.url)
+        renewed = structs.replace(before, certificate=renewal.certificate, refusal="")
+        state.use(structs.replace(renewed, members=members, relays=relays))
+        linked = {one.name for one in state.open_links(to_members=False)}
+        if state.stream != stream:
+            self._close_others(link, "this edge has other namespaces now")
+            linked.clear()
+            link.needs_graft = link.is_grafted
+        self._remember(
+            [*renewal.neighbours, *(one for one in before.neighbours if one.name in linked)]
+        )
+        state.store_enrolment()
+        self._order_ways()
+        way = Way(link.url, link.is_tunnel)
+        # Other ways may not work from here, so try this one first next time.
+        self.ways = [way, *(one for one in self.ways if one != way)]
+
+    def _remember(self, neighbours: list[Address]) -> None:
+        """Keep some neighbours, in the order of the ring. The last address of a name counts."""
+        state = self.state
+        by_name = {one.name: one for one in neighbours if one.name != state.name}
+        names = sorted(by_name, key=lambda name: (name < state.name, name))
+        kept = tuple(by_name[name] for name in names[: 2 * EDGE_NEIGHBOURS_MAX])
+        self._retries = {
+            one.name: self._retries[one.name]
+            for one in kept
+            if one.name in self._retries and one in state.enrolment.neighbours
+        }
+        state.use(structs.replace(state.enrolment, neighbours=kept))
+        self.review()
+
+    def has_fresh_clock(self, link: EdgeLink) -> bool:
+        """Return whether deadlines can be translated for a member. If not, ask for a reading."""
+        if self.state.now_ns - link.clocks_ns[1] < _OPEN_RENEWAL_NS:
+            return True
+        self._ask_renewal(link)
+        return False

@@ -1,0 +1,399 @@
+"""The edge as a pure machine: `handle(event, now) -> effects`.
+
+Decides: which part handles an event, which messages a link may carry, whether the edge is ready,
+and what it reports. `events.py` has the contract with the host, and `DESIGN.md` the rules.
+Keeps true: E5. The lag counts from the last signed time at which the store had all writes. That
+time is stored, so a restart does not hide the lag.
+"""
+
+from __future__ import annotations
+
+from typing import Final, assert_never
+
+from msgspec import structs
+
+from kvp2p import __version__
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.edges import messages
+from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, REPORT_NS, Allowance
+from kvp2p.core.edges.edge.caller_requests import CallerRequests
+from kvp2p.core.edges.edge.links import Links
+from kvp2p.core.edges.edge.repair import EdgeRepair
+from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.edge.store import CachingBatch, EdgeResult, EdgeSummary, RewindBatch
+from kvp2p.core.edges.edge.transfers import ChunkFetcher, Snapshots
+from kvp2p.core.edges.edge.tree import STALE_NS, Tree
+from kvp2p.core.edges.edge.values import MissFetcher
+from kvp2p.core.edges.events import (
+    Arrived,
+    CallerWrite,
+    EdgeEffect,
+    EdgeEvent,
+    EndFetch,
+    FetchValue,
+    LinkEnded,
+    LinkOpened,
+    Resync,
+    ServeSlice,
+    Stored,
+    Wake,
+)
+from kvp2p.core.edges.messages import EdgeMessage, EdgeReport, PassReport
+from kvp2p.core.edges.signatures import Purpose, context
+from kvp2p.core.edges.slices import refusal_of
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import VERSION_ZERO, Now
+from kvp2p.core.limits import EDGE_HOPS_MAX, EXPLANATION_CHARS_MAX, LOG_TRIM_MAX
+from kvp2p.core.member.events import Await, EndUpload, PersistFailed, StageChunk
+from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
+from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
+from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.member.shared_state import Random
+from kvp2p.core.state.batches import LogTrim
+
+_REPORT_NS_MIN: Final = 1_000 * MS  # between the reports of changes; guess
+_FULL_RETRY_NS: Final = 2_000 * MS  # guess
+_NOT_COMPARED: Final = "it has not finished comparing its rows with those of a member"
+_TRIM_NS: Final = 600_000 * MS  # guess
+
+
+class EdgeMachine:
+    """One edge. `secret` is that of its private key. Its neighbours dial it at `url`.
+
+    `cached` has the patterns of the namespaces whose large values it only caches.
+    """
+
+    def __init__(
+        self,
+        summary: EdgeSummary,
+        secret: bytes,
+        url: str,
+        settings: ReplicaSettings,
+        random: Random,
+        now: Now,
+        join: tuple[str, ...] = (),
+        cached: tuple[str, ...] = (),
+    ) -> None:
+        self.state = state = EdgeState(summary, secret, random, now)
+        self.links = Links(state, url, join, self._rewind, self._send_report)
+        self.tree = Tree(state, self.links)
+        self.snapshots = Snapshots(state, self.tree)
+        self.chunks = ChunkFetcher(state, self.links)
+        self.values = MissFetcher(state, self.links)
+        self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
+        self.callers = CallerRequests(state, self.links)
+        self._settings = settings
+        self._log_ages = StampAges(settings.log_age_ms)
+        self._cached = cached
+        self._is_converting = False  # a CachingBatch is on its way
+        self._instance = random.randbytes(4)
+        self._was_ready = False
+        self._is_resetting = False  # the disk was full, and batches from before are still waiting
+        self._full_ms = 0  # the cluster's clock when the disk was last too full
+        self._signer = (state.enrolment.key, state.stream, state.epoch.id)
+        self._reported: tuple[object, ...] = ()
+        self._reported_ns = -NEVER
+        self._report_at_ns = 0
+        self._passed_reports = Allowance(now.mono_ns)
+        self._trim_at_ns = now.mono_ns + state.jitter(_TRIM_NS)
+        self.links.on_signed_rows(0, summary.revocations)
+
+    @property
+    def wake_at_ns(self) -> int:
+        """The time of the next `Wake`."""
+        return self.state.wake_at_ns
+
+    def handle(self, event: EdgeEvent, now: Now) -> list[EdgeEffect]:
+        """Handle one event, and return the effects."""
+        state = self.state
+        state.now, state.now_ns = now, now.mono_ns
+        match event:
+            case Arrived():
+                self._on_message(event)
+            case Wake():
+                pass
+            case Stored():
+                state.on_stored(event.result)
+            case LinkOpened():
+                self.links.on_opened(event)
+            case LinkEnded():
+                if event.link in state.links:
+                    self.links.on_ended(state.links[event.link], event.reason)
+            case PersistFailed():
+                state.on_disk_full(event.reason)
+                self.snapshots.reset()
+                self.chunks.reset()
+                self.repair.on_disk_full()
+                self._is_resetting, self._is_converting = True, False
+            case CallerWrite() | StageChunk():
+                self.callers.on_write(event)
+            case EndUpload():
+                self.callers.on_upload_end(event.upload)
+            case Await():
+                self.callers.on_await(event)
+            case FetchValue():
+                self.values.begin(event)
+            case EndFetch():
+                self.values.end(event.fetch)
+            case Resync():
+                self.repair.begin("a scrub has found damage")
+            case _:
+                assert_never(event)
+        self._advance()
+        effects, state.effects = state.effects, []
+        return effects
+
+    def _advance(self) -> None:
+        state = self.state
+        state.wake_at_ns, state.needs_member = NEVER, False
+        if not state.storing:
+            self._on_all_stored()
+        signer = (state.enrolment.key, state.stream, state.epoch.id)
+        if signer != self._signer:
+            if state.enrolment.key != self._signer[0]:
+                # A removed member may have forged rows with the old key [E10].
+                self.tree.stop_following("the cluster has a new signing key")
+            self._signer = signer
+            self.tree.forget_deltas()
+            self.snapshots.reset()
+        links = len(state.links)
+        self._convert()
+        self.snapshots.advance()
+        self.repair.advance()
+        self.tree.advance()
+        self.chunks.advance()
+        self.values.advance()
+        self.callers.advance()
+        self._report()
+        self.links.advance()
+        if len(state.links) < links:
+            state.wake_at_ns = state.now_ns  # the other parts must see that a link has ended
+        change_ms = abs(state.clock_ms() - state.now.wall_ms - state.stored_offset_ms)
+        is_rewinding = state.paused_until_ns == NEVER  # the store may have another epoch soon
+        if state.clock.is_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_rewinding:
+            state.store_enrolment()  # the wall clock was set, and readers of the file rely on it
+        if state.is_due(self._trim_at_ns):
+            self._trim_at_ns = state.now_ns + _TRIM_NS
+            settings = self._settings
+            older_than = self._log_ages.old_below(state.store.position, state.now, state.current_ms)
+            limits = (older_than, settings.log_positions_max, LOG_TRIM_MAX)
+            state.persist(LogTrim(state.store.position, *limits))
+
+    def _on_all_stored(self) -> None:
+        state, store = self.state, self.state.store
+        if self._is_resetting:
+            self._is_resetting = False
+            state.paused_until_ns = state.now_ns + (_FULL_RETRY_NS if state.disk_full_reason else 0)
+            state.epoch, state.holding = store.epoch, store.progress.holding
+            state.is_following = self.tree.has_all_revocations = store.progress.is_complete
+            self.tree.restart_at(store.head)
+            self._full_ms = state.clock_ms()
+        elif state.is_following and store.progress.is_complete:
+            self._full_ms = min(self._full_ms, state.clock_ms())  # the clock may have been set back
+            if not store.pending.since:
+                state.current_ms = max(state.current_ms, self.tree.head_current_ms)
+            if (
+                state.disk_full_reason
+                and self.tree.head_current_ms > self._full_ms
+                and not store.wanted
+            ):
+                state.disk_full_reason = ""
+                state.notice("caught_up_after_full_disk")
+
+    def _convert(self) -> None:
+        """Let the store follow the setting for cached namespaces, one batch at a time."""
+        state, caching = self.state, self.state.store.progress.caching
+        has_rows = caching.converting and not state.store.awaits_chunks
+        if self._is_converting or not (has_rows or caching.patterns != self._cached):
+            return
+
+        def on_stored(_: EdgeResult) -> None:
+            self._is_converting = False
+
+        if state.is_due(state.paused_until_ns):
+            self._is_converting = True
+            state.persist(CachingBatch(self._cached), on_stored)
+
+    def _rewind(self, epoch: Epoch) -> None:
+        """Drop all data, because the new epoch lacks some of it."""
+        state = self.state
+        state.notice("edge_rewinds", "warning", epoch=epoch.id.hex(), position=state.head.hex())
+        self.tree.stop_following("the cluster has begun a new epoch")
+        self.snapshots.reset()
+        state.paused_until_ns, state.current_ms = NEVER, 0
+        state.store = state.store._replace(bootstrapped=False)
+
+        def on_stored(_: EdgeResult) -> None:
+            state.epoch, self._is_resetting, self._was_ready = epoch, True, False
+            state.store_enrolment()
+
+        state.persist(RewindBatch(epoch), on_stored)
+
+    # --- messages
+
+    def _on_message(self, event: Arrived) -> None:
+        link, message = self.state.links.get(event.link), event.message
+        if link is None:
+            return
+        link.heard_ns = self.state.now_ns
+        try:
+            if isinstance(message, messages.Goodbye):
+                self.links.on_goodbye(link, message)
+            elif link.is_open:
+                link.answer_due_ns = NEVER
+                self._on_open_link(link, message)
+            else:
+                self._on_handshake(link, message)
+        except RemoteProtocolError as error:
+            self.links.reject(link, str(error))
+
+    def _on_handshake(self, link: EdgeLink, message: EdgeMessage) -> None:
+        match message:
+            case messages.Challenge() if link.number < 0 and not link.nonce:
+                self.links.on_challenge(link, message)
+            case messages.EdgeProof() if link.number > 0:
+                self.links.on_proof(link, message)
+            case messages.Renewal() if link.is_member and link.nonce:
+                self._on_renewal(link, message)
+                self._report_at_ns = 0
+            case _:
+                raise RemoteProtocolError(f"a link cannot begin with a {type(message).__name__}")
+        if link.is_open and not link.is_member and link.number in self.state.links:
+            self.state.send(link, self.tree.hint())
+
+    def _on_open_link(self, link: EdgeLink, message: EdgeMessage) -> None:
+        match message:
+            case messages.Push():
+                if (delta := self.tree.on_push(link, message.signed)) is not None:
+                    self.repair.on_delta(delta)
+                    self.snapshots.on_delta()
+            case messages.More():
+                self.tree.on_more(link)
+            case messages.Lacks():
+                self.tree.on_lacks(link)
+            case messages.Part():
+                self.snapshots.on_part(link, message.signed)
+            case messages.Slice():
+                (self.values if message.request else self.chunks).on_slice(link, message)
+            case messages.Renewal() if link.is_member:
+                self._on_renewal(link, message)
+            case messages.WriteResponse() if link.is_member:
+                self.callers.on_response(link, message)
+            case _ if not link.is_member:
+                self._on_request(link, message)
+            case _:
+                raise RemoteProtocolError(f"a member must not send a {type(message).__name__}")
+
+    def _on_renewal(self, link: EdgeLink, renewal: messages.Renewal) -> None:
+        state = self.state
+        self.links.on_renewal(link, renewal)
+        if link.number in state.links and state.upstream not in (None, link):
+            self._send_report(link, state.clock_ms(), self._problem())
+
+    def _on_request(self, link: EdgeLink, message: EdgeMessage) -> None:
+        state = self.state
+        match message:
+            case messages.Announce():
+                self.tree.on_announce(link, message)
+            case messages.Graft():
+                self.tree.on_graft(link, message)
+            case messages.Prune():
+                link.allowance.spend(1, state.now_ns)
+                link.subscribed_at = None
+                self.links.review()
+            case messages.PartRequest():
+                link.allowance.count_part(message, state.now_ns)
+                link.wanted_part = message
+            case messages.SliceRequest():
+                if self.tree.has_all_revocations:
+                    # A fetch for the upstream would ask the upstream.
+                    may_fetch = message.may_fetch and link is not state.upstream
+                    request = structs.replace(message, may_fetch=may_fetch)
+                    state.effects.append(ServeSlice(link.number, request))
+                else:
+                    state.send(link, refusal_of(message, "it is taking a snapshot"))
+            case PassReport():
+                link.allowance.spend(1, state.now_ns)
+                self._pass_report(link, message)
+            case _:
+                raise RemoteProtocolError(f"an edge must not send a {type(message).__name__}")
+
+    def _pass_report(self, link: EdgeLink, report: PassReport) -> None:
+        """Drop what is too much. Otherwise a flood from below would cost this edge its upstream."""
+        state, upstream = self.state, self.state.upstream
+        has_way = upstream is not link and report.hops < EDGE_HOPS_MAX
+        if upstream and has_way and self._passed_reports.take(PASSED_REPORT, state.now_ns):
+            state.send(upstream, PassReport(report.signed, report.hops + 1))
+
+    # --- readiness and reports
+
+    def lag_ms(self) -> int:
+        """Return for how long readers may have missed writes, or 0 while heartbeats are on time."""
+        state = self.state
+        if not state.current_ms:
+            return (state.now_ns - state.started_ns) // MS + 1  # the edge has no data yet
+        lag_ms = state.clock.age_ms(state.current_ms)
+        is_on_time = state.upstream is not None and lag_ms <= STALE_NS // MS
+        return 0 if is_on_time else max(1, lag_ms)
+
+    def unready_reason(self) -> str:
+        """Return why load balancers should avoid this edge, or "". It still answers reads."""
+        state = self.state
+        if state.enrolment.refusal:
+            return state.enrolment.refusal
+        if state.disk_full_reason:
+            return f"the disk is too full for new writes: {state.disk_full_reason}"
+        if not state.store.bootstrapped:
+            problem = self.link_problem()
+            return "this edge has not received its data yet" + (f": {problem}" if problem else "")
+        if not self._was_ready and state.store.progress.loading:
+            return "this edge has not received all its data yet"
+        if not self._was_ready:
+            first_contact_ns = state.started_ns + self._settings.first_contact_ms * MS
+            # Members without a leader lag, too. Then this edge has all that it can get.
+            has_all = self.tree.is_idle and state.current_ms >= self.tree.head_current_ms
+            is_settled = state.is_due(first_contact_ns) and (has_all or state.upstream is None)
+            self._was_ready = is_settled or self.lag_ms() == 0
+        return "" if self._was_ready else "this edge is catching up"
+
+    def link_problem(self) -> str:
+        """Return why this edge gets no deltas, or ""."""
+        if self.state.upstream is not None:
+            return ""
+        failure = self.links.failure
+        return "it has no upstream" + (f", and reaches no member ({failure})" if failure else "")
+
+    def _problem(self) -> str:
+        # A snapshot waits for as long as a forged position is ahead of the members [E10].
+        unfinished = "" if self.state.store.progress.is_complete else _NOT_COMPARED
+        return self.unready_reason() or self.repair.problem or unfinished
+
+    def _report(self) -> None:
+        state, upstream = self.state, self.state.upstream
+        facts = (self._problem(), upstream, self.lag_ms() == 0)
+        is_changed = facts != self._reported and state.is_due(self._reported_ns + _REPORT_NS_MIN)
+        if not (is_changed or state.is_due(self._report_at_ns)):
+            return
+        link = upstream or next(iter(state.open_links(to_members=True)), None)
+        if link is None:
+            return
+        self._reported, self._reported_ns = facts, state.now_ns
+        self._report_at_ns = state.now_ns + REPORT_NS
+        self._send_report(link, state.clock_ms(), facts[0])
+        state.is_due(self._report_at_ns)
+
+    def _send_report(self, link: EdgeLink, clock_ms: int, problem: str) -> None:
+        state, upstream = self.state, self.state.upstream
+        report = EdgeReport(
+            state.name,
+            self._instance,
+            clock_ms,
+            state.store.position if state.store.bootstrapped else VERSION_ZERO,
+            self.lag_ms(),
+            upstream.name if upstream else "",
+            __version__,
+            "".join(filter(str.isprintable, problem[:EXPLANATION_CHARS_MAX])),
+            state.enrolment.key.id,
+        )
+        covered = context(Purpose.REPORT, state.cluster)
+        state.send(link, PassReport(state.private_key.sign(covered, messages.encode(report))))

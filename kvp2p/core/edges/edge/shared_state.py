@@ -1,0 +1,237 @@
+"""The state that the parts of the edge machine share: links, clock, and the way to the store.
+
+Decides: when the machine wakes up, and for how long it avoids a neighbour.
+
+The parts have no timers. After each event, each part does what is due, and calls `is_due` for each
+time that it waits for.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from kvp2p.core.data.edges import Enrolment, stream_of
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import ChunkId
+from kvp2p.core.edges.connection import MS, NEVER, Allowance
+from kvp2p.core.edges.edge.clock import EdgeClock
+from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult, EdgeSummary, EnrolmentBatch
+from kvp2p.core.edges.events import EdgeEffect, LinkId, StoreBatch, Transmit
+from kvp2p.core.edges.messages import EdgeCertificate, EdgeMessage, PartRequest, decode_signed
+from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
+from kvp2p.core.ids import VERSION_ZERO, Now, Version
+from kvp2p.core.limits import DAMAGED_CHUNKS_MAX
+from kvp2p.core.member.events import Notice
+from kvp2p.core.member.shared_state import Random
+
+_PENALTY_NS_MAX: Final = 240_000 * MS  # for this long, a site may have a second uplink; guess
+
+Route = tuple[str, int]  # the root of a tree, and the number of links to it
+
+
+@dataclass(slots=True, eq=False)
+class EdgeLink:
+    """A link of an edge, from the dial on. `name` is proven when `is_open` is set."""
+
+    number: LinkId
+    is_member: bool
+    name: str
+    began_ns: int
+    allowance: Allowance
+    url: str = ""  # the one that was dialled
+    is_tunnel: bool = False
+    is_open: bool = False
+    tls_key: bytes = b""
+    nonce: bytes = b""
+    certificate: EdgeCertificate | None = None  # of a neighbour
+    heard_ns: int = 0
+    opening_ns: int = 0  # how long the dial has taken
+    is_race: bool = False  # it was dialled only to find a member that is nearer than the upstream
+    answer_due_ns: int = NEVER  # the link is closed unless a message arrives before
+    # Of a member: a reading of its monotonic clock, and this edge's clock when it had arrived.
+    clocks_ns: tuple[int, int] = (0, 0)
+    renew_sent_ns: int = 0
+    # --- what this edge gets
+    is_grafted: bool = False
+    needs_graft: bool = False
+    grafted_ns: int = 0
+    grafted_at: Version | None = None
+    lacks: Version | None = None  # the other end cannot continue from this position
+    # --- what the other end gets, and what it has announced
+    subscribed_at: Version | None = None
+    wanted_part: PartRequest | None = None
+    route: Route | None = None
+    shown: Version = VERSION_ZERO
+    shown_ns: int = 0
+
+
+@dataclass(slots=True)
+class _Storing:
+    on_stored: Callable[[EdgeResult], None] | None
+    size: int
+
+
+@dataclass(slots=True)
+class EdgeCounters:
+    """Totals since the start, for metrics."""
+
+    deltas: int = 0
+    duplicate_deltas: int = 0
+    parts: int = 0
+    part_rows: int = 0
+    snapshots: int = 0
+    upstream_changes: int = 0
+    rejected_links: int = 0
+
+
+@dataclass(slots=True)
+class _Penalty:
+    until_ns: int = 0
+    length_ns: int = 5_000 * MS
+
+
+class EdgeState:
+    """The shared state. `head` is the position of the last delta that the edge has accepted."""
+
+    def __init__(self, summary: EdgeSummary, secret: bytes, random: Random, now: Now) -> None:
+        self.name, self.cluster = summary.identity.name, summary.identity.cluster
+        self.private_key = PrivateKey(secret)
+        self.random = random
+        self.now_ns = self.started_ns = now.mono_ns
+        self.now = now
+        self.effects: list[EdgeEffect] = []
+        self.wake_at_ns = now.mono_ns
+        self.counters = EdgeCounters()
+        self.links: dict[LinkId, EdgeLink] = {}
+        self.upstream: EdgeLink | None = None
+        self.needs_member = False  # each part sets it while it does
+        self.store = summary.state
+        self.epoch = summary.state.epoch
+        self.head = summary.state.head
+        self.holding = summary.state.progress.holding
+        # Whether deltas continue the store. If not, the edge waits for a snapshot to begin.
+        self.is_following = summary.state.progress.is_complete
+        self.current_ms = summary.state.progress.current_ms
+        self.disk_full_reason = ""
+        self.paused_until_ns = 0  # the edge takes no deltas before this time
+        self.storing: deque[_Storing] = deque()
+        self.storing_bytes = 0
+        self.damaged_chunks: dict[ChunkId, RowKey] = {}  # each with a row that lists it
+        self._tickets = 0
+        self._penalties: dict[str, _Penalty] = {}
+        self.was_set_back = False  # the cluster's clock was, and the tree still has the old times
+        self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
+        guess_ms = now.wall_ms + summary.clock_offset_ms
+        self.clock = EdgeClock(lambda: self.now.uptime_ns // MS, guess_ms, self.current_ms)
+        self.use(summary.enrolment)
+
+    def use(self, enrolment: Enrolment) -> None:
+        """Use another enrolment. The caller stores it."""
+        self.enrolment = enrolment
+        signed = enrolment.certificate
+        self.certificate = decode_signed(signed, EdgeCertificate) if signed else None
+        self.stream = stream_of(self.certificate.namespaces if self.certificate else ())
+        self.delta_context = context(Purpose.DELTA, self.cluster, self.stream)
+
+    # --- effects
+
+    def send(self, link: EdgeLink, message: EdgeMessage) -> None:
+        self.effects.append(Transmit((link.number,), message))
+
+    def notice(self, kind: str, level: str = "info", **fields: object) -> None:
+        self.effects.append(Notice(kind, level, fields))
+
+    def is_due(self, at_ns: int) -> bool:
+        """Return whether a time has come. If not, wake up then."""
+        if at_ns <= self.now_ns:
+            return True
+        self.wake_at_ns = min(self.wake_at_ns, at_ns)
+        return False
+
+    def jitter(self, length_ns: int) -> int:
+        """Return a random time from half of a length to all of it."""
+        return int(length_ns * (1 + self.random.random()) / 2)
+
+    # --- the store
+
+    def persist(
+        self, batch: EdgeBatch, on_stored: Callable[[EdgeResult], None] | None = None, size: int = 0
+    ) -> None:
+        """Store a batch. `on_stored` is called after its last transaction, unless one fails."""
+        self._tickets += 1
+        self.storing.append(_Storing(on_stored, size))
+        self.storing_bytes += size
+        self.effects.append(StoreBatch(self._tickets, batch))
+
+    def store_enrolment(self) -> None:
+        self.stored_offset_ms = self.clock_ms() - self.now.wall_ms
+        times = (self.stored_offset_ms, self.current_ms)
+        self.persist(EnrolmentBatch(self.enrolment, self.epoch, *times))
+
+    def on_stored(self, result: EdgeResult) -> None:
+        done = self.storing.popleft()
+        self.storing_bytes -= done.size
+        before_ms, self.store = self.store.progress.current_ms, result.state
+        self.counters.part_rows += result.changed_rows
+        for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:
+            self.damaged_chunks[chunk] = row_key
+        stored_ms = result.state.progress.current_ms
+        # An unchanged time may be from before the cluster's clock was set back.
+        if stored_ms != before_ms and stored_ms <= self.clock_ms():
+            self.current_ms = max(self.current_ms, stored_ms)
+        if result.rest is not None:
+            self.persist(result.rest, done.on_stored)
+        elif done.on_stored is not None:
+            done.on_stored(result)
+
+    def on_disk_full(self, reason: str) -> None:
+        """Forget all that the waiting batches would lead to, and pause."""
+        self.storing_bytes -= self.storing.popleft().size
+        for waiting in self.storing:
+            waiting.on_stored = None
+        if not self.disk_full_reason:
+            self.notice("fallen_behind", "error", reason="the disk is full")
+        self.disk_full_reason = reason
+        self.paused_until_ns = NEVER
+
+    # --- the cluster's clock
+
+    def clock_ms(self) -> int:
+        """Return the time by which values expire."""
+        return self.clock.earliest_ms()
+
+    def set_clock(self, clock_ms: int, round_trip_ms: int, position: Version) -> None:
+        """Use a member's answer. If the clock was set back, the edge is as far behind as before."""
+        back_ms = self.clock.add_answer(clock_ms, round_trip_ms, position)
+        self.current_ms = max(0, min(self.current_ms - back_ms, self.clock_ms()))
+        self.was_set_back = back_ms > 0
+
+    # --- neighbours that have misbehaved
+
+    def penalize(self, name: str) -> None:
+        """Prefer other neighbours for a time. It doubles if the next penalty follows soon."""
+        penalty = self._penalties.pop(name, None)
+        if penalty is None or self.now_ns > penalty.until_ns + 20 * penalty.length_ns:
+            penalty = _Penalty()
+        penalty.length_ns = min(2 * penalty.length_ns, _PENALTY_NS_MAX)
+        penalty.until_ns = self.now_ns + penalty.length_ns
+        self._penalties[name] = penalty
+        if len(self._penalties) > 256:
+            del self._penalties[next(iter(self._penalties))]
+
+    def is_trusted(self, name: str) -> bool:
+        """Return whether a neighbour has no penalty now."""
+        return name not in self._penalties or self.is_due(self._penalties[name].until_ns)
+
+    # --- links
+
+    def open_links(self, *, to_members: bool) -> list[EdgeLink]:
+        return [one for one in self.links.values() if one.is_open and one.is_member == to_members]
+
+    def member_link(self) -> EdgeLink | None:
+        """Return the link to a member that was heard last. Without one, ask for one."""
+        self.needs_member = True
+        return max(self.open_links(to_members=True), key=lambda one: one.heard_ns, default=None)

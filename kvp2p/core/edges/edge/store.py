@@ -1,0 +1,440 @@
+"""Every change of the store of an edge. Each batch is applied in one transaction [I4].
+
+Decides: how deltas and the parts of a snapshot change rows, log and position.
+Keeps true
+* E1: rows enter by `join`, as on a member. A delta applies only if it starts at or before the
+  store's head. Its writes up to the head are ignored.
+* E2: no row is newer than the head.
+* During a snapshot, deltas still apply, but the position that readers see stands still. A new
+  namespace is hidden until the snapshot has ended.
+In and out: a batch in, an `EdgeResult` out. The machine has checked all signatures.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass, replace
+from itertools import islice, takewhile
+from typing import NamedTuple, assert_never
+
+from msgspec import structs
+
+from kvp2p.core.data.edges import REVOKED_PREFIX, EdgeProgress, Enrolment
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey, Tail
+from kvp2p.core.data.messages import Run
+from kvp2p.core.data.row import (
+    ChunkId,
+    is_tombstone,
+    row_chunks,
+    row_version,
+)
+from kvp2p.core.data.system_rows import namespace_of_key
+from kvp2p.core.edges.edge.cached_namespaces import chunks_to_pull, convert_rows, follow_patterns
+from kvp2p.core.edges.messages import Delta, RangeDelta
+from kvp2p.core.edges.publisher.streams import rows_after, state_digest
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    Stamp,
+    Version,
+    version_ms,
+)
+from kvp2p.core.limits import (
+    LOG_TRIM_MAX,
+    PENDING_VERSIONS_MAX,
+    RECOUNT_ROWS_MAX,
+    SNAPSHOT_ROWS_COMPARED_MAX,
+)
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import ChunkBatch, HashBatch, LogTrim, RecountBatch
+from kvp2p.core.state.chunk_rows import PendingSummary, pending_of
+from kvp2p.core.state.garbage_collection import apply_purge, trim_log
+from kvp2p.core.state.lost_ranges import mark_refilled
+from kvp2p.core.state.repair_rows import recount
+from kvp2p.core.state.row_join import RowJoiner
+from kvp2p.core.state.row_runs import hash_runs
+from kvp2p.core.state.store_port import (
+    Identity,
+    Purged,
+    ReadTransaction,
+    WriteTransaction,
+    system_rows_under,
+)
+from kvp2p.core.state.system_state import is_namespace_deleted
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaBatch:
+    """Apply a delta."""
+
+    delta: Delta
+
+    @property
+    def may_use_reserve(self) -> bool:
+        """Return whether the delta has only deletes and system rows."""
+        return all(one[0] == SYSTEM_NAMESPACE or is_tombstone(one[2]) for one in self.delta.writes)
+
+
+@dataclass(frozen=True, slots=True)
+class PartBatch:
+    """Make a range of keys equal to a part of a snapshot. The first part begins the snapshot.
+
+    `runs` are those of the request. Comparing may take several transactions: `compared_upto` is the
+    last key of the previous one.
+    """
+
+    part: RangeDelta
+    runs: tuple[Run, ...]
+    compared_upto: RowKey | None = None
+
+    @property
+    def may_use_reserve(self) -> bool:
+        """Return whether the part can only remove rows, or change system rows."""
+        return all(one[0] == SYSTEM_NAMESPACE for one in self.part.rows)
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotEnd:
+    """Show the head, because all parts are stored. `head` was the last position at `current_ms`."""
+
+    head: Version
+    current_ms: int
+
+    may_use_reserve = True
+
+
+@dataclass(frozen=True, slots=True)
+class EnrolmentBatch:
+    """Store what the edge knows of its cluster.
+
+    The stored `current_ms` is lowered to this one, which follows the clock when that is set back.
+    """
+
+    enrolment: Enrolment
+    epoch: Epoch
+    clock_offset_ms: int
+    current_ms: int
+
+    may_use_reserve = True
+
+
+@dataclass(frozen=True, slots=True)
+class RewindBatch:
+    """Remove all rows and the log, a limited number at a time. Then change to an epoch."""
+
+    epoch: Epoch
+
+    may_use_reserve = True
+
+
+@dataclass(frozen=True, slots=True)
+class CachingBatch:
+    """Store the patterns of the namespaces that are only cached, and convert some rows."""
+
+    patterns: tuple[str, ...]
+
+    may_use_reserve = True
+
+
+EdgeBatch = (
+    DeltaBatch
+    | HashBatch
+    | PartBatch
+    | SnapshotEnd
+    | EnrolmentBatch
+    | RewindBatch
+    | CachingBatch
+    | ChunkBatch
+    | LogTrim
+    | RecountBatch
+)
+
+
+class EdgeStoreState(NamedTuple):
+    """What the machine knows of its store.
+
+    `head` is the position of the last delta. It is beyond `position` only during a snapshot.
+    `wanted` has some missing chunks, each with a row that lists it. `digest` is as in a `Delta`.
+    With `awaits_chunks`, the conversion of a namespace waits for some of them.
+    """
+
+    epoch: Epoch
+    position: Version
+    head: Version
+    progress: EdgeProgress
+    bootstrapped: bool
+    pending: PendingSummary
+    wanted: tuple[tuple[RowKey, ChunkId], ...]
+    digest: int
+    awaits_chunks: bool
+    has_lost_rows: bool
+
+
+class EdgeResult(NamedTuple):
+    """The state after a batch, the runs of a HashBatch, and the batch that continues this one.
+
+    `damaged` has the chunks that a RecountBatch has found damaged, each with a row that lists it.
+    `changed_rows` counts those that a PartBatch has replaced, added or removed.
+    """
+
+    state: EdgeStoreState
+    runs: tuple[Run, ...] = ()
+    rest: EdgeBatch | None = None
+    damaged: tuple[tuple[RowKey, ChunkId], ...] = ()
+    changed_rows: int = 0
+
+
+class EdgeSummary(NamedTuple):
+    """The store when a machine starts. `revocations` has their rows."""
+
+    identity: Identity
+    enrolment: Enrolment
+    state: EdgeStoreState
+    clock_offset_ms: int
+    revocations: tuple[KeyedRow, ...]
+    is_recounting: bool
+
+
+def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
+    """Return what a starting machine needs."""
+    assert txn.enrolment is not None, "this is the store of an edge"
+    revoked = [(SYSTEM_NAMESPACE, *one) for one in system_rows_under(txn, REVOKED_PREFIX)]
+    facts = (txn.identity, txn.enrolment, _state(txn.ignoring_losses()), txn.clock_offset_ms)
+    return EdgeSummary(*facts, (*revoked,), txn.recount is not None)
+
+
+def apply_edge_batch(
+    txn: WriteTransaction, batch: EdgeBatch, *, is_full: bool = False
+) -> EdgeResult:
+    """Apply one batch. `is_full` means that only the reserve of the disk is left."""
+    rows = RowJoiner(txn, keeps_history=not is_full)
+    runs: tuple[Run, ...] = ()
+    rest: EdgeBatch | None = None
+    damaged: tuple[tuple[RowKey, ChunkId], ...] = ()
+    changed_rows = 0
+    match batch:
+        case DeltaBatch():
+            _apply_delta(txn, rows, batch.delta)
+            if any(one[0] == SYSTEM_NAMESPACE for one in batch.delta.writes):
+                follow_patterns(txn, txn.edge_progress.caching.patterns)
+        case HashBatch():
+            runs = hash_runs(rows_after(txn, (one for one, _ in txn.all_totals()), batch.after))
+        case PartBatch():
+            rest, changed_rows = _apply_part(txn, rows, batch)
+            if batch.part.after is None or batch.part.after[0] == SYSTEM_NAMESPACE:
+                follow_patterns(txn, txn.edge_progress.caching.patterns)
+        case SnapshotEnd():
+            _end_snapshot(txn, rows, batch)
+        case EnrolmentBatch():
+            _store_enrolment(txn, batch)
+        case RewindBatch():
+            rest = _rewind(txn, rows, batch)
+        case CachingBatch():
+            if batch.patterns != txn.edge_progress.caching.patterns:
+                follow_patterns(txn, batch.patterns)
+            convert_rows(txn, rows.chunks)
+        case ChunkBatch() | LogTrim():
+            rest = batch if apply_batch(txn, batch, is_full=is_full).rest else None
+        case RecountBatch():
+            found, rest = recount(txn, rows, batch)
+            damaged = _rows_listing(
+                txn, batch, {*found.damaged_chunks} - {*batch.found.damaged_chunks}
+            )
+        case _:
+            assert_never(batch)
+    rows.chunks.show_rows_with_all_chunks()
+    rows.finish()
+    _end_loading(txn)
+    return EdgeResult(_state(txn), runs, rest, damaged, changed_rows)
+
+
+def _store_enrolment(txn: WriteTransaction, batch: EnrolmentBatch) -> None:
+    progress = txn.edge_progress
+    if txn.enrolment is not None and txn.enrolment.key != batch.enrolment.key:
+        progress = structs.replace(progress, is_complete=False)  # also after a restart [E10]
+    txn.set_enrolment(batch.enrolment)
+    txn.set_epoch(batch.epoch)
+    txn.set_clock_offset_ms(batch.clock_offset_ms)
+    current_ms = min(progress.current_ms, batch.current_ms)
+    txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
+
+
+def _rows_listing(
+    txn: ReadTransaction, batch: RecountBatch, chunks: set[ChunkId]
+) -> tuple[tuple[RowKey, ChunkId], ...]:
+    """Return these chunks, each with a row that lists it in this slice of a recount."""
+    counted = islice(
+        txn.rows(batch.namespace, after=batch.after), RECOUNT_ROWS_MAX if chunks else 0
+    )
+    listing = {
+        chunk: (batch.namespace, key)
+        for key, row in counted
+        for chunk in row_chunks(row)
+        if chunk in chunks
+    }
+    return tuple((row_key, chunk) for chunk, row_key in listing.items())
+
+
+def _head(txn: ReadTransaction) -> Version:
+    return max(txn.position, txn.uncovered)
+
+
+def _state(txn: ReadTransaction) -> EdgeStoreState:
+    pending = pending_of(txn)
+    missing = set(pending.wanted)
+    wanted: list[tuple[RowKey, ChunkId]] = []
+    for row_key, _ in takewhile(lambda _: missing, pending.since):
+        listed = [one for one in row_chunks(txn.row(*row_key) or b"-") if one in missing]
+        wanted += [(row_key, one) for one in listed]
+        missing.difference_update(listed)
+    facts = (txn.epoch, txn.position, _head(txn), txn.edge_progress, txn.bootstrapped)
+    held = [one for one, _ in txn.all_totals() if one != SYSTEM_NAMESPACE]
+    to_pull, digest = chunks_to_pull(txn), state_digest(txn, held)
+    return EdgeStoreState(
+        *facts,
+        pending,
+        (*wanted, *to_pull),
+        digest,
+        awaits_chunks=bool(to_pull),
+        has_lost_rows=bool(txn.lost_ranges),
+    )
+
+
+def _with_purge(waiting: tuple[Purge, ...], new: Purge) -> tuple[Purge, ...]:
+    """Add a Purge to the waiting ones. It absorbs those that name no later expiry.
+
+    The others may be from a clock that was ahead. With a newer horizon, they would remove values
+    that were written after its correction. So each correction adds at most one Purge [I9].
+    """
+    kept = [purge for purge in waiting if purge.expired_upto > new.expired_upto]
+    horizon = max(purge.horizon for purge in (*waiting, new) if purge not in kept)
+    return (*kept, Purge(horizon, new.expired_upto))
+
+
+def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
+    head, progress = _head(txn), txn.edge_progress
+    if delta.holding != progress.holding or not delta.after <= head <= delta.upto:
+        return  # the disk was too full for an earlier batch
+    written: list[tuple[Version, KeyedRow]] = []
+    for namespace, key, row, other_position in delta.writes:
+        position = other_position or row_version(row)
+        if position <= head:
+            continue
+        if namespace != SYSTEM_NAMESPACE:
+            written.append((position, (namespace, key, row)))
+        elif is_tombstone(row):
+            for stored in list(system_rows_under(txn, key)):
+                rows.remove(namespace, *stored)
+        else:
+            rows.join(namespace, key, row)
+    rows.join_all([keyed_row for _, keyed_row in written])
+    if not progress.is_complete:
+        # Watchers must not get these writes, because the log has a gap before them. The Purge must
+        # wait, too: a tombstone keeps an older part from bringing its key back.
+        txn.set_uncovered(delta.upto)
+        if delta.purge is not None:
+            purges = _with_purge(progress.purges, Purge(*delta.purge))
+            txn.set_edge_progress(structs.replace(progress, purges=purges))
+        return
+    txn.put_positions([(position, keyed_row[:2]) for position, keyed_row in written])
+    if delta.purge is not None and head < delta.upto:
+        apply_purge(txn, rows, Purge(*delta.purge), delta.upto)
+    txn.set_tail(Tail(delta.upto))
+    _note_current(txn, delta.clock_ms - delta.lag_ms)
+
+
+def _note_current(txn: WriteTransaction, current_ms: int) -> None:
+    """Store that the edge had all writes at a time, unless it lacks chunks.
+
+    An edge that has never had all chunks counts from the first write that it cannot show.
+    """
+    progress, pending = txn.edge_progress, next(txn.pending_rows(), None)
+    if pending is not None:
+        written_ms = version_ms(pending.version)
+        current_ms = progress.current_ms or min(current_ms, written_ms)
+    if current_ms > progress.current_ms:
+        txn.set_edge_progress(structs.replace(progress, current_ms=current_ms))
+
+
+def _apply_part(
+    txn: WriteTransaction, rows: RowJoiner, batch: PartBatch
+) -> tuple[PartBatch | None, int]:
+    """Return the batch that continues this one, and the number of rows that have differed."""
+    part, progress = batch.part, txn.edge_progress
+    is_first_slice = batch.compared_upto is None
+    if part.after is None and is_first_slice:
+        progress = structs.replace(progress, holding=part.holding, is_complete=False)
+        txn.set_uncovered(max(_head(txn), part.position))
+    if part.position > _head(txn):
+        return None, 0  # the disk was too full for a delta, and the machine starts over [E2]
+    in_range = takewhile(
+        lambda one: part.upto is None or one[:2] <= part.upto,
+        txn.all_rows(after=batch.compared_upto or part.after),
+    )
+    stored = list(islice(in_range, SNAPSHOT_ROWS_COMPARED_MAX))
+    sent = {keyed_row[:2]: keyed_row[2] for keyed_row in part.rows}
+    ends, head = [run.upto for run in batch.runs], _head(txn)
+    equal = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}
+    changed = sum(txn.row(*one) != row for one, row in sent.items()) if is_first_slice else 0
+    for namespace, key, row in stored:
+        new = sent.get((namespace, key))
+        is_equal = new == row if new else bisect_left(ends, (namespace, key)) in equal
+        is_from_later_delta = part.position < row_version(row) <= head
+        if is_namespace_deleted(txn, namespace) or not (is_equal or is_from_later_delta or new):
+            rows.remove(namespace, key, row)
+            changed += 1
+        elif new and not (is_equal or is_from_later_delta):
+            rows.join(namespace, key, new, wins=row_version(row) >= row_version(new))
+    if is_first_slice:
+        named = (namespace_of_key(one[1]) for one in part.rows if one[0] == SYSTEM_NAMESPACE)
+        new_ones = [one for one in named if one is not None and is_namespace_deleted(txn, one)]
+        loading = tuple(sorted({*progress.loading, *new_ones}))
+        txn.set_edge_progress(structs.replace(progress, loading=loading))
+        rows.join_all(part.rows)
+    if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX:
+        return replace(batch, compared_upto=stored[-1][:2]), changed
+    return None, changed
+
+
+def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, end: SnapshotEnd) -> None:
+    head, progress = _head(txn), txn.edge_progress
+    for purge in progress.purges:
+        apply_purge(txn, rows, purge, head)
+    txn.set_log_start(head)  # a snapshot brings rows, but not their positions
+    txn.set_tail(Tail(head))
+    txn.set_uncovered(VERSION_ZERO)
+    mark_refilled(txn)
+    txn.set_bootstrapped(True)
+    txn.set_edge_progress(structs.replace(progress, is_complete=True, purges=()))
+    is_reached = head >= end.head  # the disk may have been too full for a delta [E5]
+    written_ms = min(end.current_ms, version_ms(head))
+    _note_current(txn, end.current_ms if is_reached else written_ms)
+
+
+def _end_loading(txn: WriteTransaction) -> None:
+    """Show the new namespaces when the snapshot has ended, and its large values have arrived."""
+    progress = txn.edge_progress
+    if progress.loading and progress.is_complete:
+        pending = islice(txn.pending_rows(), PENDING_VERSIONS_MAX)
+        if all(one.since >= txn.log_start for one in pending):
+            txn.set_edge_progress(structs.replace(progress, loading=()))
+
+
+def _rewind(txn: WriteTransaction, rows: RowJoiner, batch: RewindBatch) -> RewindBatch | None:
+    txn.set_bootstrapped(False)
+    txn.set_edge_progress(EdgeProgress(caching=txn.edge_progress.caching))
+    txn.set_log_start(txn.position)
+    trimmed = trim_log(txn, LogTrim(txn.position, Stamp(0), 0, LOG_TRIM_MAX))
+    stored = list(islice(txn.all_rows(), SNAPSHOT_ROWS_COMPARED_MAX))
+    for keyed_row in stored:
+        rows.remove(*keyed_row)
+    if trimmed or stored:
+        return batch
+    txn.set_tail(Tail())
+    txn.set_uncovered(VERSION_ZERO)
+    txn.set_log_start(VERSION_ZERO)
+    txn.set_gc_horizon(VERSION_ZERO)
+    txn.set_purged(Purged(expired_s=txn.purged.expired_s))
+    txn.set_epoch(batch.epoch)
+    return None

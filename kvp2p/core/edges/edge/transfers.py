@@ -1,0 +1,366 @@
+"""What an edge fetches on request: the parts of a snapshot, and the chunks of large values.
+
+Decides: whom the edge asks, and which parts it can use for itself and for its neighbours.
+* A snapshot begins at the position of its first part. From there deltas apply, as always. Each
+  further part waits until the head has reached its position. So no row is ahead of a revocation.
+* A relay asks its upstream for one part at a time, and keeps the parts for a minute. So edges that
+  start together fetch each part over the uplink once.
+* If the upstream brings no full part for PATIENCE_NS, the edge asks a member itself.
+Keeps true: E1. A part counts only with a valid signature, and only if each run that it leaves out
+is one of this edge's own. A chunk counts only if its hash is the id in a signed row.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, NamedTuple
+
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.messages import Run
+from kvp2p.core.data.row import ChunkId, check_row, chunk_id
+from kvp2p.core.edges.connection import MS
+from kvp2p.core.edges.edge.links import Links
+from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.edge.store import EdgeResult, PartBatch, SnapshotEnd
+from kvp2p.core.edges.edge.tree import Tree
+from kvp2p.core.edges.messages import (
+    Part,
+    PartRequest,
+    RangeDelta,
+    Slice,
+    SliceRequest,
+    decode_signed,
+)
+from kvp2p.core.edges.publisher.streams import sent_bytes
+from kvp2p.core.edges.signatures import Purpose, context, is_signed
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    Version,
+    version_ms,
+)
+from kvp2p.core.limits import CHUNK_PART_BYTES, DELTA_BYTES, EDGE_PARTS_BYTES_MAX
+from kvp2p.core.state.batches import ChunkBatch, HashBatch
+
+# All of these are guesses.
+PATIENCE_NS: Final = 10_000 * MS
+_PART_RETRY_NS: Final = 1_200 * MS
+_REFUSALS_MAX: Final = 4
+_PART_KEPT_NS: Final = 60_000 * MS
+_FIRST_PART_AGE_MS_MAX: Final = 120_000
+_SLICE_RETRY_NS: Final = 100 * MS  # the upstream may be fetching the chunk itself
+_PART_OVERHEAD_BYTES: Final = 1_000
+
+
+class _Asker:
+    """Sends one request at a time: to the upstream, or to a member once the edge has waited."""
+
+    def __init__(self, state: EdgeState, links: Links) -> None:
+        self.state = state
+        self.links = links
+        self.asked: EdgeLink | None = None
+        self.ask_at_ns = 0
+        self.waiting_since_ns = state.now_ns
+        self._asked_ns = 0
+
+    def source(self) -> EdgeLink | None:
+        """Return whom to ask for something that this edge needs itself."""
+        state = self.state
+        if state.is_due(self.waiting_since_ns + PATIENCE_NS):
+            return state.member_link() or state.upstream
+        return state.upstream
+
+    def may_ask(self, source: EdgeLink | None) -> bool:
+        """Return whether a request may go to this link now."""
+        state, asked = self.state, self.asked
+        is_open = asked is not None and asked is source and asked.number in state.links
+        is_waiting = is_open and not state.is_due(self._asked_ns + PATIENCE_NS)
+        return source is not None and not is_waiting and state.is_due(self.ask_at_ns)
+
+    def ask(self, source: EdgeLink, request: PartRequest | SliceRequest) -> None:
+        self.asked, self._asked_ns = source, self.state.now_ns
+        self.state.send(source, request)
+        if source.is_member:  # a link without heartbeats can die unnoticed
+            self.links.expect_answer(source)
+        self.state.is_due(self._asked_ns + PATIENCE_NS)
+
+    def on_progress(self, link: EdgeLink | None) -> None:
+        """Go on with the upstream if it has helped. Otherwise stay with the member."""
+        if link is self.state.upstream:
+            self.waiting_since_ns = self.state.now_ns
+
+
+class _KeptPart(NamedTuple):
+    """A part without its rows, which are decoded again when they are needed."""
+
+    signed: bytes
+    after: RowKey | None
+    position: Version
+    holding: bytes
+    equal: frozenset[bytes]
+    arrived_ns: int
+
+    def answers(self, request: PartRequest) -> bool:
+        return (
+            self.after == request.after
+            and self.position >= request.least
+            and self.equal <= {digest for _, digest in request.runs}
+        )
+
+
+class Snapshots:
+    """Takes snapshots for this edge, and relays their parts."""
+
+    def __init__(self, state: EdgeState, tree: Tree) -> None:
+        self.state = state
+        self.tree = tree
+        self._is_running = False
+        self._attempt = 0  # results of the store for an earlier snapshot are ignored
+        self._after: RowKey | None = None
+        self._least = VERSION_ZERO
+        self._runs: tuple[Run, ...] | None = None  # None while the store works
+        self._asker = _Asker(state, tree.links)
+        self._request: PartRequest | None = None  # the last one that was sent
+        self._last_source: EdgeLink | None = None
+        self._turn = self._refusals = 0
+        self._is_own = False  # whether `_request` is for this edge
+        self._relay_at_ns = 0  # a neighbour's useless request must not delay those of this edge
+        self._kept: deque[_KeptPart] = deque()
+        self._kept_bytes = 0
+
+    def reset(self) -> None:
+        """Give up the snapshot and the kept parts. If one is still needed, it starts over."""
+        if self._is_running:
+            self.tree.stop_following("the snapshot starts over")
+        self._is_running, self._runs = False, None
+        self._attempt += 1
+        self._kept.clear()
+        self._kept_bytes = 0
+
+    def advance(self) -> None:
+        state = self.state
+        is_waiting = self._is_running and self._after is None
+        if not (state.is_following or is_waiting) and state.is_due(state.paused_until_ns):
+            self.reset()
+            self._is_running, self._asker.waiting_since_ns = True, state.now_ns
+            self._hash_after(None)
+        while self._kept and state.is_due(self._kept[0].arrived_ns + _PART_KEPT_NS):
+            self._drop_oldest()
+        unanswered, source = self._serve_neighbours(), state.upstream
+        if unanswered and not state.is_due(self._relay_at_ns):
+            unanswered = []
+        # Also while the store works. Otherwise the link to a member would be closed as unused.
+        own_source = self._asker.source() if self._is_running else None
+        own = None if self._runs is None else self._use_own_part(self._runs)
+        if own is not None:
+            unanswered.append(own)
+            source = own_source
+        if unanswered and source is not None and self._asker.may_ask(source):
+            self._turn += 1
+            self._request = unanswered[self._turn % len(unanswered)]
+            self._is_own = self._request == own
+            self._asker.ask(source, self._request)
+
+    def on_delta(self) -> None:
+        """Note that the head has moved."""
+        if self._is_running and not self.tree.has_all_revocations:
+            # An older part could bring back a revoked token. Or it could lack a row that the store
+            # has dropped, because the row of its namespace had not arrived.
+            self._least = self.state.head
+
+    # --- the snapshot of this edge
+
+    def _hash_after(self, after: RowKey | None) -> None:
+        attempt = self._attempt
+        self._after, self._runs = after, None
+
+        def on_hashed(result: EdgeResult) -> None:
+            if attempt == self._attempt:
+                self._runs = result.runs
+
+        self.state.persist(HashBatch(after), on_hashed)
+
+    def _use_own_part(self, runs: tuple[Run, ...]) -> PartRequest | None:
+        """Apply the next part if it has arrived. Return the request for it if it has not."""
+        state, is_first = self.state, self._after is None
+        # With a first part of the former holding, a relay could have this edge start over for ever.
+        least = max(state.head, self.tree.changed_at) if is_first else self._least
+        request = PartRequest(self._after, least, runs)
+        usable = [one for one in self._kept if one.answers(request)]
+        if is_first and usable:
+            self._apply(decode_signed(usable[-1].signed, RangeDelta), runs)
+            return None
+        for kept in usable:
+            if kept.holding == state.holding and kept.position <= state.head:
+                self._apply(decode_signed(kept.signed, RangeDelta), runs)
+                return None
+        return None if any(one.position > state.head for one in usable) else request
+
+    def _apply(self, part: RangeDelta, runs: tuple[Run, ...]) -> None:
+        state, tree, attempt = self.state, self.tree, self._attempt
+        if part.after is None:
+            state.holding, state.is_following, self._least = part.holding, True, part.position
+            tree.restart_at(part.position)
+        tree.links.on_signed_rows(part.clock_ms, part.rows)
+        tree.has_all_revocations = part.upto is None or part.upto[0] != SYSTEM_NAMESPACE
+        # Any key marks that the first part is there, so that a change of the holding starts over.
+        self._after, self._runs = part.upto or (SYSTEM_NAMESPACE, b""), None
+        state.counters.parts += 1
+        if _is_full(part, runs):
+            self._asker.on_progress(self._last_source)
+
+        def on_stored(_: EdgeResult) -> None:
+            if attempt != self._attempt or not state.is_following:
+                return
+            if part.upto is not None:
+                self._hash_after(part.upto)
+                return
+            self._is_running = False
+            state.counters.snapshots += 1
+            state.notice("snapshot_finished", position=state.head.hex())
+            # The member may be behind, so only the time of the last write is certain. The clock may
+            # have jumped, so only an edge that knows no other time uses even that [E5].
+            written_ms = min(part.clock_ms, version_ms(part.position))
+            current_ms = tree.head_current_ms or state.current_ms or written_ms
+            state.persist(SnapshotEnd(state.head, min(current_ms, state.clock_ms())))
+
+        state.persist(PartBatch(part, runs), on_stored)
+
+    # --- relaying
+
+    def _serve_neighbours(self) -> list[PartRequest]:
+        """Send the parts that neighbours wait for. Return the requests that are still open."""
+        state, tree = self.state, self.tree
+        unanswered: list[PartRequest] = []
+        for link in state.links.values():
+            request = link.wanted_part
+            if request is None or not tree.has_all_revocations:
+                continue
+            usable = [
+                one
+                for one in self._kept
+                if one.answers(request)
+                and (one.holding == state.holding or one.position > state.head)
+                and (one.after is not None or tree.can_continue(one.position))
+            ]
+            # A part waits for the head, because a delta before it may revoke this neighbour [E3].
+            reached = [one for one in usable if one.position <= state.head]
+            if reached:
+                link.wanted_part = None
+                state.send(link, Part(reached[0].signed))
+            elif not usable and link is not state.upstream and request.least <= state.head:
+                unanswered.append(request)
+        return unanswered
+
+    def on_part(self, link: EdgeLink, signed: bytes) -> None:
+        state, asker = self.state, self._asker
+        if link is not asker.asked or self._request is None:
+            link.allowance.spend(10, state.now_ns)
+            return
+        asker.asked = None
+        if signed and self._keep(link, self._request, signed):
+            self._last_source = link
+        elif self._is_own:
+            asker.ask_at_ns = state.now_ns + _PART_RETRY_NS
+        else:
+            self._relay_at_ns = state.now_ns + _PART_RETRY_NS
+        self._refusals = 0 if signed else self._refusals + 1
+        if link.is_member and self._refusals >= _REFUSALS_MAX:  # its store may be damaged
+            self._refusals = 0
+            self.tree.links.leave_member(link, "it does not serve a part of the snapshot")
+
+    def _keep(self, link: EdgeLink, request: PartRequest, signed: bytes) -> bool:
+        """Keep a part if it answers the request. Return whether it does."""
+        state = self.state
+        covered = context(Purpose.PART, state.cluster, state.stream)
+        if not is_signed(state.enrolment.key.public_key, covered, signed):
+            raise RemoteProtocolError("a part of a snapshot has an invalid signature")
+        part = decode_signed(signed, RangeDelta)
+        for _, key, row in part.rows:
+            check_row(key, row)
+        facts = (part.after, part.position, part.holding, frozenset(part.equal))
+        kept = _KeptPart(signed, *facts, state.now_ns)
+        # A part with an empty range would answer the next request too, and so on.
+        has_range = part.after is None or part.upto is None or part.after < part.upto
+        is_new = has_range and all(one.signed != signed for one in self._kept)
+        # A new edge has no position that would keep a relay from giving it last week's tokens.
+        issued_ms = state.certificate.issued_ms if state.certificate else 0
+        is_old = state.head == VERSION_ZERO and part.clock_ms < issued_ms - _FIRST_PART_AGE_MS_MAX
+        is_useful = part.epoch == state.epoch.id and kept.answers(request) and is_new
+        if not is_useful or (is_old and not link.is_member):
+            return False
+        self._kept.append(kept)
+        self._kept_bytes += len(signed) + _PART_OVERHEAD_BYTES
+        while self._kept_bytes > EDGE_PARTS_BYTES_MAX:
+            self._drop_oldest()
+        return True
+
+    def _drop_oldest(self) -> None:
+        self._kept_bytes -= len(self._kept.popleft().signed) + _PART_OVERHEAD_BYTES
+
+
+def _is_full(part: RangeDelta, runs: tuple[Run, ...]) -> bool:
+    """Return whether a part is as large as a member makes it. A relay can ask for tiny ones."""
+    is_past_runs = part.upto is None or (bool(runs) and part.upto >= runs[-1].upto)
+    return is_past_runs or sum(sent_bytes(*one[1:]) for one in part.rows) >= DELTA_BYTES
+
+
+class ChunkFetcher:
+    """Fetches the missing and the damaged chunks of large values, one slice at a time."""
+
+    def __init__(self, state: EdgeState, links: Links) -> None:
+        self.state = state
+        self._asker = _Asker(state, links)
+        self._is_idle = True
+        self._wanted: tuple[RowKey, ChunkId] | None = None
+        self._content = b""
+        self._skips = 0  # the first chunks may be gone, because their value was replaced
+        self._is_storing = False
+
+    def reset(self) -> None:
+        """Forget the batch that was being stored."""
+        self._is_storing = False
+
+    def advance(self) -> None:
+        state, wanted, asker = self.state, self.state.store.wanted, self._asker
+        wanted += tuple((row_key, chunk) for chunk, row_key in state.damaged_chunks.items())
+        if self._is_idle:
+            asker.waiting_since_ns = state.now_ns
+        self._is_idle = not wanted
+        if self._is_idle or self._is_storing or not state.is_due(state.paused_until_ns):
+            return
+        source = asker.source()
+        if source is not None and asker.may_ask(source):
+            # All slices of a chunk come from one link, so that a wrong hash shows who has lied.
+            self._wanted, self._content = wanted[self._skips % len(wanted)], b""
+            asker.ask(source, SliceRequest(*self._wanted, 0))
+
+    def on_slice(self, link: EdgeLink, piece: Slice) -> None:
+        state, wanted, asker = self.state, self._wanted, self._asker
+        expected = wanted and (wanted[1], len(self._content))
+        if not wanted or link is not asker.asked or (piece.chunk, piece.offset) != expected:
+            link.allowance.spend(10, state.now_ns)
+            return
+        asker.asked = None
+        if not piece.data:
+            self._skips += 1
+            if link.is_member:
+                state.damaged_chunks.pop(piece.chunk, None)  # its value was replaced
+            asker.ask_at_ns = state.now_ns + _SLICE_RETRY_NS
+            return
+        content = self._content = self._content + piece.data
+        if len(content) < piece.total_bytes and len(piece.data) == CHUNK_PART_BYTES:
+            asker.ask(link, SliceRequest(*wanted, len(content)))
+            return
+        if chunk_id(content) != piece.chunk:
+            raise RemoteProtocolError("a chunk does not match its hash")
+        self._is_storing, self._skips, self._content = True, 0, b""
+        asker.on_progress(link)
+        batch = ChunkBatch(contents=((piece.chunk, content),))
+
+        def on_stored(_: EdgeResult) -> None:
+            state.damaged_chunks.pop(piece.chunk, None)
+            self.reset()
+
+        state.persist(batch, on_stored, len(content))

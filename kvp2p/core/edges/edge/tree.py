@@ -1,0 +1,466 @@
+"""The tree of a site: from whom an edge gets deltas, and to whom it passes them on.
+
+Decides
+1. An edge has one *upstream*: the last link that was the first to bring a new delta after a Graft.
+   It prunes all others.
+2. Without news for STALE_NS, it grafts all neighbours, and soon also a member.
+3. It tries another neighbour that has announced a position which the upstream does not bring, or a
+   better route: a root with a smaller name, or fewer hops. So the trees of a site merge into one.
+Keeps true
+* E1: only a delta with a valid signature for this stream changes anything.
+* An announcement alone never changes the upstream, because it can be a lie.
+* The tree has no lasting cycle. News cannot come from below. And each edge announces a new route
+  before it passes on a delta, so a delta from below comes with a route that is no better.
+Source: Leitão, Pereira and Rodrigues, *Epidemic Broadcast Trees* (2007). Here a node has one eager
+parent and catches up by position, and any node can become the source of its site.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import dropwhile
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from kvp2p.core.data.row import check_row
+from kvp2p.core.edges.connection import HEARTBEAT_NS, MS
+from kvp2p.core.edges.edge.links import Links
+from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState, Route
+from kvp2p.core.edges.edge.store import DeltaBatch
+from kvp2p.core.edges.events import Transmit
+from kvp2p.core.edges.messages import (
+    Announce,
+    Delta,
+    Graft,
+    Lacks,
+    More,
+    Prune,
+    Push,
+    decode_signed,
+)
+from kvp2p.core.edges.signatures import is_signed
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
+from kvp2p.core.limits import (
+    DELTA_BYTES,
+    EDGE_HOPS_MAX,
+    EDGE_KEPT_BYTES_MAX,
+    EDGE_UNSTORED_BYTES_MAX,
+)
+
+STALE_NS: Final = HEARTBEAT_NS + 500 * MS
+# The others are guesses.
+_AHEAD_NS: Final = 300 * MS  # how long the upstream may take to bring an announced position
+_ANNOUNCE_NS: Final = 250 * MS
+_IDLE_ANNOUNCE_NS: Final = 60_000 * MS
+_LACKS_NS: Final = 30_000 * MS  # then ask again: the answer may have been for an earlier Graft
+_LAGGING_NS: Final = 30_000 * MS  # an upstream that is late for this long is compared with a member
+_IDLE_LAGGING_NS: Final = 5_000 * MS  # the same while there are only heartbeats
+_STORE_CLOCK_MS: Final = 60_000  # heartbeats without a new position are stored this often
+_ANSWER_BYTES: Final = 4 * DELTA_BYTES
+_DELTA_OVERHEAD_BYTES: Final = 300  # what a small delta takes in memory besides its bytes
+
+
+class _KeptDelta(NamedTuple):
+    after: Version
+    upto: Version
+    signed: bytes
+
+
+class Tree:
+    """Receives and relays deltas. `route` is None while this edge has no upstream."""
+
+    def __init__(self, state: EdgeState, links: Links) -> None:
+        self.state = state
+        self.links = links
+        self.route: Route | None = None
+        # False while the edge may lack a revocation. It then takes and passes on no values [E3].
+        self.has_all_revocations = state.is_following
+        self.head_current_ms = state.current_ms  # what `current_ms` is when the head is stored
+        self.changed_at = VERSION_ZERO  # the position of a delta with another holding
+        self._kept: deque[_KeptDelta] = deque()
+        self._kept_bytes = 0
+        self._heartbeat = b""  # the newest delta, if it has no writes
+        self._clock_ms = 0  # of the newest delta
+        self._heard_ns = state.now_ns
+        self._member_at_ns: int | None = None  # while there is no upstream: when to ask a member
+        self._compare_at_ns: int | None = None
+        self._trial_clock_ms = 0
+        self._last_write = VERSION_ZERO
+        self._announced = VERSION_ZERO
+        self._announced_ns = self._all_announced_ns = state.now_ns
+        self._was_root = self._is_late = self._has_compared = False
+        self._former = ""  # the neighbour that was the upstream when the news stopped
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the last delta was a heartbeat that has brought no new position."""
+        is_kept = bool(self._kept) and self._kept[-1].signed == self._heartbeat
+        return self.state.is_following and bool(self._heartbeat) and not is_kept
+
+    @property
+    def is_member_behind(self) -> bool:
+        """Whether the heartbeats say that their member gets nothing from a leader."""
+        return self.is_idle and self._clock_ms - self.head_current_ms > STALE_NS // MS
+
+    # --- what is due
+
+    def advance(self) -> None:
+        state = self.state
+        if state.was_set_back or max(self._clock_ms, self.head_current_ms) > state.clock_ms():
+            state.was_set_back = False
+            self._clock_ms = self._trial_clock_ms = self.head_current_ms = 0
+            self._heartbeat = b""
+        upstream = state.upstream
+        if upstream is not None and state.is_due(self._heard_ns + STALE_NS):
+            state.notice("upstream_silent", upstream=upstream.name)
+            state.upstream, self._former = None, "" if upstream.is_member else upstream.name
+            upstream.needs_graft = not upstream.is_member  # its answer shows that the link lives
+        if self._is_paused():
+            self._heard_ns = state.now_ns
+        elif state.upstream is None:
+            self._search()
+        else:
+            self._try_others(state.upstream)
+        self._announce()
+
+    def _is_paused(self) -> bool:
+        state = self.state
+        return (
+            not state.is_due(state.paused_until_ns)
+            or state.storing_bytes > EDGE_UNSTORED_BYTES_MAX // 2
+            or state.certificate is None
+            or bool(state.enrolment.refusal)
+        )
+
+    def _search(self) -> None:
+        state = self.state
+        if self._member_at_ns is None:
+            # The others wait, so that seldom two of a site ask a member.
+            is_first = self._was_root or not state.enrolment.neighbours
+            wait_ms = 0 if is_first else 200 + 700 * state.random.random()
+            self._member_at_ns = state.now_ns + int(wait_ms * MS)
+        may_ask_member = state.is_due(self._member_at_ns)
+        state.needs_member = state.needs_member or may_ask_member
+        for link in state.links.values():
+            if link.is_open and (may_ask_member or not link.is_member) and self._may_graft(link):
+                self._graft(link)
+
+    def _may_graft(self, link: EdgeLink) -> bool:
+        state = self.state
+        has_lacked = state.is_following and link.lacks == state.head
+        is_useless = has_lacked and not state.is_due(link.grafted_ns + _LACKS_NS)
+        return link.needs_graft or not (link.is_grafted or is_useless)
+
+    def _graft(self, link: EdgeLink) -> None:
+        state = self.state
+        link.is_grafted, link.needs_graft, link.grafted_ns = True, False, state.now_ns
+        link.grafted_at = state.head if state.is_following else None
+        state.send(link, Graft(link.grafted_at))
+        self.links.expect_answer(link)
+
+    def _prune(self, link: EdgeLink) -> None:
+        link.is_grafted = link.needs_graft = False
+        self.state.send(link, Prune())
+        self.links.review()
+
+    def _try_others(self, upstream: EdgeLink) -> None:
+        """Graft at most one other link at a time."""
+        state = self.state
+        if upstream.needs_graft:
+            self._graft(upstream)
+        others = [one for one in state.links.values() if one.is_open and one is not upstream]
+        for link in others:
+            if link.is_grafted:
+                if not state.is_due(link.grafted_ns + STALE_NS):
+                    return
+                self._prune(link)
+                state.penalize(link.name)
+                if link.is_tunnel:  # its relay may be the one that delays the deltas
+                    self.links.leave_member(link, "this tunnel brings nothing new")
+                    self.links.renew_early()
+                    return
+        better = [one for one in others if self._is_worth_a_trial(one) and self._may_graft(one)]
+        chosen = min(better, key=lambda one: one.route or ("", 0), default=None)
+        if chosen is None and self._is_comparison_due(upstream):
+            chosen = next((one for one in others if one.is_member), None)
+            if chosen is not None:
+                self._compare_at_ns, self._has_compared = None, True
+            elif upstream.is_member:
+                self.links.leave_member(upstream, "it is far behind")
+                self._compare_at_ns, self._has_compared = None, True
+            else:
+                state.needs_member = True
+        if chosen is not None:
+            self._trial_clock_ms = self._clock_ms
+            self._graft(chosen)
+            state.is_due(chosen.grafted_ns + STALE_NS)
+
+    def _is_worth_a_trial(self, link: EdgeLink) -> bool:
+        is_better = self._is_ahead(link) or self._has_better_route(link) or self._is_nearer(link)
+        return is_better and self.state.is_trusted(link.name)
+
+    def _is_nearer(self, link: EdgeLink) -> bool:
+        upstream = self.state.upstream
+        is_root = upstream is not None and upstream.is_member
+        return is_root and link.is_race and link.opening_ns < (upstream or link).opening_ns
+
+    def _is_ahead(self, link: EdgeLink) -> bool:
+        state = self.state
+        is_ahead = state.is_following and link.route is not None and link.shown > state.head
+        return is_ahead and state.is_due(link.shown_ns + _AHEAD_NS)
+
+    def _has_better_route(self, link: EdgeLink) -> bool:
+        offered = _route_through(link)
+        return offered is not None and self.route is not None and offered < self.route
+
+    def _is_comparison_due(self, upstream: EdgeLink) -> bool:
+        """Return whether deltas have arrived late for a while.
+
+        The cause may be a slow uplink, or members without a leader. So only about one edge of the
+        site tries a member. A trial costs little while there are no writes, so after late
+        heartbeats each edge tries once, and soon. So does a root whose member is behind.
+        """
+        state = self.state
+        lag_ns = state.clock.age_ms(self.head_current_ms) * MS
+        if not state.is_following or lag_ns <= STALE_NS:
+            self._compare_at_ns, self._has_compared = None, False
+            return False
+        if self._compare_at_ns is None:
+            turn = (1 + len(state.enrolment.neighbours)) * state.random.random()
+            self._compare_at_ns = state.now_ns + int(_LAGGING_NS * (1 + turn))
+        is_to_blame = self.is_member_behind if upstream.is_member else self._is_late
+        if is_to_blame and not self._has_compared:
+            self._compare_at_ns = min(self._compare_at_ns, state.now_ns + _IDLE_LAGGING_NS)
+        # To leave a member interrupts the whole site. A short queue at the uplink is no reason.
+        is_queued = upstream.is_member and not (upstream.is_tunnel or is_to_blame)
+        return state.is_due(self._compare_at_ns) and not (is_queued and lag_ns <= _LAGGING_NS)
+
+    def _announce(self) -> None:
+        state, upstream = self.state, self.state.upstream
+        route = None
+        if upstream is not None:
+            route = (state.name, 0) if upstream.is_member else _route_through(upstream)
+        if route != self.route or state.is_due(self._all_announced_ns + _IDLE_ANNOUNCE_NS):
+            self.route, self._all_announced_ns = route, state.now_ns
+            receivers = state.open_links(to_members=False)
+        elif self._announced != self._last_write and state.is_due(
+            self._announced_ns + _ANNOUNCE_NS
+        ):
+            neighbours = state.open_links(to_members=False)
+            receivers = [
+                one for one in neighbours if one.subscribed_at is None and one is not upstream
+            ]
+        else:
+            return
+        self._announced, self._announced_ns = self._last_write, state.now_ns
+        if receivers:
+            state.effects.append(Transmit(tuple([one.number for one in receivers]), self.hint()))
+
+    def hint(self) -> Announce:
+        """Return what this edge announces now."""
+        return Announce(self._last_write, *(self.route or (None, 0)))
+
+    # --- getting deltas
+
+    def on_announce(self, link: EdgeLink, announce: Announce) -> None:
+        state = self.state
+        link.allowance.spend(1, state.now_ns)
+        link.route = None if announce.root is None else (announce.root, announce.hops)
+        if link.shown <= state.head:
+            link.shown, link.shown_ns = announce.position, state.now_ns
+        link.shown = min(link.shown, announce.position)
+
+    def on_more(self, link: EdgeLink) -> None:
+        link.allowance.spend(1, self.state.now_ns)
+        link.needs_graft = link.is_grafted
+
+    def on_lacks(self, link: EdgeLink) -> None:
+        """Only a member can cause a snapshot. A relay that lacks deltas is just of no use now."""
+        state = self.state
+        link.allowance.spend(1, state.now_ns)
+        if not link.is_grafted:
+            return
+        if link.is_member:
+            link.needs_graft = True
+            if link.grafted_at == state.head:
+                self.stop_following("the member's log does not continue from this position")
+            return
+        link.is_grafted, link.lacks = False, link.grafted_at
+        if state.upstream is link:
+            state.upstream = None
+
+    def stop_following(self, reason: str) -> None:
+        """Apply no deltas until the first part of a snapshot has arrived."""
+        state = self.state
+        if state.is_following:
+            state.notice("snapshot_needed", reason=reason)
+        state.is_following = self.has_all_revocations = False
+
+    def on_push(self, link: EdgeLink, signed: bytes) -> Delta | None:
+        """Handle a delta. Return it if the edge has accepted it."""
+        state = self.state
+        delta = decode_signed(signed, Delta)
+        is_news = (delta.upto, delta.clock_ms) > (state.head, self._clock_ms)
+        if not state.is_following:
+            is_news = delta.upto >= state.head and delta.clock_ms > self._clock_ms
+        # A neighbour with a better route must show that it gets the deltas as well.
+        is_proof = (
+            link.is_grafted
+            and link is not state.upstream
+            and (delta.upto, delta.clock_ms) >= (state.head, self._trial_clock_ms + 1)
+            and self._has_better_route(link)
+        )
+        if not (is_news or is_proof or delta.epoch != state.epoch.id):
+            state.counters.duplicate_deltas += 1
+            link.allowance.spend(1, state.now_ns)
+            return None
+        if not is_signed(state.enrolment.key.public_key, state.delta_context, signed):
+            raise RemoteProtocolError(
+                "a delta has an invalid signature: it was forged or changed, or is of another "
+                "cluster, another stream or a removed member"
+            )
+        if delta.epoch != state.epoch.id or not state.clock.add_delta(delta):
+            self.links.renew_early()  # only a member can tell whether epoch or clock have changed
+            if delta.epoch != state.epoch.id or not state.is_following or delta.upto <= state.head:
+                link.allowance.spend(1, state.now_ns)
+                return None
+            # Its writes count, but its time does not end the lag [E5].
+            delta = structs.replace(delta, clock_ms=state.clock_ms(), lag_ms=state.clock_ms())
+        if not is_news:
+            self._promote(link)
+            return None
+        if state.is_following and delta.holding != state.holding:
+            self.changed_at = delta.upto
+            self.stop_following("the set of namespaces has changed")
+        if state.is_following and not self._continues(link, delta):
+            return None
+        if link.is_grafted:
+            self._promote(link)
+        self._accept(link, delta, signed)
+        return delta if state.is_following else None
+
+    def _continues(self, link: EdgeLink, delta: Delta) -> bool:
+        """Return whether a delta can be applied now. If not, ask for it again when it can."""
+        state = self.state
+        has_room = state.storing_bytes <= EDGE_UNSTORED_BYTES_MAX
+        if delta.after <= state.head and has_room and state.is_due(state.paused_until_ns):
+            return True
+        link.allowance.spend(1, state.now_ns)
+        if link.grafted_at != state.head or state.now_ns > link.grafted_ns + STALE_NS:
+            link.needs_graft = link.is_grafted
+        return False
+
+    def _promote(self, link: EdgeLink) -> None:
+        state, former = self.state, self.state.upstream
+        self._heard_ns = state.now_ns
+        if link is former:
+            return
+        late = former.name if former and self._is_ahead(link) else self._former
+        if late and late != link.name:
+            state.penalize(late)
+        state.upstream, self._was_root = link, link.is_member
+        self._former, self._member_at_ns = "", None
+        state.counters.upstream_changes += 1
+        state.notice("upstream_changed", upstream=link.name)
+        for other in state.links.values():
+            if other.is_grafted and other is not link:
+                self._prune(other)
+        self._announce()
+
+    def _accept(self, source: EdgeLink, delta: Delta, signed: bytes) -> None:
+        state = self.state
+        for _, key, row, _ in delta.writes:
+            check_row(key, row)
+        state.counters.deltas += 1
+        self._doubt_clock(delta)
+        self._clock_ms = delta.clock_ms
+        self._heartbeat = b"" if delta.writes else signed
+        self.links.on_signed_rows(delta.clock_ms, delta.writes)
+        if self.has_all_revocations or not delta.writes:
+            receivers = [
+                one.number
+                for one in state.links.values()
+                if one.subscribed_at is not None and one.subscribed_at <= delta.upto
+                if one is not source
+            ]
+            if receivers:
+                state.effects.append(Transmit(tuple(receivers), Push(signed)))
+        if not state.is_following:
+            return
+        self.head_current_ms = max(self.head_current_ms, delta.clock_ms - delta.lag_ms)
+        is_new_position, state.head = delta.upto > state.head, delta.upto
+        if is_new_position:
+            self._keep(_KeptDelta(delta.after, delta.upto, signed))
+            self._last_write = delta.upto if delta.writes else self._last_write
+        is_old = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
+        if is_new_position or (is_old and not state.storing):
+            if not self.has_all_revocations:
+                # A revocation may be in a part that is still missing [E2]. The later parts bring
+                # the other rows, because they are not older than the head.
+                system = tuple(one for one in delta.writes if one[0] == SYSTEM_NAMESPACE)
+                delta = structs.replace(delta, writes=system)
+            state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
+
+    def _doubt_clock(self, delta: Delta) -> None:
+        """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
+        # Deltas with writes are also late when they are those that the edge has missed.
+        expected_ms = self._clock_ms if delta.writes else self.state.clock_ms()
+        was_late, self._is_late = self._is_late, delta.clock_ms < expected_ms - STALE_NS // MS
+        if self._is_late and not was_late:
+            self.links.renew_early()
+
+    def _keep(self, kept: _KeptDelta) -> None:
+        self._kept.append(kept)
+        self._kept_bytes += len(kept.signed) + _DELTA_OVERHEAD_BYTES
+        while self._kept_bytes > EDGE_KEPT_BYTES_MAX:
+            self._kept_bytes -= len(self._kept.popleft().signed) + _DELTA_OVERHEAD_BYTES
+
+    def restart_at(self, head: Version) -> None:
+        """Continue from another position: that of a snapshot, or of the store after a full disk."""
+        state = self.state
+        state.head, self.head_current_ms = head, state.current_ms
+        self.forget_deltas()
+        for link in state.links.values():
+            link.needs_graft = link.is_grafted
+
+    def forget_deltas(self) -> None:
+        """Drop the kept deltas, because they are of another key, stream, epoch or position."""
+        self._kept.clear()
+        self._kept_bytes = self._clock_ms = self._trial_clock_ms = 0
+        self._heartbeat, self._last_write = b"", VERSION_ZERO
+        self.changed_at = VERSION_ZERO
+
+    # --- passing deltas on
+
+    def can_continue(self, after: Version) -> bool:
+        """Return whether the kept deltas lead from a position to the head."""
+        return after >= (self._kept[0].after if self._kept else self.state.head)
+
+    def on_graft(self, link: EdgeLink, graft: Graft) -> None:
+        """Answer with at least one message, so that the neighbour sees that the link lives."""
+        state, after = self.state, graft.after
+        link.allowance.count_graft(after, state.now_ns)
+        link.subscribed_at = None
+        state.send(link, self.hint())
+        last = b""
+        if after is not None and self.has_all_revocations:
+            if not self.can_continue(after):
+                state.send(link, Lacks())
+                return
+            size = 0
+            for kept in dropwhile(lambda one: one.upto <= after, self._kept):
+                if size >= _ANSWER_BYTES:
+                    state.send(link, More())
+                    return
+                last, size = kept.signed, size + len(kept.signed)
+                state.send(link, Push(last))
+        link.subscribed_at = after or VERSION_ZERO
+        if self._heartbeat and self._heartbeat != last:
+            state.send(link, Push(self._heartbeat))
+
+
+def _route_through(link: EdgeLink) -> Route | None:
+    route = link.route
+    return None if route is None or route[1] == EDGE_HOPS_MAX else (route[0], route[1] + 1)

@@ -1,0 +1,130 @@
+"""What a publisher knows of the system rows: edges, namespaces, and the signing key.
+
+Decides: which neighbours an edge is told of.
+Keeps true: after `update`, it agrees with the transaction. It follows the log, so a change costs
+the same with ten edges as with ten thousand.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from itertools import islice
+from typing import Final, NamedTuple
+
+from kvp2p.core.data.edges import (
+    EDGE_PREFIX,
+    REVOKED_PREFIX,
+    SIGNING_KEY,
+    Address,
+    EdgeRow,
+    SigningRow,
+    StreamId,
+    decode_row_value,
+    stream_of,
+)
+from kvp2p.core.data.row import ROW_HEAD_BYTES, row_version
+from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
+    TOKEN_PREFIX,
+    StoredNamespace,
+    decode_namespace,
+    shows_namespace,
+)
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
+from kvp2p.core.limits import DELTA_POSITIONS_MAX, EDGE_NEIGHBOURS_MAX
+from kvp2p.core.member.shared_state import Random
+from kvp2p.core.state.garbage_collection import PURGE_MARK
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+
+_IN_STREAMS: Final = (NAMESPACE_PREFIX, TOKEN_PREFIX, REVOKED_PREFIX, PURGE_MARK)
+_KEPT: Final = (NAMESPACE_PREFIX, EDGE_PREFIX, SIGNING_KEY)
+
+
+class KnownEdge(NamedTuple):
+    """The row of an edge, its version, and its stream."""
+
+    row: EdgeRow
+    version: Version
+    stream: StreamId
+
+
+class Directory:
+    """`generation` rises whenever the system rows of a stream may have changed."""
+
+    def __init__(self) -> None:
+        self.edges: dict[str, KnownEdge] = {}
+        self.namespaces: dict[bytes, StoredNamespace] = {}
+        self.signing: SigningRow | None = None
+        self.generation = 0
+        self._sites: dict[tuple[str | None, StreamId], list[str]] = {}  # names, in order
+        self.position = VERSION_ZERO
+
+    def forget(self) -> None:
+        """Read everything again at the next update."""
+        self.position = VERSION_ZERO
+
+    def update(self, txn: ReadTransaction) -> bool:
+        """Read what has changed. Return whether it includes a system row."""
+        if txn.position == self.position:
+            return False
+        written = list(islice(txn.positions(self.position), DELTA_POSITIONS_MAX))
+        is_complete = VERSION_ZERO < self.position >= txn.log_start
+        self.position = txn.position
+        if is_complete and len(written) < DELTA_POSITIONS_MAX:
+            keys = {key for _, (namespace, key) in written if namespace == SYSTEM_NAMESPACE}
+            self.generation += any(key.startswith(_IN_STREAMS) for key in keys)
+        else:
+            keys = {key for prefix in _KEPT for key, _ in system_rows_under(txn, prefix)}
+            keys |= {SIGNING_KEY, *self.namespaces, *(EDGE_PREFIX + x.encode() for x in self.edges)}
+            self.generation += 1
+        for key in sorted(keys):
+            self._read(key, txn.row(SYSTEM_NAMESPACE, key))
+        return bool(keys)
+
+    def _read(self, key: bytes, row: bytes | None) -> None:
+        if key == SIGNING_KEY:
+            self.signing = decode_row_value(row, SigningRow)
+        elif key.startswith(EDGE_PREFIX):
+            self._read_edge(key.removeprefix(EDGE_PREFIX).decode("ascii", "replace"), row)
+        elif key.startswith(NAMESPACE_PREFIX):
+            try:
+                value = row[ROW_HEAD_BYTES:] if shows_namespace(row) else b""
+                self.namespaces[key] = decode_namespace(key, value)
+            except RemoteProtocolError:
+                self.namespaces.pop(key, None)
+
+    def _read_edge(self, name: str, row: bytes | None) -> None:
+        known = self.edges.get(name)
+        if known is not None:
+            if row is not None and row_version(row) == known.version:
+                return
+            del self.edges[name]
+            site = (known.row.site, known.stream)
+            if known.row.url:
+                self._sites[site].remove(name)
+                if not self._sites[site]:
+                    del self._sites[site]
+        edge = decode_row_value(row, EdgeRow)
+        if row is not None and edge is not None:
+            known = self.edges[name] = KnownEdge(edge, row_version(row), stream_of(edge.namespaces))
+            if edge.url:
+                insort(self._sites.setdefault((edge.site, known.stream), []), name)
+
+    def awaits_adoption(self, name: str) -> bool:
+        """Return whether an edge is from before a restore, and is not adopted yet [E8]."""
+        withheld = self.signing.withheld if self.signing else 0
+        return self.edges[name].row.generation < withheld
+
+    def neighbours_of(self, name: str, random: Random) -> tuple[Address, ...]:
+        """Return the next edges of the same site and stream by name, and some random ones."""
+        known = self.edges[name]
+        names = self._sites.get((known.row.site, known.stream), []) if known.row.site else []
+        start, count = bisect_right(names, name), len(names)
+        steps = list(range(min(count, EDGE_NEIGHBOURS_MAX)))
+        if count > EDGE_NEIGHBOURS_MAX:
+            half = EDGE_NEIGHBOURS_MAX // 2
+            steps[half:] = [int(random.random() * count) for _ in range(half)]
+        chosen = dict.fromkeys(names[(start + step) % count] for step in steps)
+        others = (one for one in chosen if one != name and not self.awaits_adoption(one))
+        return tuple(Address(one, self.edges[one].row.url) for one in others)

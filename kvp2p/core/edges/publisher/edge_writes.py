@@ -1,0 +1,205 @@
+"""The writes that edges pass to a publisher.
+
+Decides: whether the token and the edge permit a write.
+Keeps true
+* E6: a write needs the text of a token. The hash, which the edge knows, is not enough. The write
+  may only put and delete keys in the namespaces of a writable edge.
+* E3: a large value may list only chunks that the same link has uploaded. Otherwise an edge could
+  read a value of another namespace by the ids of its chunks.
+* I10: each request is submitted at most once, with the edge's deadline.
+* I9: linearizable reads need no token, so all edges together have only one open at the member. A
+  read shares the next one that is submitted after it has arrived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+
+from kvp2p.core.data.operations import Delete, Operation, Outcome, Put, chunks_of, not_applied
+from kvp2p.core.data.row import ROW_HEAD_BYTES, ChunkId, chunk_id
+from kvp2p.core.data.system_rows import (
+    Permission,
+    Token,
+    decode_token,
+    hash_token,
+    namespace_key,
+    token_key,
+)
+from kvp2p.core.edges.connection import MS, NOT_WRITABLE
+from kvp2p.core.edges.events import LinkId, PublisherEffect, Submit, Transmit
+from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
+from kvp2p.core.edges.publisher.streams import Holding
+from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import (
+    EDGE_MESSAGE_BYTES_MAX,
+    EDGE_UPLOAD_CHUNKS_MAX,
+    EDGE_UPLOADS_MAX,
+    EDGE_WRITES_MAX,
+    WRITE_DEADLINE_MS,
+    WRITE_TIMEOUT_MS_MAX,
+)
+from kvp2p.core.member.events import EndUpload, Reply, StageChunk
+from kvp2p.core.state.quotas import namespace_owner_in
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.wire import cbor
+from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
+
+
+@dataclass(slots=True, eq=False)
+class EdgeLoad:
+    """What an edge has open at a member. Its links share this, so more links bring it no more."""
+
+    requests: int = 0
+    uploads: int = 0
+    chunks: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class LinkWrites:
+    """The writes of one link. `uploads` maps the edge's numbers to the publisher's, and chunks."""
+
+    link: LinkId
+    address: str
+    name: str = ""
+    is_linked: bool = True
+    load: EdgeLoad = field(default_factory=EdgeLoad)
+    uploads: dict[int, tuple[int, list[ChunkId]]] = field(default_factory=dict)
+
+
+class EdgeWrites:
+    """Checks the writes of edges, submits them, and returns their outcomes."""
+
+    def __init__(self, emit: Callable[[PublisherEffect], None]) -> None:
+        self._emit = emit
+        self._numbers = count(1)
+        self._submitted: dict[int, list[tuple[LinkWrites, int]]] = {}
+        self._open_read = 0
+        self._next_readers: list[tuple[LinkWrites, int]] = []
+
+    def submit_own(self, put: Put, now_ns: int) -> None:
+        """Submit a write whose outcome does not matter."""
+        self._emit(Submit(next(self._numbers), (put,), now_ns + WRITE_DEADLINE_MS * MS))
+
+    def on_request(
+        self,
+        writer: LinkWrites,
+        message: WriteRequest | UploadChunk | UploadEnd,
+        holding: Holding | None,
+        txn: ReadTransaction,
+        clock_ms: int,
+        now_ns: int,
+    ) -> None:
+        """Handle a message. `holding` has the writable namespaces: None for a read-only edge."""
+        if isinstance(message, UploadEnd):
+            if message.upload in writer.uploads:
+                self._end_upload(writer, message.upload)
+            return
+        try:
+            if writer.load.requests >= EDGE_WRITES_MAX:
+                raise RequestError("overloaded", f"this edge has {EDGE_WRITES_MAX} open writes")
+            if isinstance(message, UploadChunk):
+                effect: Submit | StageChunk = self._stage(writer, message, holding)
+            else:
+                operations = decode_operations(
+                    cbor.decode(message.operations, EDGE_MESSAGE_BYTES_MAX)
+                )
+                if not operations:
+                    writer.load.requests += 1
+                    self._next_readers.append((writer, message.request))
+                    self._submit_read(now_ns)
+                    return
+                token = _token_of(txn, message.token, clock_ms)
+                _check(txn, operations, token, _writable(holding), writer)
+                deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
+                write = (operations, deadline_ns, message.acknowledge, token)
+                effect = Submit(next(self._numbers), *write, writer.name, writer.address)
+        except RequestError as error:
+            self._respond(writer, message.request, not_applied(error.code, error.message))
+            return
+        writer.load.requests += 1
+        self._submitted[effect.request] = [(writer, message.request)]
+        self._emit(effect)
+
+    def _submit_read(self, now_ns: int) -> None:
+        if self._next_readers and self._open_read not in self._submitted:
+            self._open_read = next(self._numbers)
+            self._submitted[self._open_read], self._next_readers = self._next_readers, []
+            self._emit(Submit(self._open_read, (), now_ns + WRITE_DEADLINE_MS * MS))
+
+    def _stage(
+        self, writer: LinkWrites, message: UploadChunk, holding: Holding | None
+    ) -> StageChunk:
+        _writable(holding)
+        uploads = writer.load.uploads + (message.upload not in writer.uploads)
+        if writer.load.chunks >= EDGE_UPLOAD_CHUNKS_MAX or uploads > EDGE_UPLOADS_MAX:
+            raise RequestError("overloaded", "this edge uploads too many large values at once")
+        upload, chunks = writer.uploads.setdefault(message.upload, (next(self._numbers), []))
+        chunks.append(chunk_id(message.content))
+        writer.load.uploads = uploads
+        writer.load.chunks += 1
+        return StageChunk(next(self._numbers), upload, chunks[-1], message.content)
+
+    def _end_upload(self, writer: LinkWrites, number: int) -> None:
+        upload, chunks = writer.uploads.pop(number)
+        writer.load.uploads -= 1
+        writer.load.chunks -= len(chunks)
+        self._emit(EndUpload(upload))
+
+    def on_reply(self, reply: Reply, now_ns: int) -> None:
+        for writer, request in self._submitted.pop(reply.request, ()):
+            writer.load.requests -= 1
+            self._respond(writer, request, reply.outcome)
+        self._submit_read(now_ns)
+
+    def on_link_ended(self, writer: LinkWrites) -> None:
+        writer.is_linked = False
+        for number in list(writer.uploads):
+            self._end_upload(writer, number)
+
+    def _respond(self, writer: LinkWrites, request: int, outcome: Outcome) -> None:
+        if writer.is_linked:
+            response = WriteResponse(request, cbor.encode(encode_outcome(outcome)))
+            self._emit(Transmit((writer.link,), response))
+
+
+def _writable(holding: Holding | None) -> Holding:
+    if holding is None:
+        raise RequestError("member_required", NOT_WRITABLE)
+    return holding
+
+
+def _token_of(txn: ReadTransaction, text: bytes, clock_ms: int) -> Token:
+    key = token_key(hash_token(text.decode("utf-8", "surrogateescape")))
+    try:
+        token = decode_token(key, (txn.row(SYSTEM_NAMESPACE, key) or b"")[ROW_HEAD_BYTES:])
+    except RemoteProtocolError as error:
+        raise RequestError("unauthorized", "unknown or revoked token") from error
+    if 0 < token.expires_at * 1_000 <= clock_ms:
+        raise RequestError("unauthorized", "the token has expired")
+    return token
+
+
+def _check(
+    txn: ReadTransaction,
+    operations: tuple[Operation, ...],
+    token: Token,
+    holding: Holding,
+    writer: LinkWrites,
+) -> None:
+    keys = [one.key for one in operations if isinstance(one, Put | Delete)]
+    if len(keys) < len(operations):
+        raise RequestError("forbidden", "through an edge, clients can only put and delete keys")
+    if any(isinstance(one, Put) and one.is_object for one in operations):
+        raise RequestError("forbidden", "only a member can store an object")
+    for namespace in {one.namespace for one in operations}:
+        owner = namespace_owner_in(txn.row(SYSTEM_NAMESPACE, namespace_key(namespace)))
+        if namespace not in holding.namespaces or owner is None:
+            raise RequestError("forbidden", "this edge does not hold the namespace")
+        if not token.allows(Permission.WRITE, namespace, owner, keys):
+            raise RequestError("forbidden", f"the token {token.name!r} may not write here")
+    uploaded = {chunk for _, chunks in writer.uploads.values() for chunk in chunks}
+    if not uploaded.issuperset(chunks_of(operations)):
+        raise RequestError("unavailable", "the link to the member has changed during the upload")

@@ -1,0 +1,566 @@
+"""The publisher: the machine at a member that admits edges, and signs the deltas of their streams.
+
+Decides: who may have a link, what it gets, and in which order requests are served.
+Keeps true
+* E3: an edge gets only the stream that its row names now. Its link closes when that changes.
+* E7: nothing that an edge sends changes the store, except its address and its callers' writes.
+* Each delta of a stream is signed once, however many edges get it. New deltas are sent before each
+  request that reads much, and such requests take turns.
+In and out: `handle(event, now, txn) -> effects`. It only reads the store, as a gateway does. So it
+can run in a process of its own, and edges cannot delay elections or writes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, assert_never
+
+from msgspec import structs
+
+from kvp2p.core.data.edges import REWIND_KEY, Address, SigningRow, StreamId, edge_put
+from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.data.row import ROW_HEAD_BYTES, row_version
+from kvp2p.core.edges import messages
+from kvp2p.core.edges.connection import (
+    HANDSHAKE_NS,
+    HEARTBEAT_NS,
+    MS,
+    NEVER,
+    REPEATED_REQUEST,
+    REPORT_NS,
+    Allowance,
+    dialler_context,
+    listener_context,
+)
+from kvp2p.core.edges.events import (
+    Arrived,
+    CloseLink,
+    LinkEnded,
+    LinkId,
+    LinkOpened,
+    MemberClock,
+    PublisherEffect,
+    PublisherEvent,
+    Transmit,
+    Wake,
+)
+from kvp2p.core.edges.messages import EdgeMessage, EdgeReport, Graft, PartRequest, encode
+from kvp2p.core.edges.publisher.directory import Directory, KnownEdge
+from kvp2p.core.edges.publisher.edge_writes import EdgeWrites, LinkWrites
+from kvp2p.core.edges.publisher.streams import (
+    Holding,
+    StreamChanges,
+    holding_of,
+    read_changes,
+    read_range,
+    state_digest,
+    system_rows_of,
+)
+from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
+from kvp2p.core.edges.slices import serve_slice
+from kvp2p.core.errors import RemoteProtocolError, RowsLost
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    NodeId,
+    Now,
+    Version,
+    version_ms,
+)
+from kvp2p.core.limits import (
+    EXPLANATION_CHARS_MAX,
+    PUBLISHER_LINKS_MAX,
+    PUBLISHER_LINKS_PER_EDGE_MAX,
+    PUBLISHER_UNPROVEN_MAX,
+)
+from kvp2p.core.member.events import Notice, Reply
+from kvp2p.core.member.shared_state import Random
+from kvp2p.core.places import Places
+from kvp2p.core.state.serving.snapshots import is_in_log
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import removed_members_of
+from kvp2p.core.wire.mesh_format import WIRE_VERSION
+
+_SILENCE_NS: Final = 4 * REPORT_NS
+_REVIEW_NS: Final = 1_000 * MS
+_DIGEST_NS: Final = 10_000 * MS  # between two deltas with the state hash; guess
+_URL_CHANGE_NS: Final = 60_000 * MS  # an edge can cause one write in this time; guess
+_CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
+
+
+class Contact(NamedTuple):
+    """The last report of an edge that has reached this member. It never enters the log.
+
+    It has arrived at `heard_ns`. `first_ms` is the clock in the first report of the same process.
+    `copied_ms` is when two processes last reported under this name in turns, or 0.
+    """
+
+    report: EdgeReport
+    heard_ns: int
+    first_ms: int
+    previous_instance: bytes = b""
+    copied_ms: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class _Stream:
+    """`scanned` is how far the log was read. The stream has had no writes since `published`."""
+
+    id: StreamId
+    patterns: tuple[str, ...]
+    holding: Holding
+    generation: int
+    scanned: Version
+    published: Version
+    heartbeat_at_ns: int
+    digest_at_ns: int = 0
+    system_rows: list[KeyedRow] | None = None
+    links: int = 0
+    subscribers: dict[LinkId, None] = field(default_factory=dict)
+
+
+@dataclass(slots=True, eq=False)
+class _Session:
+    number: LinkId
+    tls_key: bytes
+    nonce: bytes
+    heard_ns: int
+    allowance: Allowance
+    writer: LinkWrites
+    name: str = ""
+    url: str = ""
+    edge: KnownEdge | None = None  # as it was at the handshake
+    stream: _Stream | None = None
+
+
+class PublisherMachine:
+    """The publisher of one member. `contacts` has the last report of each edge, by name."""
+
+    def __init__(self, cluster_key: bytes, random: Random) -> None:
+        self.contacts: dict[str, Contact] = {}
+        self.directory = Directory()
+        self.sessions: dict[LinkId, _Session] = {}
+        self.streams: dict[StreamId, _Stream] = {}
+        self.wake_at_ns = NEVER
+        self.deltas_signed = self.rejected_links = 0
+        self._cluster_key = cluster_key
+        self._random = random
+        self._effects: list[PublisherEffect] = []
+        self._writes = EdgeWrites(self._emit)
+        self._clock = MemberClock(0)
+        self._signing: SigningRow | None = None
+        self._key = PrivateKey(cluster_key)
+        self._epoch = b""
+        self._removed: frozenset[NodeId] = frozenset()
+        self._unproven = Places[LinkId](PUBLISHER_UNPROVEN_MAX)
+        self._queued: dict[tuple[LinkId, type], Graft | PartRequest] = {}
+        self._url_changed_ns: dict[str, int] = {}
+        self._review_at_ns = self._publish_at_ns = 0
+        self._position = VERSION_ZERO
+
+    def handle(
+        self, event: PublisherEvent, now: Now, txn: ReadTransaction
+    ) -> list[PublisherEffect]:
+        """Handle one event against the present state of the store, and return the effects."""
+        self._now_ns, self._txn, self._cluster = now.mono_ns, txn, txn.identity.cluster
+        if isinstance(event, MemberClock):
+            self._set_clock(event)
+        self._follow_store()
+        match event:
+            case Arrived():
+                self._on_message(event)
+            case Wake() | MemberClock():
+                self._serve_next()
+            case LinkOpened():
+                self._on_opened(event)
+            case LinkEnded():
+                if event.link in self.sessions:
+                    self._forget(self.sessions[event.link])
+            case Reply():
+                self._writes.on_reply(event, self._now_ns)
+            case _:
+                assert_never(event)
+        self.wake_at_ns = min(self._publish_at_ns, self._review_at_ns) if self.sessions else NEVER
+        if self._queued:
+            self.wake_at_ns = self._now_ns
+        effects, self._effects = self._effects, []
+        return effects
+
+    def _emit(self, effect: PublisherEffect) -> None:
+        self._effects.append(effect)
+
+    def _send(self, session: _Session, message: EdgeMessage) -> None:
+        self._emit(Transmit((session.number,), message))
+
+    def _set_clock(self, clock: MemberClock) -> None:
+        """Move the contacts if the clock is set back. They would make all new reports look old."""
+        back_ms, self._clock = self._clock.clock_ahead_ms - clock.clock_ahead_ms, clock
+        if clock.clock_ahead_ms and back_ms > REPORT_NS // MS:
+            for name, contact in self.contacts.items():
+                report = structs.replace(contact.report, clock_ms=contact.report.clock_ms - back_ms)
+                self.contacts[name] = Contact(report, contact.heard_ns, report.clock_ms)
+
+    def _clock_ms(self) -> int:
+        return self._clock.clock_ahead_ms + self._now_ns // MS
+
+    def _lag_ms(self) -> int:
+        since_ms = self._clock.behind_since_ms
+        return max(0, self._now_ns // MS - since_ms) if since_ms else 0
+
+    # --- the store
+
+    def _why_closed(self) -> str:
+        """Return why this member feeds no edges now, or ""."""
+        txn = self._txn
+        if not (txn.bootstrapped and self._clock.clock_ahead_ms and self._signing):
+            return "this member is not ready for edges yet"
+        return "this member was removed" if txn.identity.node in self._removed else ""
+
+    def _follow_store(self) -> None:
+        txn, directory = self._txn, self.directory
+        if txn.epoch.id != self._epoch or not txn.bootstrapped:
+            self._epoch = txn.epoch.id
+            directory.forget()
+            self._close_all("this member has changed its epoch")
+        # With uncovered rows, the store is not the state at any position. So it publishes nothing.
+        self._is_covered = txn.uncovered == VERSION_ZERO
+        if self._is_covered and directory.update(txn):
+            self._on_system_rows()
+        if self._now_ns >= self._review_at_ns:
+            self._review_at_ns = self._now_ns + _REVIEW_NS
+            self._close_silent()
+        if txn.position != self._position or self._now_ns >= self._publish_at_ns:
+            self._position, self._publish_at_ns = txn.position, NEVER
+            for stream in self.streams.values():
+                self._publish(stream)
+
+    def _on_system_rows(self) -> None:
+        directory, self._removed = self.directory, removed_members_of(self._txn)
+        if directory.signing != self._signing:
+            self._signing = directory.signing
+            self._key = PrivateKey(self._cluster_key, self._signing.salt if self._signing else b"")
+            self._close_all("the cluster has a new signing key")
+        if reason := self._why_closed():
+            self._close_all(reason)
+        for session in list(self.sessions.values()):
+            known = directory.edges.get(session.name)
+            if session.edge is not None and known is not session.edge:
+                if known is None or structs.replace(known.row, url="") != structs.replace(
+                    session.edge.row, url=""
+                ):
+                    self._close(session, "an administrator has changed this edge", messages.RENEW)
+                else:
+                    session.edge = known
+        for name in self.contacts.keys() - directory.edges.keys():
+            del self.contacts[name]
+
+    def _publish(self, stream: _Stream) -> None:
+        """Send the next delta of a stream, or a heartbeat if one is due."""
+        txn, changes = self._txn, StreamChanges(stream.scanned)
+        is_due = self._now_ns >= stream.heartbeat_at_ns
+        if self._is_covered:
+            found = (
+                read_changes(txn, stream.holding, stream.scanned) if self._is_same(stream) else None
+            )
+            if found is None:  # the gap or the new holding makes the edges take a snapshot
+                stream.published, is_due = txn.position, True
+            changes = found or StreamChanges(txn.position)
+        stream.scanned = changes.upto
+        if is_due or changes.writes or changes.purge:
+            if stream.subscribers:
+                push = self._sign_delta(stream, stream.published, changes, self._due_digest(stream))
+                self._emit(Transmit(tuple(stream.subscribers), push))
+            stream.published, stream.heartbeat_at_ns = changes.upto, self._now_ns + HEARTBEAT_NS
+        has_more = self._is_covered and stream.scanned < txn.position
+        self._publish_at_ns = min(self._publish_at_ns, 0 if has_more else stream.heartbeat_at_ns)
+
+    def _due_digest(self, stream: _Stream) -> int | None:
+        is_at_end = self._is_covered and stream.scanned == self._txn.position
+        if not is_at_end or self._now_ns < stream.digest_at_ns or self._txn.lost_ranges:
+            return None
+        stream.digest_at_ns = self._now_ns + _DIGEST_NS
+        return state_digest(self._txn, stream.holding.namespaces)
+
+    def _is_same(self, stream: _Stream) -> bool:
+        """Update the holding of a stream. Return whether it has the same namespaces as before."""
+        before, directory = stream.holding, self.directory
+        if stream.generation != directory.generation:
+            stream.generation, stream.system_rows = directory.generation, None
+            stream.holding = self._holding(stream.patterns)
+        return stream.holding == before
+
+    def _holding(self, patterns: tuple[str, ...]) -> Holding:
+        return holding_of(patterns, self.directory.namespaces.values(), self._txn.identity.account)
+
+    def _sign_delta(
+        self, stream: _Stream, after: Version, changes: StreamChanges, digest: int | None = None
+    ) -> messages.Push:
+        txn, upto, clock_ms, lag_ms = self._txn, changes.upto, self._clock_ms(), self._lag_ms()
+        is_at_end = upto == txn.position or (upto, stream.scanned) == (
+            stream.published,
+            txn.position,
+        )
+        if not (is_at_end and self._is_covered):
+            # A stamp that is ahead of the clock does not say when its write was made.
+            written_ms = version_ms(upto)
+            lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
+        start = None if after == upto else after
+        head = (txn.epoch.id, stream.holding.digest, start, upto, clock_ms, lag_ms)
+        body = encode(messages.Delta(*head, changes.writes, changes.purge, digest))
+        self.deltas_signed += 1
+        return messages.Push(self._key.sign(context(Purpose.DELTA, self._cluster, stream.id), body))
+
+    # --- links
+
+    def _on_opened(self, event: LinkOpened) -> None:
+        nonce = self._random.randbytes(messages.NONCE_BYTES)
+        allowance, writer = Allowance(self._now_ns), LinkWrites(event.link, event.address)
+        session = _Session(event.link, event.tls_key, nonce, self._now_ns, allowance, writer)
+        self.sessions[event.link] = session
+        if (loser := self._unproven.take(event.link, event.address)) is not None:
+            self._close(self.sessions[loser], "too many connections are not authenticated yet")
+        reason = self._why_closed()
+        if len(self.sessions) > PUBLISHER_LINKS_MAX:
+            reason = f"this member has {PUBLISHER_LINKS_MAX} links to edges already"
+        if reason or self._signing is None:
+            self._close(session, reason)
+            return
+        proof = self._key.sign(listener_context(self._cluster, event.tls_key))
+        head = (WIRE_VERSION, self._cluster, self._txn.identity.name, nonce, proof)
+        keys, withholds = self._signing.shown_keys, self._signing.withheld > 0
+        self._send(session, messages.Challenge(*head, keys, withholds_keys=withholds))
+
+    def _close(self, session: _Session, reason: str, code: str = "") -> None:
+        self._send(session, messages.Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))
+        self._emit(CloseLink(session.number))
+        self._forget(session)
+
+    def _close_all(self, reason: str) -> None:
+        for session in list(self.sessions.values()):
+            self._close(session, reason)
+
+    def _close_silent(self) -> None:
+        for session in list(self.sessions.values()):
+            if self._now_ns > session.heard_ns + (_SILENCE_NS if session.edge else HANDSHAKE_NS):
+                self._close(session, "the link was silent for too long")
+        self._url_changed_ns = {
+            name: at
+            for name, at in self._url_changed_ns.items()
+            if self._now_ns < at + _URL_CHANGE_NS
+        }
+
+    def _forget(self, session: _Session) -> None:
+        number, stream = session.number, session.stream
+        del self.sessions[number]
+        self._unproven.release(number)
+        self._queued.pop((number, Graft), None)
+        self._queued.pop((number, PartRequest), None)
+        self._writes.on_link_ended(session.writer)
+        if stream is not None:
+            stream.subscribers.pop(number, None)
+            stream.links -= 1
+            if not stream.links:
+                del self.streams[stream.id]
+
+    def _on_message(self, event: Arrived) -> None:
+        session, message = self.sessions.get(event.link), event.message
+        if session is None:
+            return
+        try:
+            if isinstance(message, messages.Goodbye):
+                self._emit(CloseLink(session.number))
+                self._forget(session)
+            elif session.stream is not None and session.edge is not None:
+                session.heard_ns = self._now_ns
+                self._on_request(session, session.stream, session.edge, message)
+            elif isinstance(message, messages.EdgeProof):
+                self._on_proof(session, message)
+            else:
+                raise RemoteProtocolError(f"a link cannot begin with a {type(message).__name__}")
+        except RemoteProtocolError as error:
+            self.rejected_links += 1
+            fields = {"peer": session.name or session.writer.address, "reason": str(error)}
+            self._emit(
+                Notice("edge_link_rejected", "warning" if session.edge else "info", {**fields})
+            )
+            self._close(session, str(error))
+
+    def _on_proof(self, session: _Session, proof: messages.EdgeProof) -> None:
+        known = self.directory.edges.get(proof.name)
+        covered = dialler_context(self._cluster, session.tls_key, session.nonce)
+        if known is None or not is_signed(known.row.public_key, covered, proof.proof):
+            reason = (
+                f"the cluster has no edge {proof.name} with this key: it was removed or forgotten, "
+                "or the cluster was restored to a time before it joined. To use this machine "
+                "again, run `kvp2p init` with an empty directory"
+            )
+            if self._lag_ms() or not self._is_covered:
+                self._close(session, "this member is behind, and does not know this edge")
+            else:
+                self._close(session, reason, messages.NOT_ADMITTED)
+            return
+        if not self._is_covered:
+            self._close(session, "this member is catching up")
+            return
+        if self.directory.awaits_adoption(proof.name):
+            # It has ignored a proof that it cannot verify. The original may have removed it [E8].
+            self._close(session, "this edge waits for `kvp2p edge adopt`")
+            return
+        self._unproven.release(session.number)
+        others = [one for one in self.sessions.values() if one.name == proof.name]
+        session.name, session.edge, session.heard_ns = proof.name, known, self._now_ns
+        session.writer.name = proof.name
+        session.stream = self.streams.get(known.stream) or self._open_stream(known)
+        session.stream.links += 1
+        if others:
+            session.writer.load = others[0].writer.load
+        if len(others) >= PUBLISHER_LINKS_PER_EDGE_MAX:
+            self._close(others[0], f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here")
+        session.url = proof.valid_url if known.row.site else ""
+        self._renew(session, known)
+
+    def _open_stream(self, known: KnownEdge) -> _Stream:
+        patterns, position = known.row.namespaces, self._txn.position
+        facts = (self._holding(patterns), self.directory.generation, position, position)
+        stream = _Stream(known.stream, patterns, *facts, self._now_ns + HEARTBEAT_NS)
+        self.streams[known.stream] = stream
+        self._publish_at_ns = min(self._publish_at_ns, stream.heartbeat_at_ns)
+        return stream
+
+    def _store_address(self, session: _Session, known: KnownEdge) -> None:
+        if session.url != known.row.url and session.name not in self._url_changed_ns:
+            self._url_changed_ns[session.name] = self._now_ns
+            put = edge_put(session.name, structs.replace(known.row, url=session.url), known.version)
+            self._writes.submit_own(put, self._now_ns)
+
+    def _renew(self, session: _Session, known: KnownEdge) -> None:
+        txn, row, clock_ms = self._txn, known.row, self._clock_ms()
+        self._store_address(session, known)
+        rights = (session.name, row.public_key, row.site, row.namespaces, row.is_writable)
+        issued = (self.directory.position, max(0, clock_ms - self._lag_ms()))
+        body = encode(messages.EdgeCertificate(*rights, *issued))
+        certificate = self._key.sign(context(Purpose.CERTIFICATE, self._cluster), body)
+        members = tuple(
+            Address(one.name, one.mesh_url) for one in txn.members if one.node not in self._removed
+        )
+        neighbours = self.directory.neighbours_of(session.name, self._random)
+        rewind = txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b""
+        is_for_this_epoch = rewind[ROW_HEAD_BYTES:] == txn.epoch.id.hex().encode()
+        epoch = (*txn.epoch, row_version(rewind) if is_for_this_epoch else None)
+        times = (clock_ms, self._now_ns, row.forget_after_s)
+        self._send(session, messages.Renewal(certificate, members, neighbours, *epoch, *times))
+
+    # --- requests
+
+    def _on_request(
+        self, session: _Session, stream: _Stream, known: KnownEdge, message: EdgeMessage
+    ) -> None:
+        allowance, now_ns = session.allowance, self._now_ns
+        match message:
+            case messages.PassReport():
+                allowance.spend(1, now_ns)
+                self._on_report(message.signed)
+                self._store_address(session, known)  # a write may have failed, or a copy has run
+            case Graft(is_once=True):
+                allowance.spend(10, now_ns)
+                self._queued.setdefault((session.number, Graft), message)
+            case Graft():
+                allowance.count_graft(message.after, now_ns)
+                stream.subscribers.pop(session.number, None)
+                self._queued[session.number, Graft] = message
+            case messages.Prune():
+                allowance.spend(1, now_ns)
+                stream.subscribers.pop(session.number, None)
+                self._queued.pop((session.number, Graft), None)
+            case PartRequest():
+                allowance.count_part(message, now_ns)
+                self._queued[session.number, PartRequest] = message
+            case messages.SliceRequest():
+                self._emit(serve_slice(self._txn, session.number, message, stream.holding))
+            case messages.Renew():
+                allowance.spend(REPEATED_REQUEST, now_ns)
+                self._renew(session, known)
+            case messages.WriteRequest() | messages.UploadChunk() | messages.UploadEnd():
+                rights = stream.holding if known.row.is_writable else None
+                self._writes.on_request(
+                    session.writer, message, rights, self._txn, self._clock_ms(), now_ns
+                )
+            case _:
+                raise RemoteProtocolError(f"an edge must not send a {type(message).__name__}")
+
+    def _on_report(self, signed: bytes) -> None:
+        """Note a report. An invalid one is no fault of the link: a relay passes on all of them."""
+        try:
+            report = messages.decode_signed(signed, EdgeReport)
+        except RemoteProtocolError:
+            return
+        known, last = self.directory.edges.get(report.name), self.contacts.get(report.name)
+        latest_ms = self._clock_ms() + _CLOCK_AHEAD_MS_MAX
+        is_first = last is None or last.report.clock_ms > latest_ms  # the clock was set back
+        earliest_ms = 0 if last is None or is_first else last.report.clock_ms + 1
+        if known is None or not (
+            earliest_ms <= report.clock_ms <= latest_ms
+            and is_signed(known.row.public_key, context(Purpose.REPORT, self._cluster), signed)
+        ):
+            return
+        contact = Contact(report, self._now_ns, report.clock_ms)
+        if last is not None and report.instance == last.report.instance:
+            contact = last._replace(report=report, heard_ns=self._now_ns)
+        elif last is not None:
+            is_copy = report.instance == last.previous_instance
+            copied_ms = report.clock_ms if is_copy else last.copied_ms
+            contact = contact._replace(previous_instance=last.report.instance, copied_ms=copied_ms)
+        self.contacts[report.name] = contact
+
+    def _serve_next(self) -> None:
+        if not self._queued:
+            return
+        key = next(iter(self._queued))
+        request, session = self._queued.pop(key), self.sessions[key[0]]
+        assert session.stream is not None, "only an admitted edge can ask"
+        if isinstance(request, Graft):
+            self._serve_graft(session, session.stream, request)
+        else:
+            self._serve_part(session, session.stream, request)
+
+    def _serve_graft(self, session: _Session, stream: _Stream, graft: Graft) -> None:
+        txn, after = self._txn, graft.after
+        changes: StreamChanges | None = StreamChanges(stream.scanned)
+        if after is None or after >= stream.scanned:
+            after = stream.scanned
+        elif not self._is_covered:
+            self._close(session, "this member is catching up")
+            return
+        elif after < stream.published:
+            changes = read_changes(txn, stream.holding, after) if is_in_log(txn, after) else None
+        if changes is None:
+            self._send(session, messages.Lacks())
+            return
+        self._send(session, self._sign_delta(stream, after, changes))
+        if graft.is_once:
+            return
+        if changes.upto < stream.published:
+            self._send(session, messages.More())
+        else:
+            stream.subscribers[session.number] = None
+
+    def _serve_part(self, session: _Session, stream: _Stream, request: PartRequest) -> None:
+        txn, signed = self._txn, b""
+        # The stream has had no writes since its last delta. If the part names the position of that
+        # delta, edges can use it at once.
+        is_current = stream.scanned == txn.position and request.least <= stream.published
+        position = stream.published if is_current else txn.position
+        if self._is_covered and position >= request.least:
+            if stream.system_rows is None:
+                stream.system_rows = system_rows_of(txn, stream.holding)
+            try:
+                found = read_range(txn, stream.holding, stream.system_rows, request)
+            except RowsLost:
+                reason = "a damaged row cannot be sent to edges until it is repaired"
+                self._emit(Notice("row_damaged", "error", {"reason": reason}))
+            else:
+                current_ms = max(0, self._clock_ms() - self._lag_ms())
+                head = (txn.epoch.id, stream.holding.digest, position, current_ms)
+                body = encode(messages.RangeDelta(*head, request.after, *found))
+                signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
+        self._send(session, messages.Part(signed))

@@ -1,0 +1,247 @@
+"""Reads from the store of a member what the edges of one stream get.
+
+Decides: which rows belong to a stream, and how its log and its rows are cut into deltas.
+Keeps true
+* E3: a stream has the rows of its namespaces, their system rows, the tokens that concern them, and
+  the revocations of edges. Of any other revoked token it has only the public id.
+* E2: a delta ends only where no write is cut, and none of its rows is newer than its end.
+* I9: each call reads a limited number of rows and positions. A damaged row is never sent.
+In and out: a read transaction in; the content of deltas out, still without clock and signature.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from hashlib import blake2b
+from itertools import chain, islice
+from typing import Final, NamedTuple
+
+from kvp2p.core.data.edges import REVOKED_PREFIX, matches
+from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey
+from kvp2p.core.data.row import (
+    ROW_HEAD_BYTES,
+    Kind,
+    encode_row,
+    is_tombstone,
+    row_expires_at,
+    row_version,
+)
+from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
+    TOKEN_PREFIX,
+    StoredNamespace,
+    decode_token,
+    encode_token,
+    namespace_of_key,
+)
+from kvp2p.core.edges.messages import HOLDING_BYTES, PartRequest
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Version
+from kvp2p.core.limits import (
+    ATOMIC_OPERATIONS_MAX,
+    DELTA_BYTES,
+    DELTA_BYTES_MAX,
+    DELTA_POSITIONS_MAX,
+    RUN_BYTES_MAX,
+    RUN_ROWS_MAX,
+    RUNS_MAX,
+)
+from kvp2p.core.state.garbage_collection import purge_at
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.row_runs import run_digest
+from kvp2p.core.state.serving.snapshots import written_row
+from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
+
+_ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack
+_TOKEN_ID_KEY_BYTES: Final = len(TOKEN_PREFIX) + 16
+_NAMESPACE_ID: Final = re.compile("[0-9a-f]{32}")
+_Write = tuple[NamespaceId, bytes, bytes, Version | None]
+
+
+class Holding(NamedTuple):
+    """The namespaces that match the patterns of a stream now, and the hash of their ids."""
+
+    namespaces: frozenset[NamespaceId]
+    accounts: frozenset[AccountId]
+    digest: bytes
+
+
+def holding_of(
+    patterns: Sequence[str], namespaces: Iterable[StoredNamespace], first: AccountId
+) -> Holding:
+    """Return the namespaces that some patterns match. `first` is the first account."""
+    held = [one for one in namespaces if matches(patterns, one, first)]
+    ids = frozenset(one.namespace for one in held)
+    digest = blake2b(b"".join(sorted(ids)), digest_size=HOLDING_BYTES).digest()
+    accounts = {one.account for one in held}
+    # A title concerns the first account even while nothing matches it. Without any token, such an
+    # edge could show neither its status nor its metrics.
+    if not all(_NAMESPACE_ID.fullmatch(pattern) for pattern in patterns):
+        accounts.add(first)
+    return Holding(ids, frozenset(accounts), digest)
+
+
+def state_digest(txn: ReadTransaction, namespaces: Iterable[NamespaceId]) -> int:
+    """Return 63 bits of the state hash of some namespaces. It finds damage, not forgery."""
+    return sum((txn.totals(one) or NO_TOTALS).state_hash for one in namespaces) % 2**63
+
+
+def _system_row(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
+    """Return the form in which a stream has a system row, or None if it does not have it."""
+    if key.startswith(REVOKED_PREFIX) or namespace_of_key(key) in holding.namespaces:
+        return SYSTEM_NAMESPACE, key, row
+    if not key.startswith(TOKEN_PREFIX):
+        return None
+    if is_tombstone(row):
+        # A tombstone does not say which namespaces the token concerned. So send only its id.
+        return SYSTEM_NAMESPACE, key[:_TOKEN_ID_KEY_BYTES], row
+    try:
+        token = decode_token(key, row[ROW_HEAD_BYTES:])
+    except RemoteProtocolError:
+        return None
+    held = None if token.namespaces is None else token.namespaces & holding.namespaces
+    if token.account not in holding.accounts or held == frozenset():
+        return None
+    _, value = encode_token(replace(token, namespaces=held))
+    reduced = encode_row(Kind.VALUE, value, None, row_expires_at(row), row_version(row))
+    return SYSTEM_NAMESPACE, key, reduced
+
+
+def sent_bytes(key: bytes, row: bytes) -> int:
+    """Return what a row counts towards the size of a delta or a part."""
+    return len(key) + len(row) + _ROW_OVERHEAD_BYTES
+
+
+class StreamChanges(NamedTuple):
+    """The fields of a `Delta` that come from the log."""
+
+    upto: Version
+    writes: tuple[_Write, ...] = ()
+    purge: Purge | None = None
+
+
+def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> StreamChanges | None:
+    """Return the next writes of a stream after a position, or None if a snapshot is needed."""
+    if after < txn.log_start:
+        return None
+    writes: list[_Write] = []
+    upto, whole, newest, size = after, 0, after, 0
+    for count, (position, row_key) in enumerate(txn.positions(after)):
+        if (purge := purge_at(row_key)) is not None:
+            if newest > upto:
+                break
+            return StreamChanges(position, tuple(writes), purge)
+        if row_key[0] == SYSTEM_NAMESPACE or row_key[0] in holding.namespaces:
+            stored = None if is_lost(txn, *row_key) else txn.row(*row_key)
+            if stored is None or row_version(stored) < position:
+                break
+            row = written_row(txn, position, row_key, stored) or stored
+            if (sent := _write_at(holding, position, row_key, row)) is not None:
+                writes.append(sent)
+                size += sent_bytes(sent[1], sent[2])
+                newest = max(newest, row_version(row))
+        if size > DELTA_BYTES_MAX or count > DELTA_POSITIONS_MAX + ATOMIC_OPERATIONS_MAX:
+            break
+        if newest <= position:
+            upto, whole = position, len(writes)
+            if size >= DELTA_BYTES or count >= DELTA_POSITIONS_MAX:
+                break
+    return (
+        StreamChanges(upto, tuple(writes[:whole]))
+        if upto > after or after == txn.position
+        else None
+    )
+
+
+def _write_at(holding: Holding, position: Version, row_key: RowKey, row: bytes) -> _Write | None:
+    other_position = None if row_version(row) == position else position
+    if row_key[0] != SYSTEM_NAMESPACE:
+        return (*row_key, row, other_position)
+    if other_position is not None and row_key[1].startswith(TOKEN_PREFIX) and is_tombstone(row):
+        # The token was revoked later, or in an atomic write. Revoking it early does no harm.
+        row, other_position = encode_row(Kind.TOMBSTONE, b"", None, 0, position), None
+    sent = _system_row(holding, row_key[1], row)
+    return None if sent is None else (*sent, other_position)
+
+
+def system_rows_of(txn: ReadTransaction, holding: Holding) -> list[KeyedRow]:
+    """Return the system rows of a stream in the order of their keys."""
+    found: list[KeyedRow] = []
+    for prefix in (NAMESPACE_PREFIX, REVOKED_PREFIX, TOKEN_PREFIX):
+        for key, row in system_rows_under(txn, prefix):
+            if not is_tombstone(row) and (sent := _system_row(holding, key, row)) is not None:
+                found.append(sent)
+    return found
+
+
+class StreamRange(NamedTuple):
+    """The fields of a `RangeDelta` that come from the rows."""
+
+    upto: RowKey | None
+    rows: tuple[KeyedRow, ...]
+    equal: tuple[bytes, ...]
+
+
+def read_range(
+    txn: ReadTransaction, holding: Holding, system_rows: Sequence[KeyedRow], request: PartRequest
+) -> StreamRange:
+    """Return the next rows of a stream, without the runs that the edge has already.
+
+    Raises RowsLost. A part must not skip a lost row, because the edge would remove its own.
+    """
+    system = (one for one in system_rows if request.after is None or one[:2] > request.after)
+    rows = chain(system, rows_after(txn, holding.namespaces, request.after))
+    ahead = list(islice(rows, 1))
+    sent: list[KeyedRow] = []
+    equal: list[bytes] = []
+    reached, size = request.after, 0
+    # After its last run the edge has no rows, unless the request had no room for more runs.
+    rest = [] if len(request.runs) == RUNS_MAX else [(None, b"")]
+    for end, digest in (*request.runs, *rest):
+        is_whole_run = True
+        while True:
+            run = _take_run(ahead, rows, end)
+            has_ended = not ahead or (end is not None and ahead[0][:2] > end)
+            if is_whole_run and has_ended and run and run_digest(run) == digest:
+                equal.append(digest)
+                reached = run[-1][:2]
+                break
+            for keyed_row in run:
+                if size >= DELTA_BYTES:
+                    return StreamRange(reached, tuple(sent), tuple(equal))
+                sent.append(keyed_row)
+                size += sent_bytes(*keyed_row[1:])
+                reached = keyed_row[:2]
+            if has_ended:
+                break
+            is_whole_run = False
+    # No row lies between the last one and `end`, so the part can reach that far.
+    upto = max(filter(None, (reached, end))) if ahead else None
+    return StreamRange(upto, tuple(sent), tuple(equal))
+
+
+def _take_run(
+    ahead: list[KeyedRow], rows: Iterator[KeyedRow], end: RowKey | None
+) -> list[KeyedRow]:
+    """Take the rows up to `end`, but no more than a run can have. `ahead` has the next row."""
+    run: list[KeyedRow] = []
+    size = 0
+    while ahead and (end is None or ahead[0][:2] <= end):
+        if len(run) == RUN_ROWS_MAX or size >= RUN_BYTES_MAX:
+            break
+        run.append(ahead[0])
+        size += len(ahead[0][1]) + len(ahead[0][2])
+        ahead[:] = islice(rows, 1)
+    return run
+
+
+def rows_after(
+    txn: ReadTransaction, namespaces: Iterable[NamespaceId], after: RowKey | None
+) -> Iterator[KeyedRow]:
+    """Iterate over the rows of some namespaces after a key, in the order of their keys."""
+    first, first_key = after or (SYSTEM_NAMESPACE, b"")
+    for namespace in sorted(one for one in namespaces if one >= first):
+        for key, row in txn.rows(namespace, after=first_key if namespace == first else None):
+            yield namespace, key, row

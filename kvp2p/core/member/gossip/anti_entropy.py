@@ -1,0 +1,263 @@
+"""Anti-entropy: get the committed entries that this replica lacks, from any peer.
+
+Decides: when a gap is pulled, from which peer, and when only a snapshot can close it.
+Keeps true: I9. One pull or one snapshot is in progress at a time.
+In and out: digests, committed entries and PullEnd in; Pull and this node's digests out. `log.py`
+applies the entries.
+Source: Demers et al., *Epidemic Algorithms* (1987). Digests announce new entries, like the "I have"
+messages of Plumtree (Leitao et al. 2007). One position stands for all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Digest, Pull, PullEnd, PullResult
+from kvp2p.core.ids import VERSION_ZERO, NodeId, Version
+from kvp2p.core.limits import PULL_BYTES_MAX, WALL_MS_MAX
+from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
+from kvp2p.core.member.gossip.readiness import Readiness
+from kvp2p.core.member.gossip.snapshot_receiver import SnapshotTransfer
+from kvp2p.core.member.gossip.state_hashes import UNKNOWN_HASH
+from kvp2p.core.member.membership.peer_selection import Membership
+from kvp2p.core.member.raft.election import Election
+from kvp2p.core.member.raft.log import Log
+from kvp2p.core.member.shared_state import MS, Peer, SharedState, Timer
+from kvp2p.core.state.batches import NodeStateBatch
+
+# An answer has at least one entry, whatever its size. So a limit of 1 byte asks for one entry.
+_ONE_ENTRY = 1
+# The other peers that get a digest in each `digest_idle_ms`. `scripts/simulate --traffic` measures
+# what they cost.
+GOSSIP_PEERS = 2
+
+
+@dataclass(slots=True)
+class _OpenPull:
+    peer: NodeId
+    after: Version
+    progress_ns: int  # when the latest useful entry arrived
+
+
+class AntiEntropy:
+    """Applies the committed entries of peers, and asks peers for missing ones."""
+
+    def __init__(self, shared: SharedState, members: Membership, log: Log) -> None:
+        self.shared = shared
+        self.log = log
+        self.snapshot = SnapshotTransfer(shared, members, log)
+        # called with the last shared position if a peer's log went another way
+        self.on_forked: Callable[[Version], None] = lambda _: None
+        self._pull: _OpenPull | None = None
+        self._awaited = VERSION_ZERO  # a committed position that may be on its way here
+        self._is_resting = False  # the last pull brought nothing; wait for the timer GRACE
+
+    def on_entry(self, peer: NodeId, entry: LogEntry) -> None:
+        """Apply a committed entry. If there is a gap before it, pull the missing ones instead."""
+        state, pull = self.shared.peers[peer], self._pull
+        state.committed = max(state.committed, entry.position)
+        before = self.log.applying
+        self.log.receive(entry)
+        if pull is not None and pull.peer == peer and self.log.applying > before:
+            pull.progress_ns = self.shared.now.mono_ns
+        elif entry.after > self.log.applying:
+            self.pull(prefer=peer)
+
+    def advance(self) -> None:
+        """If a committed position is missing, pull it unless it arrives within a grace period."""
+        shared, log = self.shared, self.log
+        if log.committed <= log.applying or self._pull is not None:
+            return
+        if not shared.store.bootstrapped:
+            self.pull()
+        if not shared.has_timer(Timer.GRACE) and not log.is_copying:
+            self._awaited = log.committed
+            shared.set_timer(Timer.GRACE, shared.settings.pull_grace_ms)
+
+    def on_grace_over(self) -> None:
+        """Pull the awaited position, unless it has arrived."""
+        self._is_resting = False
+        if self.log.applying < self._awaited:
+            self.pull()
+
+    def pull(self, prefer: NodeId | None = None, avoid: NodeId | None = None) -> None:
+        """Pull the log from where this replica's copy ends, or else start a snapshot.
+
+        The peer `prefer` is asked if it can serve the log. `avoid` is asked only if no other can.
+        """
+        shared, log, after = self.shared, self.log, self.log.applying
+        if self._pull or self._is_resting or log.is_copying or log.is_paused or shared.leads:
+            return
+        sources = [
+            node
+            for node, digest in shared.digests()
+            if digest.bootstrapped
+            and (peer := shared.peers[node]).committed > after >= digest.log_start
+            and (peer.trimmed_at is None or peer.trimmed_at < after)
+        ]
+        if not sources or not shared.store.bootstrapped or after < shared.store.gc_horizon:
+            self.snapshot.start()
+            return
+        others = [node for node in sources if node != avoid] or sources
+        source = prefer if prefer is not None and prefer in sources else shared.choose(others)
+        self._pull = _OpenPull(source, after, shared.now.mono_ns)
+        shared.set_timer(Timer.PULL, shared.settings.pull_timeout_ms)
+        shared.send(source, Pull(after, _ONE_ENTRY if shared.disk_full_reason else PULL_BYTES_MAX))
+
+    def on_pull_end(self, peer: NodeId, end: PullEnd) -> None:
+        """Pull the rest, from this peer or from another one."""
+        pull = self._pull
+        if pull is None or pull.peer != peer:
+            return
+        self._end_pull()
+        if end.result is PullResult.FORKED:
+            if end.upto < pull.after:
+                self.on_forked(end.upto)
+            return
+        if end.result is PullResult.TRIMMED:
+            self.shared.peers[peer].trimmed_at = end.upto
+        elif self.log.applying <= pull.after:
+            # The peer has not applied the entries yet, or this node's disk does not keep up.
+            self._is_resting, self._awaited = True, self.log.committed
+            self.shared.set_timer(Timer.GRACE, self.shared.settings.pull_grace_ms)
+        self.pull()
+
+    def on_pull_timeout(self) -> None:
+        """Ask another peer if this one has sent nothing useful for too long."""
+        shared, pull = self.shared, self._pull
+        assert pull is not None, "the timer ends with the pull"
+        left_ms = shared.settings.pull_timeout_ms - (shared.now.mono_ns - pull.progress_ns) // MS
+        if left_ms > 0:
+            shared.set_timer(Timer.PULL, left_ms)
+        else:
+            self._end_pull()
+            self.pull(avoid=pull.peer)
+
+    def on_peer_down(self, peer: NodeId) -> None:
+        """Move a pull or a snapshot of a closed link to another peer."""
+        self.snapshot.on_peer_down(peer)
+        if self._pull is not None and self._pull.peer == peer:
+            self._end_pull()
+            self.pull()
+
+    def _end_pull(self) -> None:
+        self._pull = None
+        self.shared.drop_timer(Timer.PULL)
+
+    def check(self) -> None:
+        assert self._pull is None or self._pull.peer in self.shared.peers, "a pull has its link"
+        self.snapshot.check()
+
+
+class DigestSender:
+    """Tells the peers the state of this node. The positions of a digest are durable [I5].
+
+    The peers that depend on it (`_depends`) get a digest every `digest_busy_ms` while data changes,
+    and every `digest_idle_ms` otherwise. The others take turns, GOSSIP_PEERS in each
+    `digest_idle_ms`. So only the leader's traffic grows with the number of members. All peers get a
+    digest at once when the term, the leader or the route changes.
+    """
+
+    def __init__(
+        self, shared: SharedState, election: Election, readiness: Readiness, clock_offset_ms: int
+    ) -> None:
+        self.shared = shared
+        self.election = election
+        self.readiness = readiness
+        self._dependent: set[NodeId] = set()  # the peers that depended on the last round
+        self._gossip_at_ns = 0
+        self._last_in_turn = shared.me.node
+        self._clock_offset_ms = clock_offset_ms
+        self._changed_ns = 0  # when this node's data has last changed
+
+    def start(self) -> None:
+        """Start the timer."""
+        self.shared.set_timer(Timer.DIGEST, self.shared.settings.digest_busy_ms)
+
+    def send(self, peers: Iterable[NodeId]) -> None:
+        """Send a digest to connected peers."""
+        shared, store, leader = self.shared, self.shared.store, self.election.leader
+        digest = Digest(
+            epoch=store.epoch,
+            position=shared.position,
+            last=store.tail.last,
+            uncovered=store.uncovered,
+            log_start=store.log_start,
+            state_hash=UNKNOWN_HASH
+            if store.has_lost_rows
+            else store.state_hash.to_bytes(16, "big"),
+            bootstrapped=store.bootstrapped,
+            disk=shared.disk,
+            term=shared.term,
+            leader=shared.leader,
+            serves=self.election.serves,
+            wall_ms=shared.now.wall_ms,
+            clock_ms=shared.clock_ms() if shared.leads or shared.clock.is_known else 0,
+            clock_term=shared.clock.term,
+            has_room=shared.leader_has_room() if leader is None else leader.has_room,
+            relays=shared.relays,
+            lag_ms=min(self.readiness.lag_ms(), WALL_MS_MAX),
+            ackable=VERSION_ZERO if shared.disk_full_reason else shared.ackable,
+        )
+        for peer in peers:
+            shared.send(peer, digest)
+
+    def on_change(self) -> None:
+        """Send digests more often, because this node's data has changed."""
+        was_busy = self._is_busy()
+        self._changed_ns = self.shared.now.mono_ns
+        if not was_busy:
+            self.start()
+
+    def _is_busy(self) -> bool:
+        return self.shared.now.mono_ns - self._changed_ns < self.shared.settings.busy_ms * MS
+
+    def _depends(self, node: NodeId, peer: Peer) -> bool:
+        """Return whether a peer needs each digest of this node."""
+        shared, digest = self.shared, peer.digest
+        return (
+            shared.leads
+            or node == (shared.relay or shared.leader)
+            or (shared.is_voter and node in shared.other_voters)
+            # Without a leader, nodes need each other's state: to catch up, or to start an epoch.
+            or shared.relays is None
+            or digest is None
+            or digest.relays is None
+            or digest.relay == shared.me.node
+            or not digest.is_covered  # it needs peers that are far enough for a snapshot
+            or peer.diverged
+        )
+
+    def _next_round(self) -> list[NodeId]:
+        """Return the peers that get a digest now."""
+        shared, earlier = self.shared, self._dependent
+        self._dependent = {node for node, peer in shared.peers.items() if self._depends(node, peer)}
+        # One more digest shows a peer that the reason has ended, such as a different state hash.
+        chosen = self._dependent | earlier
+        if shared.now.mono_ns >= self._gossip_at_ns:
+            self._gossip_at_ns = shared.now.mono_ns + shared.settings.digest_idle_ms * MS
+            last = self._last_in_turn
+            others = sorted(shared.peers.keys() - chosen, key=lambda node: (node <= last, node))
+            for node in others[:GOSSIP_PEERS]:
+                chosen.add(node)
+                self._last_in_turn = node
+        return [node for node in shared.peers if node in chosen]
+
+    def on_timer(self) -> None:
+        """Send a round of digests."""
+        shared, settings = self.shared, self.shared.settings
+        if not shared.is_digest_due:
+            self.send(self._next_round())
+        shared.set_timer(
+            Timer.DIGEST, settings.digest_busy_ms if self._is_busy() else settings.digest_idle_ms
+        )
+        self.readiness.store_current_time()
+        # The next start needs the leader's clock minus this node's wall clock, and so do programs
+        # that only read the data file.
+        offset_ms = shared.clock.offset_ms(shared.now)
+        if shared.clock.is_known and abs(offset_ms - self._clock_offset_ms) > OFFSET_CHANGE_MS_MIN:
+            self._clock_offset_ms = offset_ms
+            # no retry when the disk is full: the next change is stored instead
+            shared.persist(NodeStateBatch(clock_offset_ms=offset_ms))

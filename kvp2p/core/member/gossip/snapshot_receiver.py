@@ -1,0 +1,188 @@
+"""Snapshots: copies of all rows of a peer, for a node that no log can bring up to date.
+
+Decides: from which peer a snapshot is taken, and when it starts over.
+Keeps true
+* I6. The position rises only when the last part is stored, which happens after all earlier parts
+  are durable. It becomes the peer's position at the *first* part, and not more: the peer may have
+  changed rows after it had sent them. Rows of later parts stay uncovered until the log has them.
+* I6. The peer's position is not below any row of this store, and no entry is applied meanwhile. So
+  a snapshot never brings back an older value or a deleted key.
+* I6. Each request has the hashes of this store's next rows, and the peer leaves out equal runs.
+  These rows do not change meanwhile: earlier parts change only earlier keys, or delete whole
+  namespaces. So an equal run is as good as its rows.
+* I9. The next parts are requested only when the disk keeps up.
+In and out: SnapshotPart in; SnapshotRequest, `HashBatch` and `SnapshotBatch` out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.messages import Run, SnapshotPart, SnapshotRequest
+from kvp2p.core.ids import NodeId, Version
+from kvp2p.core.limits import (
+    MESH_MESSAGE_BYTES_MAX,
+    PERSIST_BYTES_IN_FLIGHT_MAX,
+    SNAPSHOT_PARTS_MAX,
+)
+from kvp2p.core.member.membership.peer_selection import Membership
+from kvp2p.core.member.raft.log import Log
+from kvp2p.core.member.shared_state import SharedState, Timer
+from kvp2p.core.state.batches import BatchResult, HashBatch, SnapshotBatch
+
+_TIMEOUT_FACTOR_MAX = 64
+_PARTS_IN_FLIGHT_MAX = PERSIST_BYTES_IN_FLIGHT_MAX // MESH_MESSAGE_BYTES_MAX
+
+
+@dataclass(slots=True)
+class _Transfer:
+    number: int
+    peer: NodeId
+    least: Version  # no part may be older than this position
+    has_rows: bool  # this store may have rows after `after`
+    request: SnapshotRequest | None = None  # the latest one; None while its runs are hashed
+    after: RowKey | None = None  # the last key of the latest part
+    first_position: Version | None = None  # the peer's position when it sent the first part
+    last_part: SnapshotPart | None = None  # it waits for earlier parts to become durable
+    parts_awaited: int = 0  # parts that were requested and have not arrived
+
+
+class SnapshotTransfer:
+    """Copies all rows of a peer, in key order and in parts."""
+
+    def __init__(self, shared: SharedState, members: Membership, log: Log) -> None:
+        self.shared = shared
+        self.members = members
+        self.log = log
+        self._current: _Transfer | None = None
+        self._started = 0
+        # The time limit for a part is multiplied by this factor. It doubles after each timeout, so
+        # that a snapshot over a slow link completes in the end.
+        self._timeout_factor = 1
+        self._parts_in_flight = 0
+
+    def start(self) -> None:
+        """Start a snapshot if a peer is far enough ahead, and nothing is on its way to the log."""
+        shared = self.shared
+        least = max(shared.position, shared.store.uncovered)
+        sources = [
+            peer
+            for peer, digest in shared.digests()
+            if digest.is_covered and digest.position >= least and digest.position > shared.position
+        ]
+        if not sources or not self.log.is_idle:
+            return
+        # Choose at random: if a peer has a lost range, every snapshot from that peer fails.
+        peer = shared.choose(sources)
+        self._started += 1
+        has_rows = shared.store.state_hash != 0
+        self._current, self.log.is_copying = _Transfer(self._started, peer, least, has_rows), True
+        reason = (
+            "no log reaches back to the missing entries"
+            if shared.store.bootstrapped
+            else "this node has not received all rows yet"
+        )
+        shared.notice("snapshot_started", peer=self.members.name_of(peer), reason=reason)
+        self._set_timer()
+        self._continue()
+
+    def on_part(self, peer: NodeId, part: SnapshotPart) -> None:
+        """Store a part, and request the next ones. Ignore parts that were not requested."""
+        current = self._current
+        if (
+            current is None
+            or (current.peer, current.number, current.after) != (peer, part.snapshot, part.after)
+            or not current.parts_awaited
+            or current.request is None
+            or part.position < current.least
+        ):
+            return
+        is_answered = current.request.ends_at(part.upto)
+        current.parts_awaited = 0 if is_answered else current.parts_awaited - 1
+        current.first_position = current.least = current.first_position or part.position
+        current.after = part.upto
+        self._set_timer()
+        if part.upto is None:
+            current.last_part = part
+        else:
+            self._persist(SnapshotBatch(part, None))
+        self._continue()
+
+    def on_peer_down(self, peer: NodeId) -> None:
+        """Abandon the snapshot if it came from this peer."""
+        if self._current is not None and self._current.peer == peer:
+            self._abandon("the peer disconnected")
+
+    def on_timeout(self) -> None:
+        """Abandon the snapshot if the peer has not sent the requested part in time."""
+        assert self._current is not None, "the timer ends with the snapshot"
+        if not self._current.parts_awaited or self._current.request is None:
+            self._set_timer()  # the peer has sent the part, but this node's disk is slow
+            return
+        self._timeout_factor = min(2 * self._timeout_factor, _TIMEOUT_FACTOR_MAX)
+        self._abandon("the peer did not answer")
+
+    def _set_timer(self) -> None:
+        timeout_ms = self._timeout_factor * self.shared.settings.snapshot_timeout_ms
+        self.shared.set_timer(Timer.SNAPSHOT, timeout_ms)
+
+    def _continue(self) -> None:
+        """Request the next parts, store the last one, or let the log go on."""
+        shared, current = self.shared, self._current
+        if current is None:
+            self.log.is_copying = self._parts_in_flight > 0
+            self.log.on_store_changed()
+        elif current.last_part is not None:
+            if not self._parts_in_flight:
+                self._current, self._timeout_factor = None, 1
+                shared.drop_timer(Timer.SNAPSHOT)
+                shared.notice("snapshot_received", peer=self.members.name_of(current.peer))
+                self._persist(SnapshotBatch(current.last_part, current.first_position))
+        elif not current.parts_awaited and self._parts_in_flight <= _PARTS_IN_FLIGHT_MAX // 2:
+            current.parts_awaited, current.request = SNAPSHOT_PARTS_MAX, None
+            if current.has_rows:
+                self._persist(HashBatch(current.after), lambda one: self._ask(current, one.runs))
+            else:
+                self._ask(current, ())
+
+    def _ask(self, transfer: _Transfer, runs: tuple[Run, ...]) -> None:
+        if transfer is self._current:
+            transfer.has_rows = bool(runs)
+            request = SnapshotRequest(transfer.number, transfer.after, SNAPSHOT_PARTS_MAX, runs)
+            transfer.request = request
+            self.shared.send(transfer.peer, request)
+
+    def _abandon(self, reason: str) -> None:
+        assert self._current is not None, "only a snapshot in progress can be abandoned"
+        peer = self.members.name_of(self._current.peer)
+        self.shared.notice("snapshot_abandoned", "warning", peer=peer, reason=reason)
+        self._current = None
+        self.shared.drop_timer(Timer.SNAPSHOT)
+        self._continue()
+
+    def _persist(
+        self, batch: SnapshotBatch | HashBatch, done: Callable[[BatchResult], None] = lambda _: None
+    ) -> None:
+        self._parts_in_flight += 1
+
+        def end(failure: str) -> None:
+            self._parts_in_flight -= 1
+            if failure:
+                self.log.pause()
+            if failure and self._current is not None:
+                self._abandon("a part could not be stored")
+            else:
+                self._continue()
+
+        def succeed(result: BatchResult) -> None:
+            done(result)
+            end("")
+
+        self.shared.persist(batch, succeed, end)
+
+    def check(self) -> None:
+        assert self._current is None or self._current.peer in self.shared.peers, (
+            "a snapshot comes from a connected peer"
+        )

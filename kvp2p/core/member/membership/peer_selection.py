@@ -1,0 +1,233 @@
+"""Which peers this node dials: all members on the roster, which spreads by gossip.
+
+Decides: which row of a member is current, and when a row is passed on to peers.
+Keeps true
+* The row with the greatest incarnation wins. Each member issues its own row. If a member receives a
+  different row of itself, it soon raises its incarnation above that of the received row.
+* I9. A roster has at most ROSTER_ROWS_MAX rows and ROSTER_BYTES_MAX bytes, so it fits into one
+  message.
+* A member that an operator has removed is never added again. If it connects, it gets a roster that
+  says so. A removed voter stays a member until the voters have changed.
+In and out: rosters in; Connect, rosters and NodeStateBatch out. A new node needs to reach only one
+member, which sends it the whole roster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+from kvp2p.core.data.messages import Member, Roster
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import INCARNATION_OBSERVED_MAX, ROSTER_BYTES_MAX, ROSTER_ROWS_MAX
+from kvp2p.core.member.events import Connect, Disconnect, StopDialling
+from kvp2p.core.member.shared_state import SharedState, Timer
+from kvp2p.core.state.batches import NodeStateBatch
+
+_HEAD_BYTES = 48  # node id, incarnation, and the type bytes of six fields
+# A removed node closes its links when it learns of its removal. After this time, the other side
+# closes a link that is still open. Guess.
+_REMOVED_LINK_MS = 2_000
+_REMOVED = (
+    "an operator has removed this node from the cluster. Its data stays in its directory. To use "
+    "this machine again, create a node with a new directory: kvp2p init --join"
+)
+
+
+class Membership:
+    """All known members, including this node."""
+
+    def __init__(
+        self, shared: SharedState, stored: tuple[Member, ...], seeds: tuple[str, ...]
+    ) -> None:
+        self.shared = shared
+        self.seeds = seeds
+        self.removal = _REMOVED if shared.me.node in shared.removed else ""
+        # called when `exclusion` is set: this node takes no part in the cluster any more
+        self.on_excluded: Callable[[], None] = lambda: None
+        stored = tuple(member for member in stored if member.node not in shared.removed)
+        self._rows: dict[NodeId, Member] = {member.node: member for member in stored}
+        self._bytes = sum(map(_member_bytes, stored))
+        # the greatest incarnation of a row about this node that another process has issued
+        self._foreign_incarnation = 0
+
+    def start(self) -> None:
+        """Store this node's own row, and dial all other members."""
+        self.shared.exclusion = self.removal
+        self._put(self.shared.me)
+        self.store()
+        for member in () if self.removal else self.others():
+            self.shared.emit(Connect(member.node, member.mesh_url))
+        for url in self.seeds:
+            self.shared.emit(Connect(None, url))
+
+    def all(self) -> tuple[Member, ...]:
+        """Return all members, ordered by node id."""
+        return tuple(self._rows[node] for node in sorted(self._rows))
+
+    def others(self) -> tuple[Member, ...]:
+        """Return all members except this node."""
+        return tuple(member for member in self.all() if member.node != self.shared.me.node)
+
+    def name_of(self, node: NodeId) -> str:
+        """Return the name of a member, or the id of an unknown node. For logs and messages."""
+        member = self._rows.get(node)
+        return node.hex() if member is None else member.name
+
+    def names_of(self, nodes: Iterable[NodeId]) -> str:
+        """Return the names of nodes for a message, such as "n1, n2 and n3"."""
+        *names, last = sorted(map(self.name_of, nodes))
+        return f"{', '.join(names)} and {last}" if names else last
+
+    def is_alone(self) -> bool:
+        """Return whether this node knows no other member and no URL to dial."""
+        return not self.others() and not self.seeds
+
+    def greet(self, peer: NodeId) -> None:
+        """Send all known members to a new peer. Tell a removed peer of its removal instead."""
+        if peer in self.shared.removed:
+            self._refuse_removed(peer)
+        else:
+            self._send(peer, self.all())
+
+    def on_removed(self) -> None:
+        """Forget the members that an operator has removed."""
+        removed = [node for node in self._rows if node in self.shared.removed]
+        if self.shared.me.node in removed:
+            self.leave()
+            return
+        for node in removed:
+            member = self._rows.pop(node)
+            self._bytes -= _member_bytes(member)
+            self.shared.notice("member_removed", name=member.name, node_id=node.hex())
+            self.shared.emit(StopDialling(node))
+        if removed:
+            self.store()
+        for peer, state in self.shared.peers.items():
+            if peer in self.shared.removed and not state.is_refused:
+                self._refuse_removed(peer)
+
+    def _refuse_removed(self, peer: NodeId) -> None:
+        """Tell a connected node that it was removed. Send it nothing else, and ignore it."""
+        self._send(peer, (), removed=True)
+        self.shared.peers[peer].is_refused = True
+        self.shared.set_timer(Timer.REMOVED_LINK, _REMOVED_LINK_MS, peer)
+
+    def close_removed_link(self, peer: NodeId) -> None:
+        """Close the link to a removed node, if the node has not done so."""
+        if peer in self.shared.peers and peer in self.shared.removed:
+            self.shared.emit(Disconnect(peer, "it was removed from the cluster"))
+
+    def leave(self) -> None:
+        """Take no part in the cluster any more, because an operator has removed this node."""
+        if self.removal:
+            return
+        self.removal = self.shared.exclusion = _REMOVED
+        self.shared.notice("removed", "error", reason=_REMOVED)
+        for member in self.others():
+            self.shared.emit(StopDialling(member.node))
+        for peer, state in self.shared.peers.items():
+            state.is_refused = True
+            self.shared.emit(Disconnect(peer, "this node was removed from the cluster"))
+        self.on_excluded()
+
+    def on_roster(self, peer: NodeId, roster: Roster) -> None:
+        """Store newer rows and pass them on. Log an error if there is no room for a row."""
+        if roster.epoch != self.shared.store.epoch.id:
+            # A node of another epoch can neither add nor remove members here [I11].
+            if roster.removed:
+                self.shared.notice("removed_in_other_epoch", "error", peer=self.name_of(peer))
+            return
+        if roster.removed:
+            self.leave()
+            return
+        news: list[Member] = []
+        refused: Member | None = None
+        for member in roster.members:
+            if member.node == self.shared.me.node:
+                # Ignore a row with an incarnation above INCARNATION_OBSERVED_MAX: another node has
+                # invented it. If this node raised its own incarnation above that, too few greater
+                # numbers would remain.
+                if (
+                    member != self.shared.me
+                    and self.shared.me.incarnation <= member.incarnation <= INCARNATION_OBSERVED_MAX
+                ):
+                    # A peer has a different row of this node, which is at least as new as the
+                    # current row. Either this node's disk was replaced by an older copy, or another
+                    # process runs with this node's id, or a member has invented that row. Renew the
+                    # row, but not at once: two processes with one id would renew theirs endlessly.
+                    self._foreign_incarnation = max(self._foreign_incarnation, member.incarnation)
+                    self.shared.set_timer(Timer.RENEWAL, self.shared.settings.digest_idle_ms)
+                continue
+            if member.node in self.shared.removed:
+                continue
+            if member.node != peer and member.incarnation > INCARNATION_OBSERVED_MAX:
+                # Accept an incarnation above this limit only from the member itself. If another
+                # node has invented it, the member could never issue a greater incarnation.
+                continue
+            known = self._rows.get(member.node)
+            if known is not None and known.incarnation >= member.incarnation:
+                continue
+            if not self._has_room_for(member, known):
+                refused = member
+                continue
+            self._put(member)
+            news.append(member)
+            if known is None or known.mesh_url != member.mesh_url:
+                self.shared.emit(Connect(member.node, member.mesh_url))
+        if refused is not None:
+            limits = {"members_max": ROSTER_ROWS_MAX, "bytes_max": ROSTER_BYTES_MAX}
+            self.shared.notice("roster_full", "error", **limits, refused=refused.name)
+        if news:
+            self._warn_of_namesake(news)
+            self.store()
+            for other in self.shared.peers:
+                if other != peer:
+                    self._send(other, tuple(news))
+
+    def _send(self, peer: NodeId, members: tuple[Member, ...], *, removed: bool = False) -> None:
+        self.shared.send(peer, Roster(members, removed, self.shared.store.epoch.id))
+
+    def renew(self) -> None:
+        """Raise this node's incarnation, so that its current row wins everywhere."""
+        self.shared.me = replace(self.shared.me, incarnation=self._foreign_incarnation + 1)
+        self._put(self.shared.me)
+        self.store()
+        for peer in self.shared.peers:
+            self._send(peer, (self.shared.me,))
+
+    def _put(self, member: Member) -> None:
+        known = self._rows.get(member.node)
+        self._bytes += _member_bytes(member) - (0 if known is None else _member_bytes(known))
+        self._rows[member.node] = member
+
+    def _has_room_for(self, member: Member, known: Member | None) -> bool:
+        if known is None:
+            return (
+                len(self._rows) < ROSTER_ROWS_MAX
+                and self._bytes + _member_bytes(member) <= ROSTER_BYTES_MAX
+            )
+        return self._bytes + _member_bytes(member) - _member_bytes(known) <= ROSTER_BYTES_MAX
+
+    def _warn_of_namesake(self, news: list[Member]) -> None:
+        names: dict[str, NodeId] = {}
+        for member in self._rows.values():
+            if names.setdefault(member.name, member.node) != member.node and any(
+                one.name == member.name for one in news
+            ):
+                self.shared.notice("two_members_with_one_name", "warning", name=member.name)
+                return
+
+    def store(self) -> None:
+        """Store the roster; retry while the disk is full."""
+
+        def failed(_: str) -> None:
+            self.shared.set_timer(Timer.ROSTER, self.shared.settings.digest_idle_ms)
+
+        self.shared.persist(NodeStateBatch(members=self.all()), failed=failed)
+
+
+def _member_bytes(member: Member) -> int:
+    """Return the greatest number of bytes that a row takes in a message."""
+    texts = (member.name, member.mesh_url, member.data_url)
+    return _HEAD_BYTES + sum(len(text.encode()) for text in texts)

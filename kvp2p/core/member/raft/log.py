@@ -1,0 +1,210 @@
+"""This node's log on its way to the disk: the tail, and the committed entries that are applied.
+
+Decides: when entries are appended to the tail, and when they move on to the store.
+Keeps true
+* I5. Only committed entries are applied, from this node's tail or from a peer.
+* I2. The voters are those of the newest entry in store or tail.
+* I3. The chunks of an entry stay staged while the entry is in the tail, also across restarts.
+* I9. When too many entries are queued for fsync, further ones are dropped, and pulled later.
+In and out: entries and committed positions in; `AppendBatch` and `ApplyBatch` out.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.row import ChunkId, is_tombstone, row_chunks
+from kvp2p.core.data.system_rows import VOTERS_KEY
+from kvp2p.core.data.voters import Voters
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
+from kvp2p.core.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX
+from kvp2p.core.member.large_values.staging import ChunkReferences
+from kvp2p.core.member.shared_state import SharedState, Timer
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch
+from kvp2p.core.state.system_state import voters_in
+
+# Called when a batch has ended: with "" if it is durable, else with the reason.
+Ended = Callable[[str], None]
+
+
+class Log:
+    """The end of the log.
+
+    `tail` is the durable tail with the appends that are on their way to the disk. `applying` is the
+    position that the store will have when all batches have ended. `committed` is the greatest
+    position that this node knows to be committed. It may not have this position.
+    """
+
+    def __init__(self, shared: SharedState, references: ChunkReferences) -> None:
+        self.shared = shared
+        self.references = references
+        # called with committed entries when they start on their way to the store
+        self.on_applying: Callable[[Sequence[LogEntry]], None] = lambda _: None
+        self.tail = shared.store.tail
+        self.applying = shared.position
+        self.committed = VERSION_ZERO
+        self.is_paused = False  # the disk is full; nothing is applied until the timer APPLY fires
+        self.is_copying = False  # a snapshot is in progress, so nothing may be applied
+        self._tail_committed = VERSION_ZERO  # the last entry of `tail` known to be committed
+        self._appending: deque[Sequence[LogEntry]] = deque()
+        self._bytes_applying = 0
+        # By position: the entries of the tail that list chunks, and those that change the voters.
+        self._chunks: dict[Version, tuple[ChunkId, ...]] = {}
+        self._voters: dict[Version, Voters] = {}
+        self._take_note(self.tail.entries)
+
+    @property
+    def is_idle(self) -> bool:
+        """Return whether no entry or snapshot is on its way to the disk."""
+        return not (self._appending or self._bytes_applying or self.is_copying)
+
+    @property
+    def last(self) -> Version:
+        """Return the greatest last position that the log has now or will have soon."""
+        return max(self.tail.last, self.shared.store.tail.last, self.applying)
+
+    def append(self, entries: Sequence[LogEntry], ended: Ended, *, may_use_reserve: bool) -> None:
+        """Add entries to the tail. The caller has made sure that their chunks are staged."""
+        for entry in entries:
+            self.tail = self.tail.appended(entry)
+        self._appending.append(entries)
+        self._take_note(entries)
+
+        def end(failure: str) -> None:
+            self._appending.popleft()
+            self.on_store_changed()
+            ended(failure)
+
+        self.shared.persist(AppendBatch(tuple(entries), may_use_reserve), lambda _: end(""), end)
+
+    def commit(self, position: Version) -> None:
+        """Record that a position is committed, and apply the tail as far as it shows."""
+        self.committed = max(self.committed, position)
+        tail, store = self.tail, self.shared.store
+        if not tail.entries or self.applying >= tail.last:
+            return
+        # A deposed leader may have replaced entries that this node knew to be committed.
+        known = self._tail_committed if tail.has(self._tail_committed) else VERSION_ZERO
+        self._tail_committed = upto = max(known, tail.committed_upto(position))
+        due = [entry for entry in tail.entries if self.applying < entry.position <= upto]
+        if not due or self.is_paused or self.is_copying or not due[0].continues(self.applying):
+            return
+        if self.applying >= store.gc_horizon:
+            for entry in due:  # one by one, so that each may fit into the reserve of a full disk
+                self.apply((entry,), self._pause_if_full, may_use_reserve=True)
+        elif upto >= store.uncovered:
+            self.apply(due, self._pause_if_full, may_use_reserve=True)  # all at once [I6]
+
+    def receive(self, entry: LogEntry) -> None:
+        """Apply a committed entry of a peer if it is the next one, and the disk keeps up."""
+        self.commit(entry.position)
+        store = self.shared.store
+        if (
+            entry.continues(self.applying)
+            and store.bootstrapped
+            and self.applying >= store.gc_horizon
+            and not (self.is_paused or self.is_copying)
+            and self._bytes_applying < PERSIST_BYTES_IN_FLIGHT_MAX
+        ):
+            self.apply((entry,), self._pause_if_full, may_use_reserve=stores_no_value(entry))
+
+    def apply(self, entries: Sequence[LogEntry], ended: Ended, *, may_use_reserve: bool) -> None:
+        """Apply committed entries that continue `applying`, in one transaction."""
+        size = max(BATCH_BYTES_MIN, sum([entry.size() for entry in entries]))
+        self._bytes_applying += size
+        self.applying = entries[-1].position
+        self.on_applying(entries)
+
+        def end(failure: str) -> None:
+            self._bytes_applying -= size
+            if failure:
+                self.applying = self.shared.position  # the batches behind this one find a gap
+            ended(failure)
+            self.on_store_changed()
+
+        self.shared.persist(ApplyBatch(tuple(entries), may_use_reserve), lambda _: end(""), end)
+
+    def _pause_if_full(self, failure: str) -> None:
+        if failure:
+            self.pause()
+
+    def pause(self) -> None:
+        """Apply and pull nothing for a while, because the disk is full."""
+        self.is_paused = True
+        self.shared.set_timer(Timer.APPLY, self.shared.settings.digest_idle_ms)
+
+    def on_pause_over(self) -> None:
+        """Try again to apply entries."""
+        self.is_paused = False
+        self.commit(self.committed)
+
+    def on_new_epoch(self) -> None:
+        """Forget what was committed in the epoch that this node has left."""
+        self.committed = self._tail_committed = VERSION_ZERO
+        self.on_store_changed()
+
+    def on_store_changed(self) -> None:
+        """Continue from the durable log, after a batch that may have changed it has ended."""
+        shared = self.shared
+        self.tail = durable = shared.store.tail
+        for entries in self._appending:
+            for entry in entries:
+                self.tail = self.tail.appended(entry)
+        if not self._bytes_applying:
+            self.applying = shared.position
+        if self._chunks or self._voters:
+            positions = {entry.position for entry in self.tail.entries}
+            self._voters = {at: one for at, one in self._voters.items() if at in positions}
+            positions.update(entry.position for entry in durable.entries)
+            for position in [at for at in self._chunks if at not in positions]:
+                self.references.release(self._chunks.pop(position))
+        self.update_voters()
+        # Uncovered rows are committed. If the tail reaches them, no peer has to be asked.
+        self.commit(max(shared.position, shared.store.uncovered))
+        if self.tail.entries:
+            self.commit(self.committed)
+
+    def _take_note(self, entries: Sequence[LogEntry]) -> None:
+        for entry in entries:
+            chunks = chunks_of_entry(entry)
+            if chunks and entry.position not in self._chunks:
+                self._chunks[entry.position] = chunks
+                self.references.add(chunks)
+            for namespace, key, row in entry.rows:
+                if key == VOTERS_KEY and namespace == SYSTEM_NAMESPACE:
+                    self._voters[entry.position] = voters_in(row)
+        self.update_voters()
+
+    def update_voters(self) -> None:
+        """Use the newest voters of store and tail."""
+        newest = self.shared.stored_voters
+        for position, voters in self._voters.items():
+            if voters.version > newest.version and self.tail.has(position):
+                newest = voters
+        if newest is not self.shared.voters:
+            self.shared.set_voters(newest)
+
+    def check(self) -> None:
+        after = self.tail.position
+        for entry in self.tail.entries:
+            assert entry.continues(after), "the tail has no gap"
+            after = entry.position
+        assert self.tail.size == sum(entry.size() for entry in self.tail.entries), (
+            "its size is right"
+        )
+        assert self.tail.position == self.shared.position, "the tail follows the store"
+
+
+def chunks_of_entry(entry: LogEntry) -> tuple[ChunkId, ...]:
+    """Return the chunks that the rows of an entry list, each once."""
+    return tuple({chunk: None for _, _, row in entry.rows for chunk in row_chunks(row)})
+
+
+def stores_no_value(entry: LogEntry) -> bool:
+    """Return whether an entry may use the reserve of a full disk.
+
+    It may if it has only deletes, a Purge or system rows, such as the first entry of a term.
+    """
+    return all(is_tombstone(row) or owner == SYSTEM_NAMESPACE for owner, _, row in entry.rows)

@@ -1,0 +1,120 @@
+"""Garbage collection: what a Purge removes from the store, and what a trim removes from the log.
+
+Decides: which rows and positions are removed.
+Keeps true
+* I7: no replica removes rows by its own clock. Every replica removes the same rows at the same
+  position of the log.
+* I8: the transaction that removes rows also raises the GC horizon and the log start above them. So
+  a node that has missed a delete cannot pull past it. It takes a snapshot, which removes its row.
+* I9: a Purge is one transaction, so the leader limits how many rows it removes. Trims free the
+  positions before the log start later.
+In and out: a transaction in; a Purge, or changed rows and positions, out.
+
+At each position, the log stores the key of a row. A Purge has no row, so the log stores a special
+key of the system namespace: PURGE_MARK (1) ‖ horizon (20) ‖ expired_upto (24).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice, takewhile
+from typing import Final
+
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, Purge, RowKey
+from kvp2p.core.data.row import row_version
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_BYTES,
+    VERSION_ZERO,
+    NamespaceId,
+    Stamp,
+    Version,
+    first_stamp_at,
+    version_stamp,
+)
+from kvp2p.core.limits import LOST_ROWS_WAIT_SECONDS
+from kvp2p.core.state.batches import LogTrim, PurgeLimits
+from kvp2p.core.state.lost_ranges import forget_lost_hashes
+from kvp2p.core.state.row_join import RowJoiner
+from kvp2p.core.state.store_port import Purged, ReadTransaction, WriteTransaction
+
+PURGE_MARK: Final = b"\x00"  # no other key of the system namespace starts with this byte
+
+
+def is_purge_key(namespace: NamespaceId, key: bytes) -> bool:
+    """Return whether a key is reserved for Purges. No row may have it."""
+    return namespace == SYSTEM_NAMESPACE and key.startswith(PURGE_MARK)
+
+
+def purge_at(row_key: RowKey) -> Purge | None:
+    """Return the Purge that a key of the log contains, or None if it is the key of a row."""
+    if not is_purge_key(*row_key):
+        return None
+    fields = row_key[1][len(PURGE_MARK) :]
+    return Purge(Version(fields[:VERSION_BYTES]), fields[VERSION_BYTES:])
+
+
+def plan_purge(txn: ReadTransaction, limits: PurgeLimits) -> Purge | None:
+    """Return a Purge of the oldest garbage, or None if nothing is old enough."""
+    if any(lost.state_hash for lost in txn.lost_ranges) and len(txn.members) > 1:
+        # After a Purge, a member that is behind could not give back the lost rows.
+        limits = limits._replace(
+            deleted_before=Stamp(
+                limits.deleted_before - first_stamp_at(1_000 * LOST_ROWS_WAIT_SECONDS)
+            ),
+            expired_by_s=max(0, limits.expired_by_s - LOST_ROWS_WAIT_SECONDS),
+        )
+    tombstones = (version for version, _ in islice(txn.tombstones_by_version(), limits.rows_max))
+    versions = list(takewhile(lambda one: version_stamp(one) < limits.deleted_before, tombstones))
+    if len(versions) == limits.rows_max:
+        # A newer expired row would raise the horizon above further tombstones. So it must wait.
+        return Purge(versions[-1], bytes(EXPIRY_KEY_BYTES))
+    last = limits.expired_by_s.to_bytes(8, "big").ljust(EXPIRY_KEY_BYTES, b"\xff")
+    expired = list(islice(_expired(txn, last), limits.rows_max))
+    versions += [version for _, _, version in expired]
+    if not versions:
+        return None
+    return Purge(max(versions), expired[-1][0] if expired else bytes(EXPIRY_KEY_BYTES))
+
+
+def apply_purge(txn: WriteTransaction, rows: RowJoiner, purge: Purge, position: Version) -> None:
+    """Remove the rows that a Purge selects, and add the Purge to the log."""
+    tombstones = takewhile(lambda one: one[0] <= purge.horizon, txn.tombstones_by_version())
+    keys = [row_key for _, row_key in tombstones]
+    keys += [
+        key for _, key, version in _expired(txn, purge.expired_upto) if version <= purge.horizon
+    ]
+    for namespace, key in dict.fromkeys(keys):
+        row = txn.row(namespace, key)
+        if row is None:  # damage; the state hash will differ, and a repair corrects the index
+            continue
+        rows.purge(namespace, key, row)
+    forget_lost_hashes(txn)
+    expired_s = int.from_bytes(purge.expired_upto[:8], "big")
+    txn.set_purged(Purged(position, expired_s or txn.purged.expired_s))
+    txn.put_positions([(position, (SYSTEM_NAMESPACE, PURGE_MARK + b"".join(purge)))])
+    txn.set_gc_horizon(max(txn.gc_horizon, purge.horizon))
+    txn.set_log_start(max(txn.log_start, purge.horizon))
+
+
+def _expired(txn: ReadTransaction, upto: bytes) -> Iterator[tuple[bytes, RowKey, Version]]:
+    """Iterate over the expiry index up to a key: index key, row key and version of each row."""
+    for index_key, row_key in takewhile(lambda one: one[0] <= upto, txn.expiring()):
+        row = txn.row(*row_key)
+        # A row is missing only in a damaged store. The Purge then shows that in the state hash.
+        yield index_key, row_key, txn.position if row is None else row_version(row)
+
+
+def trim_log(txn: WriteTransaction, trim: LogTrim) -> int:
+    """Remove the oldest positions of the log, and raise its start. Return their number."""
+    start, excess = txn.log_start, txn.log_positions - trim.positions_max
+    removed: list[Version] = []
+    for position, _ in islice(txn.positions(VERSION_ZERO), trim.count_max):
+        is_old = version_stamp(position) < trim.older_than or len(removed) < excess
+        if position > start and not (is_old and position <= trim.removable):
+            break
+        removed.append(position)
+    txn.remove_positions(removed)
+    if removed and removed[-1] > start:
+        txn.set_log_start(removed[-1])
+    return len(removed)

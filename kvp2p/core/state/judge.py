@@ -1,0 +1,743 @@
+"""Judge a group of writes at the leader, and turn the accepted ones into log entries.
+
+Decides: which writes are refused, and the rows and versions of the others.
+Keeps true
+* I5: a write is judged against the store, the tail and the earlier writes of its group. So it is
+  right whenever its entry is committed: all of these come before it in the log.
+* A write is accepted completely or not at all, and all its rows are in one entry.
+* The rows of an atomic write all have the version of its last position.
+* I7: a row that has expired by the leader's clock counts as absent, as it does for readers.
+* An increment becomes a put of its sum. So the log has only values, and a join needs no addition.
+* B2: a row names only an object of this epoch that was uploaded after the cutoff.
+* A namespace of flags gets only valid flags, whichever way a write has taken.
+* A write that names a title changes only the namespace that has this title at its position.
+* A hidden namespace counts as deleted, except for an undelete and for a delete that is final.
+* I12: a write that depends on a lost row is refused. One that only replaces the row is accepted.
+In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from functools import lru_cache
+from itertools import starmap
+from typing import Final, NamedTuple, assert_never, cast
+
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
+from kvp2p.core.data.archive_row import ARCHIVE_KEY
+from kvp2p.core.data.bucket_row import BUCKET_KEY, decode_bucket_row
+from kvp2p.core.data.edges import EDGE_PREFIX
+from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
+from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail
+from kvp2p.core.data.operations import (
+    MAY_BE_BY_TITLE,
+    Condition,
+    CreateNamespace,
+    Delete,
+    DeleteNamespace,
+    Ending,
+    Operation,
+    Outcome,
+    Put,
+    RenameNamespace,
+    Tokens,
+    UndeleteNamespace,
+    decode_counter,
+    encode_amount,
+    is_atomic,
+    is_large,
+    not_applied,
+    refused,
+    title_changed,
+)
+from kvp2p.core.data.row import (
+    ROW_HEAD_BYTES,
+    Kind,
+    decode_chunk_list,
+    decode_object,
+    encode_plain_row,
+    encode_row,
+    is_tombstone,
+    is_value,
+    object_uploaded_ms,
+    row_expires_at,
+    row_value_at,
+    row_version,
+)
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    AccountId,
+    NamespaceId,
+    NodeId,
+    Stamp,
+    Version,
+    make_version,
+    next_stamp,
+    version_ms,
+    version_nonce,
+    with_stamps,
+)
+from kvp2p.core.limits import (
+    ACCESS_CACHED_MAX,
+    ATOMIC_OPERATIONS_MAX,
+    COUNTER_MAX,
+    EDGES_MAX,
+    ENTRY_BYTES_MAX,
+    GROUP_FLAG_BYTES_MAX,
+    MEMBERS_MAX,
+    NAMESPACES_PER_ACCOUNT_MAX,
+    SMALL_FLAG_WRITE_BYTES,
+)
+from kvp2p.core.state.batches import PurgeLimits
+from kvp2p.core.state.garbage_collection import plan_purge
+from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.quotas import QuotaJudge, is_system_put
+from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
+
+# The refusals for the first and the second of the `Tokens` of a write.
+_REVOKED: Final = (
+    not_applied("unauthorized", "the token is revoked"),
+    not_applied(
+        "last_admin_token", "another admin token was just revoked, so this may be the last one"
+    ),
+)
+_TOO_MANY_MEMBERS: Final = refused(
+    "member_limit",
+    f"the cluster has {MEMBERS_MAX} members, which is the limit. Join as an edge, with a token "
+    "from `kvp2p join-token create --edge`, or first remove a member",
+)
+_TOO_MANY_EDGES: Final = refused(
+    "edge_limit",
+    f"the cluster has {EDGES_MAX} edges, which is the limit. First remove one with "
+    "`kvp2p edge remove`",
+)
+NOT_IN_BUCKET: Final = not_applied("storage_changed", "the namespace keeps its values locally")
+_OLD_UPLOAD: Final = not_applied(
+    "deadline_passed", "the value was uploaded to the bucket too long ago, or in another epoch"
+)
+_ROW_LOST: Final = not_applied(
+    "unavailable", "the leader's row of this key was damaged, and is not repaired yet; try again"
+)
+_NOT_EMPTY: Final = not_applied(
+    "namespace_not_empty",
+    "the request names no key, and the namespace has keys. To delete it with all of them, add "
+    "?recursive",
+)
+# The options of a Put without expiry, condition and chunks. No other operation has as many.
+_SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:-1]
+_NEEDS_NO_ROOM: Final = (Delete, DeleteNamespace, UndeleteNamespace)
+
+
+class WriteGroup(NamedTuple):
+    """Writes that the leader of `term` judges together. They follow the entries of `tail`.
+
+    A write without operations is a linearizable read. `wall_ms` is the leader's clock, by which
+    values expire [I7]. A write to a key that was written less than `key_interval_ms` ago is
+    refused. With `no_room`, so is every write that frees no space, except for changes of tokens,
+    accounts and the archive by the cluster's admin. With `purge`, a Purge follows the writes
+    if there is old garbage. `tokens` has those of each write, or is empty.
+    """
+
+    term: int
+    tail: Tail
+    writes: tuple[tuple[Operation, ...], ...]
+    wall_ms: int
+    key_interval_ms: int = 0
+    no_room: Outcome | None = None
+    purge: PurgeLimits | None = None
+    tokens: tuple[Tokens, ...] = ()
+
+
+class Judgement(NamedTuple):
+    """An outcome for each write of a group, and the entries of the accepted ones.
+
+    No outcome may be passed on before all these entries are committed [I10].
+    """
+
+    outcomes: tuple[Outcome, ...]
+    entries: tuple[LogEntry, ...]
+
+
+def judge(txn: ReadTransaction, group: WriteGroup) -> Judgement:
+    """Judge a group. The store may have applied a part of the group's tail meanwhile."""
+    return _Judge(txn, group).judge()
+
+
+class _Judge:
+    def __init__(self, txn: ReadTransaction, group: WriteGroup) -> None:
+        self._txn = txn.ignoring_losses()  # `_refusal` checks them
+        self._group = group
+        # The leader has begun its term with an entry, which has the nonce.
+        self._epoch, self._nonce = txn.epoch.id, version_nonce(group.tail.last)
+        # the rows of the tail and of this group, which replace those of the store
+        self._rows: dict[RowKey, bytes] = {
+            (namespace, key): row
+            for entry in group.tail.entries
+            for namespace, key, row in entry.rows
+        }
+        self._quotas = QuotaJudge(self._txn, group.tail, self._rows)
+        self._last = self._after = group.tail.last
+        self._stamp = next_stamp(self._last, group.term, group.wall_ms)
+        self._entries: list[LogEntry] = []
+        self._entry_rows: list[KeyedRow] = []  # the next entry, which follows `_after`
+        self._entry_bytes = 0
+        self._flag_bytes = 0  # that this group has checked
+
+    def judge(self) -> Judgement:
+        group = self._group
+        tokens = group.tokens or ((),) * len(group.writes)
+        outcomes = tuple(starmap(self._write, zip(group.writes, tokens, strict=True)))
+        self._end_entry()
+        purge = None if group.purge is None else plan_purge(self._txn, group.purge)
+        if purge is not None:
+            self._entries.append(LogEntry(self._last, self._version(0), purge=purge))
+        return Judgement(outcomes, tuple(self._entries))
+
+    def _write(self, operations: tuple[Operation, ...], tokens: Tokens) -> Outcome:
+        """Accept all operations of one write, or none of them."""
+        group = self._group
+        if not operations:
+            return Outcome(Ending.ACKED, version=self._last)
+        for token_hash, revoked in zip(tokens, _REVOKED, strict=False):
+            row = self._row(SYSTEM_NAMESPACE, system_rows.token_key(token_hash))
+            if row is None or not is_value(row):
+                return revoked
+        if (refusal := self._title_refusal(operations)) is not None:
+            return refusal
+        if group.no_room is not None and not self._may_use_reserve(operations, tokens):
+            return group.no_room
+        if not group.key_interval_ms and all(one[4:-1] == _SIMPLE_REST for one in operations):
+            return self._write_simple_puts(cast("tuple[Put, ...]", operations), tokens)
+        refusal = _shape_refusal(operations)
+        for operation in operations:
+            refusal = refusal or self._refusal(operation, group)
+        sums: list[int] = []
+        for index, operation in enumerate(() if refusal else operations):
+            if type(operation) is Put and operation.is_increment:
+                put = self._put_of_sum(operation)
+                if isinstance(put, Outcome):
+                    return put
+                operations = (*operations[:index], put, *operations[index + 1 :])
+                sums.append(int(put.value))
+        namespaces = dict.fromkeys([one.namespace for one in operations])
+        refusal = refusal or self._limit_refusal(operations, namespaces, tokens)
+        if refusal is not None:
+            return refusal
+        rows: list[KeyedRow] = []
+        greatest = VERSION_ZERO
+        namespace, created = None, False  # the result of the last CreateNamespace
+        for operation in operations:
+            if isinstance(operation, CreateNamespace):
+                current = self._namespaces_of(operation.account).get(operation.title)
+                created = current is None
+                namespace = operation.namespace if current is None else current[0]
+                if current is not None:
+                    greatest = max(greatest, current[1])
+                    continue
+            for one in (*self._displaced_by(operation), operation):
+                greatest = self._version(len(operations) - 1 if is_atomic(one) else len(rows))
+                rows.append(self._row_of(one, greatest, group.wall_ms))
+                self._rows[rows[-1][:2]] = rows[-1][2]
+                self._quotas.on_row(*rows[-1][:2])
+        if rows:
+            self._add(rows)
+        return Outcome(
+            Ending.ACKED, version=greatest, namespace=namespace, created=created, sums=tuple(sums)
+        )
+
+    def _title_refusal(self, operations: tuple[Operation, ...]) -> Outcome | None:
+        """Check the titles again, which a node has looked up in a store that may be behind."""
+        for operation in operations:
+            if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
+                key = system_rows.namespace_key(operation.namespace)
+                if _shown_title(key, self._row(SYSTEM_NAMESPACE, key)) != operation.by_title:
+                    return title_changed(operation.by_title)
+        return None
+
+    def _put_of_sum(self, increment: Put) -> Put | Outcome:
+        """Return the put that an increment amounts to, or a refusal. An absent key counts as 0."""
+        amount = decode_counter(increment.value)
+        if amount is None or increment.value != encode_amount(amount):
+            return not_applied("bad_request", "the amount of an increment is invalid")
+        row, put = self._row(increment.namespace, increment.key), increment
+        key = increment.key.decode(errors="replace")
+        count: int | None = 0
+        if row is not None and _is_visible(row, self._group.wall_ms):
+            count = decode_counter(row[row_value_at(row) :]) if is_value(row) else None
+            put = put._replace(expires_at=row_expires_at(row), expires_in=0)
+        elif put.expires_in:  # rounded up, each window of a busy counter would be a second too long
+            put = put._replace(
+                expires_at=self._group.wall_ms // 1000 + put.expires_in, expires_in=0
+            )
+        if count is None or abs(count + amount) > COUNTER_MAX:
+            what = "value" if count is None else "new value"
+            limits = f"a whole number from -{COUNTER_MAX} to {COUNTER_MAX}"
+            return not_applied("not_a_counter", f"the {what} of {key!r} is not {limits}")
+        return put._replace(value=b"%d" % (count + amount), is_increment=False)
+
+    def _limit_refusal(
+        self, operations: tuple[Operation, ...], namespaces: dict[NamespaceId, None], tokens: Tokens
+    ) -> Outcome | None:
+        """Refuse a write that exceeds the number of members or of edges, or a quota.
+
+        Also refuse one with an invalid flag.
+        """
+        for namespace in namespaces:
+            key = system_rows.namespace_key(namespace)
+            if _has_flags(key, self._row(SYSTEM_NAMESPACE, key) or b"") and (
+                refusal := self._flag_refusal(operations, namespace)
+            ):
+                return refusal
+        if SYSTEM_NAMESPACE in namespaces and self._admits_too_many(operations):
+            return _TOO_MANY_MEMBERS
+        if SYSTEM_NAMESPACE in namespaces and self._adds_too_many_edges(operations):
+            return _TOO_MANY_EDGES
+        return self._quotas.admit(operations, namespaces, tokens)
+
+    def _flag_refusal(
+        self, operations: tuple[Operation, ...], namespace: NamespaceId
+    ) -> Outcome | None:
+        puts = [one for one in operations if isinstance(one, Put) and one.namespace == namespace]
+        if (size := sum([checked_bytes(put.value) for put in puts])) > SMALL_FLAG_WRITE_BYTES:
+            if self._flag_bytes + size > GROUP_FLAG_BYTES_MAX:
+                advice = "retry, or write fewer at a time"
+                return not_applied(
+                    "overloaded", f"the leader has too many flags to check; {advice}"
+                )
+            self._flag_bytes += size
+        for put in puts:
+            is_elsewhere = put.is_chunked or put.is_object
+            if why := why_not_a_flag(put.key, None if is_elsewhere else put.value):
+                return refused("bad_flag", why)
+        return None
+
+    def _admits_too_many(self, operations: tuple[Operation, ...]) -> bool:
+        """Return whether a write adds members, and there would be more than MEMBERS_MAX."""
+        added = {
+            admitted_node(one.key) for one in operations if is_system_put(one, ADMITTED_PREFIX)
+        }
+        if not added:
+            return False
+        members = self._nodes_under(ADMITTED_PREFIX)
+        removed = self._nodes_under(system_rows.REMOVED_PREFIX)
+        return not added <= members and len((members | added) - removed) > MEMBERS_MAX
+
+    def _adds_too_many_edges(self, operations: tuple[Operation, ...]) -> bool:
+        """Return whether a write adds edges, and there would be more than EDGES_MAX."""
+        keys = {one.key for one in operations if is_system_put(one, EDGE_PREFIX)}
+        rows = [self._row(SYSTEM_NAMESPACE, key) for key in keys]
+        added = sum(row is None or not is_value(row) for row in rows)
+        totals = self._txn.totals(SYSTEM_NAMESPACE) if added else None
+        if totals is None or totals.live + len(self._rows) + added <= EDGES_MAX:
+            return False  # counting takes long, so do it only near the limit
+        return sum(map(is_value, self._system_rows(EDGE_PREFIX).values())) + added > EDGES_MAX
+
+    def _nodes_under(self, prefix: bytes) -> set[NodeId | None]:
+        rows = self._system_rows(prefix).items()
+        return {system_rows.node_in_key(key, prefix) for key, row in rows if is_value(row)} - {None}
+
+    def _system_rows(self, prefix: bytes) -> dict[bytes, bytes]:
+        """Return the system rows under a prefix, with those of the tail and of this group."""
+        rows = dict(system_rows_under(self._txn, prefix))
+        for (owner, key), row in self._rows.items():
+            if owner == SYSTEM_NAMESPACE and key.startswith(prefix):
+                rows[key] = row
+        return rows
+
+    def _may_use_reserve(self, operations: tuple[Operation, ...], tokens: Tokens) -> bool:
+        """Return whether a write is accepted although the disks are full.
+
+        A delete of a missing key only adds a tombstone. A client could use up the reserve with such
+        deletes, and then no token could be revoked. So at least half of the keys must exist.
+        """
+        prefixes = (system_rows.TOKEN_PREFIX, system_rows.ACCOUNT_PREFIX, ARCHIVE_KEY, BUCKET_KEY)
+        puts = sum(is_system_put(operation, *prefixes) for operation in operations)
+        deletes = sum(
+            isinstance(operation, Delete) and operation.namespace == SYSTEM_NAMESPACE
+            for operation in operations
+        )
+        if puts and puts + deletes == len(operations):
+            return self._quotas.is_of_cluster(tokens)
+        if not all(isinstance(one, _NEEDS_NO_ROOM) for one in operations):
+            return False
+        keys = [
+            (one.namespace, one.key)
+            for one in operations
+            if isinstance(one, Delete) and one.namespace != SYSTEM_NAMESPACE
+        ]
+        rows = filter(None, starmap(self._row, set(keys)))
+        return 2 * sum(not is_tombstone(row) for row in rows) >= len(keys)
+
+    def _write_simple_puts(self, puts: tuple[Put, ...], tokens: Tokens) -> Outcome:
+        """Judge a write whose puts are refused only for a missing namespace, a quota or a flag.
+
+        Gateways merge the puts of many clients into such writes, so this is the usual case.
+        """
+        namespaces = dict.fromkeys([put.namespace for put in puts])
+        for namespace in namespaces:
+            if not self._is_live(namespace):
+                return _no_namespace(namespace)
+        if (refusal := self._limit_refusal(puts, namespaces, tokens)) is not None:
+            return refusal
+        versions = with_stamps(self._version(0), range(self._stamp, self._stamp + len(puts)))
+        rows = [
+            (
+                put.namespace,
+                put.key,
+                encode_plain_row(put.value, version)
+                if put.metadata is None
+                else encode_row(Kind.VALUE, put.value, put.metadata, 0, version),
+            )
+            for put, version in zip(puts, versions, strict=True)
+        ]
+        self._rows.update({(namespace, key): row for namespace, key, row in rows})
+        for put in puts if SYSTEM_NAMESPACE in namespaces else ():
+            self._quotas.on_row(put.namespace, put.key)
+        self._add(rows)
+        return Outcome(Ending.ACKED, version=self._last)
+
+    def _version(self, ahead: int) -> Version:
+        """Return the next free position, or the one that is `ahead` stamps later."""
+        stamp = Stamp(self._stamp + ahead)
+        return make_version(self._group.term, stamp, self._epoch, self._nonce)
+
+    def _add(self, rows: list[KeyedRow]) -> None:
+        """Give the rows of one write the next positions, all in one entry."""
+        size = sum([len(key) + len(row) + ROW_OVERHEAD_BYTES for _, key, row in rows])
+        if self._entry_bytes + size > ENTRY_BYTES_MAX:
+            self._end_entry()
+        self._entry_rows += rows
+        self._entry_bytes += size
+        self._last = self._version(len(rows) - 1)
+        self._stamp = Stamp(self._stamp + len(rows))
+
+    def _end_entry(self) -> None:
+        if rows := tuple(self._entry_rows):
+            stamps = cast("Iterable[Stamp]", range(self._stamp - len(rows), self._stamp))
+            positions = tuple(zip(stamps, range(len(rows)), strict=True))
+            self._entries.append(LogEntry(self._after, self._last, positions, rows))
+            self._after, self._entry_rows, self._entry_bytes = self._last, [], 0
+
+    def _row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
+        return self._rows.get((namespace, key)) or self._txn.row(namespace, key)
+
+    def _is_live(self, namespace: NamespaceId) -> bool:
+        return namespace == SYSTEM_NAMESPACE or system_rows.shows_namespace(
+            self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+        )
+
+    def _is_hidden(self, namespace: NamespaceId) -> bool:
+        row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+        # A Purge in the tail may remove the row, and with it all keys, before this write applies.
+        purged = [one.purge.expired_upto[:8] for one in self._group.tail.entries if one.purge]
+        purged_s = int.from_bytes(max(purged, default=b""), "big")
+        return system_rows.hides_namespace(row) and row_expires_at(row) > purged_s
+
+    def _refusal(self, operation: Operation, group: WriteGroup) -> Outcome | None:
+        match operation:
+            case Put() | Delete():
+                if not self._is_live(operation.namespace):
+                    return _no_namespace(operation.namespace)
+                if isinstance(operation, Put):
+                    refusal = (
+                        _expiry_refusal(operation, group.wall_ms)
+                        or self._chunks_refusal(operation)
+                        or self._object_refusal(operation)
+                    )
+                    if refusal is not None:
+                        return refusal
+                if _reads_its_key(operation) and is_lost(
+                    self._txn, operation.namespace, operation.key
+                ):
+                    return _ROW_LOST
+                refusal = self._condition_refusal(operation, group.wall_ms)
+                if refusal is None and group.key_interval_ms:
+                    refusal = self._rate_refusal(operation, group)
+                return refusal
+            case DeleteNamespace(namespace=namespace):
+                is_found = self._is_live(namespace) or (
+                    not operation.is_undoable and self._is_hidden(namespace)
+                )
+                if namespace == SYSTEM_NAMESPACE or not is_found:
+                    return _no_namespace(namespace)
+                return _NOT_EMPTY if operation.if_empty and self._has_keys(namespace) else None
+            case CreateNamespace(namespace=namespace, account=account, title=title):
+                titles = self._namespaces_of(account)
+                if title in titles:
+                    return None
+                if (refusal := self._count_refusal(account, len(titles))) is not None:
+                    return refusal
+                row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+                if row is not None or namespace == SYSTEM_NAMESPACE:
+                    return refused(
+                        "bad_request", f"the namespace id {namespace.hex()} was used before"
+                    )
+                return None
+            case RenameNamespace():
+                return self._rename_refusal(operation)
+            case UndeleteNamespace():
+                return self._undelete_refusal(operation)
+            case _:
+                assert_never(operation)
+
+    def _has_keys(self, namespace: NamespaceId) -> bool:
+        """Return whether a namespace has keys. Lost keys count, and expired ones until a Purge."""
+        count = (self._txn.totals(namespace) or NO_TOTALS).live
+        for (owner, key), row in self._rows.items():
+            if owner == namespace:
+                stored = self._txn.row(owner, key)
+                count += (stored is None or is_tombstone(stored)) - is_tombstone(row)
+        return count > 0 or any(lost.namespace == namespace for lost in self._txn.lost_ranges)
+
+    def _count_refusal(self, account: AccountId, count: int) -> Outcome | None:
+        """Refuse one more namespace if an account that has `count` of them is at its limit."""
+        limit = min(self._quotas.quota(account).namespaces, NAMESPACES_PER_ACCOUNT_MAX)
+        if count < limit:
+            return None
+        return refused(
+            "namespace_limit", f"the account has {count} namespaces; the limit is {limit}"
+        )
+
+    def _rename_refusal(self, operation: RenameNamespace) -> Outcome | None:
+        current = self._namespace(operation.namespace)
+        if current is None or not self._is_live(operation.namespace):
+            return _no_namespace(operation.namespace)
+        holder = self._namespaces_of(current.account).get(operation.title)
+        if holder is None or holder[0] == operation.namespace:
+            return None
+        return _title_taken(holder[0])
+
+    def _undelete_refusal(self, operation: UndeleteNamespace) -> Outcome | None:
+        namespace, current = operation.namespace, self._namespace(operation.namespace)
+        if current is None or not self._is_hidden(namespace):
+            message = f"there is no deleted namespace {namespace.hex()}"
+            return refused("namespace_not_found", message)
+        titles = self._namespaces_of(current.account)
+        if operation.title in titles:
+            return _title_taken(titles[operation.title][0])
+        refusal = self._count_refusal(current.account, len(titles))
+        return refusal or self._quotas.undelete_refusal(current.account, namespace)
+
+    def _hidden_until_s(self, operation: DeleteNamespace) -> int:
+        """Return until when a delete hides its namespace, or 0 if it removes it at once."""
+        if not operation.is_undoable or self._namespace(operation.namespace) is None:
+            return 0
+        row = self._row(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY) or b""
+        keep_s = system_rows.decode_settings(row[ROW_HEAD_BYTES:]).keep_deleted_s
+        return keep_s and _seconds_after(self._group.wall_ms, keep_s)
+
+    def _displaced_by(self, operation: Operation) -> list[DeleteNamespace]:
+        """Return the deletes of the oldest hidden namespaces that make room for a new one [I9]."""
+        if not isinstance(operation, DeleteNamespace) or not self._hidden_until_s(operation):
+            return []
+        current = self._namespace(operation.namespace)
+        assert current is not None, "only a valid namespace is hidden"
+        owned = self._owned_by(current.account, system_rows.hides_namespace)
+        older = sorted([(version, one.namespace) for version, one in owned], reverse=True)
+        hidden = [operation.namespace, *(namespace for _, namespace in older)]
+        kept = max(1, self._quotas.count_kept(current.account, hidden))
+        return [DeleteNamespace(one) for one in hidden[kept:][:NAMESPACES_PER_ACCOUNT_MAX]]
+
+    def _chunks_refusal(self, operation: Put) -> Outcome | None:
+        if not operation.is_chunked:
+            return None
+        if operation.namespace == SYSTEM_NAMESPACE:
+            return not_applied("bad_request", "a value of the system namespace cannot be in chunks")
+        states = map(self._txn.chunk_state, decode_chunk_list(operation.value).ids)
+        missing = sum(state is None or not state.is_stored for state in states)
+        if missing:
+            return not_applied("bad_request", f"the leader lacks {missing} chunks of the write")
+        return None
+
+    def _object_refusal(self, operation: Put) -> Outcome | None:
+        if not operation.is_object:
+            return None
+        namespace = self._namespace(operation.namespace)
+        bucket = decode_bucket_row(self._row(SYSTEM_NAMESPACE, BUCKET_KEY))
+        if namespace is None or bucket is None or not namespace.bucket_threshold:
+            return NOT_IN_BUCKET
+        stored = decode_object(operation.value)
+        # A sweep may have found no row for an older object, and will remove it [B2].
+        is_old = stored.epoch != self._epoch or object_uploaded_ms(stored.id) < bucket.cutoff_ms
+        return _OLD_UPLOAD if is_old else None
+
+    def _condition_refusal(self, operation: Put | Delete, wall_ms: int) -> Outcome | None:
+        if operation.condition == Condition.ALWAYS:
+            return None
+        row = self._row(operation.namespace, operation.key)
+        current = row_version(row) if row is not None and _is_visible(row, wall_ms) else None
+        match operation.condition:
+            case Condition.VERSION_IS:
+                is_met = current is not None and current == operation.if_version
+            case Condition.ABSENT:
+                is_met = current is None
+            case _:
+                is_met = current is not None
+        if is_met:
+            return None
+        key = "the key"
+        if operation.is_atomic:
+            key += f" {operation.key.decode(errors='replace')!r}"
+        what = f"has version {current.hex()}" if current else "does not exist"
+        return refused("precondition_failed", f"the condition is not met: {key} {what}", current)
+
+    def _rate_refusal(self, operation: Put | Delete, group: WriteGroup) -> Outcome | None:
+        """Refuse a write to a key that was written too recently.
+
+        If the stamp of the stored row is ahead of the clock, the time of the last write is unknown,
+        and the new write is accepted.
+        """
+        is_system = operation.namespace == SYSTEM_NAMESPACE
+        row = None if is_system else self._row(operation.namespace, operation.key)
+        if row is None:
+            return None
+        age_ms = group.wall_ms - version_ms(row_version(row))
+        if not 0 <= age_ms < group.key_interval_ms:
+            return None
+        limit = f"the limit is one write in {group.key_interval_ms} ms"
+        return not_applied("too_many_writes", f"the key was written {age_ms} ms ago; {limit}")
+
+    def _row_of(self, operation: Operation, version: Version, wall_ms: int) -> KeyedRow:
+        namespace = SYSTEM_NAMESPACE
+        match operation:
+            case Put():
+                namespace, key = operation.namespace, operation.key
+                kind = Kind.CHUNKED if operation.is_chunked else Kind.VALUE
+                kind = Kind.OBJECT if operation.is_object else kind
+                in_s = _seconds_after(wall_ms, operation.expires_in)
+                expires_at = in_s if operation.expires_in else operation.expires_at
+                row = encode_row(kind, operation.value, operation.metadata, expires_at, version)
+            case Delete():
+                namespace, key = operation.namespace, operation.key
+                row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
+            case DeleteNamespace():
+                key = system_rows.namespace_key(operation.namespace)
+                row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
+                if until_s := self._hidden_until_s(operation):
+                    text = (self._row(namespace, key) or b"")[ROW_HEAD_BYTES:]
+                    row = encode_row(Kind.VALUE, text, None, until_s, version)
+            case CreateNamespace():
+                made = system_rows.StoredNamespace(
+                    operation.namespace,
+                    operation.account,
+                    operation.title,
+                    wall_ms,
+                    operation.jurisdiction,
+                    operation.mode,
+                )
+                key, text = system_rows.encode_namespace(made)
+                row = encode_row(Kind.VALUE, text, None, 0, version)
+            case RenameNamespace() | UndeleteNamespace():
+                current = self._namespace(operation.namespace)
+                assert current is not None, "it was checked, and no other operation ran since"
+                key, text = system_rows.encode_namespace(replace(current, title=operation.title))
+                row = encode_row(Kind.VALUE, text, None, 0, version)
+            case _:
+                assert_never(operation)
+        return namespace, key, row
+
+    def _namespace(self, namespace: NamespaceId) -> system_rows.StoredNamespace | None:
+        """Return a namespace, also a hidden one, if it exists and its system row is valid."""
+        key = system_rows.namespace_key(namespace)
+        return _decode_if_valid(key, self._row(SYSTEM_NAMESPACE, key) or b"")
+
+    def _owned_by(
+        self, account: AccountId, selects: Callable[[bytes], bool]
+    ) -> Iterator[tuple[Version, system_rows.StoredNamespace]]:
+        """Yield the namespaces of an account whose system rows are selected, with the versions."""
+        for key, row in self._system_rows(system_rows.NAMESPACE_PREFIX).items():
+            namespace = _decode_if_valid(key, row) if selects(row) else None
+            if namespace is not None and namespace.account == account:
+                yield row_version(row), namespace
+
+    def _namespaces_of(self, account: AccountId) -> dict[str, tuple[NamespaceId, Version]]:
+        shown = self._owned_by(account, system_rows.shows_namespace)
+        return {one.title: (one.namespace, version) for version, one in shown}
+
+
+def _reads_its_key(operation: Put | Delete) -> bool:
+    is_increment = isinstance(operation, Put) and operation.is_increment
+    return is_increment or operation.condition != Condition.ALWAYS
+
+
+def _must_be_alone(operation: Operation) -> bool:
+    """Return whether an operation must be the only one of its write.
+
+    All operations are checked before the first one takes effect. So the check would not notice
+    that another operation of the same write takes the title, or deletes the namespace.
+    """
+    if isinstance(operation, DeleteNamespace):
+        return operation.is_undoable
+    return isinstance(operation, RenameNamespace | UndeleteNamespace)
+
+
+def _shape_refusal(operations: tuple[Operation, ...]) -> Outcome | None:
+    """Return a refusal if the operations may not be in one write, or else None."""
+    if len(operations) > 1 and any(map(_must_be_alone, operations)):
+        return not_applied(
+            "bad_request",
+            "a rename, an undoable delete or an undelete must be the only operation of its write",
+        )
+    keys = {one[:2] for one in operations if is_atomic(one)}
+    if keys and (not len(keys) == len(operations) <= ATOMIC_OPERATIONS_MAX or is_large(operations)):
+        return not_applied(
+            "bad_request",
+            f"an atomic write must have up to {ATOMIC_OPERATIONS_MAX} puts and deletes of "
+            "different keys, and no value in chunks",
+        )
+    return None
+
+
+def _no_namespace(namespace: NamespaceId) -> Outcome:
+    return refused("namespace_not_found", f"there is no namespace {namespace.hex()}")
+
+
+def _title_taken(holder: NamespaceId) -> Outcome:
+    return refused("title_taken", f"the namespace {holder.hex()} of this account has this title")
+
+
+def _seconds_after(wall_ms: int, seconds: int) -> int:
+    """Return a later time in unix seconds. It is rounded up, so that no row expires early."""
+    return -(-wall_ms // 1000) + seconds
+
+
+def _decode_if_valid(key: bytes, row: bytes) -> system_rows.StoredNamespace | None:
+    """Return the namespace that a system row describes; None for a tombstone or an invalid row.
+
+    Operators can write system rows directly, so a row may be invalid.
+    """
+    try:
+        return system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+    except RemoteProtocolError:
+        return None
+
+
+@lru_cache(ACCESS_CACHED_MAX)
+def _has_flags(key: bytes, row: bytes) -> bool:
+    namespace = _decode_if_valid(key, row)
+    return namespace is not None and namespace.has_flags
+
+
+@lru_cache(ACCESS_CACHED_MAX)
+def _shown_title(key: bytes, row: bytes | None) -> str:
+    """Return the title in the system row of a namespace, or "" if clients find it deleted."""
+    namespace = _decode_if_valid(key, row) if system_rows.shows_namespace(row) else None
+    return "" if namespace is None else namespace.title
+
+
+def _expiry_refusal(operation: Put, wall_ms: int) -> Outcome | None:
+    """Return a refusal if the value has expired already by the leader's clock, or else None."""
+    if operation.expires_in or not 0 < operation.expires_at <= wall_ms // 1000:
+        return None
+    times = f"{operation.expires_at}, but the time is {wall_ms // 1000} already"
+    return not_applied("bad_expiry", f"the value would expire at {times}")
+
+
+def _is_visible(row: bytes, wall_ms: int) -> bool:
+    """Return whether a reader would see the row at this time [I7]."""
+    expires_at = row_expires_at(row)
+    return not is_tombstone(row) and (expires_at == 0 or expires_at * 1000 > wall_ms)

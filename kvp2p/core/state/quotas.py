@@ -1,0 +1,379 @@
+"""Quotas: what each account has, and whether it may have more.
+
+Decides: what counts for the usage of an account, and which writes the leader refuses for a quota.
+Keeps true
+* I4: the usage in a store is `count_usage` of its rows. So each leader has the same, also after a
+  restart or a snapshot. An expired row counts until a Purge removes it, as it takes space.
+* I5: a write is judged against the store, the tail and the earlier writes of its group.
+* A write is refused only for a number that it raises. So keys can always be deleted or shortened.
+* I9: the tombstones of an account with a quota of bytes are limited too. Otherwise it could fill
+  the disk with deletes.
+* I9: hidden namespaces do not count for the usage. Together they may have as much again as the
+  quota. So an account that deletes all its namespaces can get all of them back.
+In and out: a read transaction and the operations of a write in; a refusal or None out.
+
+An exact answer needs the stored row of each key, which the leader otherwise does not read. So it
+first assumes that all keys are new, and reads rows only if that would exceed the quota.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Final, TypeGuard
+
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.log_entry import RowKey, Tail
+from kvp2p.core.data.operations import Delete, Operation, Outcome, Put, Tokens, refused
+from kvp2p.core.data.row import (
+    ROW_HEAD_BYTES,
+    counted_bytes,
+    is_tombstone,
+    is_value,
+)
+from kvp2p.core.data.system_rows import DEFAULT_QUOTA, NAMESPACE_PREFIX, TOKEN_PREFIX, Quota
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.limits import (
+    ACCOUNTS_MAX,
+    KEY_BYTES_MAX,
+    NAMESPACES_PER_ACCOUNT_MAX,
+    QUOTA_DELETED_BYTES_MIN,
+    TOKENS_MAX,
+    TOKENS_RESERVED,
+)
+from kvp2p.core.state.store_port import (
+    NamespaceTotals,
+    ReadTransaction,
+    Usage,
+    system_rows_under,
+)
+
+_NOTHING: Final = Usage()
+_OF_KEY: Final = (Put, Delete)
+_RAISE: Final = "or ask an admin of the cluster to raise the quota (`kvp2p account quota`)"
+_DELETE: Final = f"Delete keys, {_RAISE}. Expired keys count until they are purged or deleted"
+
+
+def owner_in(row: bytes | None) -> AccountId | None:
+    """Return the account in the row of a namespace or a token, if that exists and is valid."""
+    if row is None or not is_value(row):
+        return None
+    return system_rows.decode_owner(row[ROW_HEAD_BYTES:])
+
+
+# Each group and each batch needs the rows of its namespaces and accounts, which seldom change.
+@lru_cache(ACCOUNTS_MAX)
+def namespace_owner_in(row: bytes | None) -> AccountId | None:
+    """Return the account for whose usage a namespace counts. A hidden one counts for none."""
+    return owner_in(row) if system_rows.shows_namespace(row) else None
+
+
+_decode_quota: Final = lru_cache(ACCOUNTS_MAX)(system_rows.decode_quota)
+
+
+def usage_of_totals(totals: NamespaceTotals | None) -> Usage:
+    """Return what the rows of a namespace count for its account."""
+    return (
+        _NOTHING if totals is None else Usage(totals.live_bytes, totals.live, totals.deleted_bytes)
+    )
+
+
+def owner_changes(
+    txn: ReadTransaction, key: bytes, before: bytes | None, row: bytes | None
+) -> Iterator[tuple[AccountId, Usage]]:
+    """Yield how the usage of accounts changes when a system row replaces `before`.
+
+    The stored totals of a namespace come and go with it.
+    """
+    if key.startswith(TOKEN_PREFIX):
+        usage, old, new = Usage(tokens=1), owner_in(before), owner_in(row)
+    elif (namespace := system_rows.namespace_of_key(key)) is not None:
+        usage = usage_of_totals(txn.totals(namespace))._replace(namespaces=1)
+        old, new = namespace_owner_in(before), namespace_owner_in(row)
+    else:
+        return
+    if old is not None:
+        yield old, _NOTHING.minus(usage)
+    if new is not None:
+        yield new, usage
+
+
+def count_usage(txn: ReadTransaction) -> dict[AccountId, Usage]:
+    """Return the usage of all accounts, from the system rows and the totals of the namespaces."""
+    counted: dict[AccountId, Usage] = {}
+    for prefix in (NAMESPACE_PREFIX, TOKEN_PREFIX):
+        for key, row in system_rows_under(txn, prefix):
+            for account, change in owner_changes(txn, key, None, row):
+                counted[account] = counted.get(account, _NOTHING).plus(change)
+    return counted
+
+
+class _LimitedAccount:
+    """An account with a quota of bytes or keys. Unless `is_exact`, `usage` is an upper bound."""
+
+    def __init__(self, account: AccountId, quota: Quota, usage: Usage) -> None:
+        self.account = account
+        self.quota = quota
+        self.usage = usage
+        self.is_exact = False
+
+    def excess(self, change: Usage, *, adds_row: bool) -> str:
+        """Return why the account may not grow by `change`, or "" if it may."""
+        quota, usage = self.quota, self.usage
+        for unit, limit, used, more in (
+            ("keys", quota.keys, usage.keys, change.keys),
+            ("bytes", quota.bytes, usage.bytes, change.bytes),
+        ):
+            if limit is not None and more > 0 and used + more > limit:
+                return (
+                    f"the account has {used} {unit}, and the write adds {more}; its quota is "
+                    f"{limit}. Nothing was applied. {_DELETE}"
+                )
+        if quota.bytes is None or not adds_row:
+            return ""
+        limit = max(quota.bytes, QUOTA_DELETED_BYTES_MIN)
+        if usage.deleted_bytes + change.deleted_bytes <= limit:
+            return ""
+        return (
+            f"the deleted keys of the account take {usage.deleted_bytes} bytes until they are "
+            f"purged; the limit is {limit}. Nothing was applied. Keys that exist can still be "
+            f"changed and deleted. Wait for the purge, by default an hour, {_RAISE}"
+        )
+
+
+class QuotaJudge:
+    """Judges the writes of one group against the quotas.
+
+    `ahead` has the rows of the tail, and the caller adds those of each accepted write.
+    """
+
+    def __init__(self, txn: ReadTransaction, tail: Tail, ahead: Mapping[RowKey, bytes]) -> None:
+        self._txn = txn
+        self._tail = tail
+        self._ahead = ahead
+        self._tail_bound: Usage | None = None
+        self._has_changed = False  # whether a row ahead may have changed a namespace or an account
+        self._namespaces: dict[NamespaceId, _LimitedAccount | None] = {}
+        self._accounts: dict[AccountId, _LimitedAccount | None] = {}
+
+    def quota(self, account: AccountId) -> Quota:
+        """Return the quota of an account."""
+        row = self._row(SYSTEM_NAMESPACE, system_rows.account_key(account))
+        return DEFAULT_QUOTA if row is None else _decode_quota(row[ROW_HEAD_BYTES:])
+
+    def is_of_cluster(self, tokens: Tokens) -> bool:
+        """Return whether a write comes from a token of the first account, or from a node itself."""
+        if not tokens:
+            return True
+        row = self._row(SYSTEM_NAMESPACE, system_rows.token_key(tokens[0]))
+        return owner_in(row) == self._txn.identity.account
+
+    def on_row(self, namespace: NamespaceId, key: bytes) -> None:
+        """Note that a row was added to `ahead`. Only system rows need this call."""
+        prefixes = (NAMESPACE_PREFIX, system_rows.ACCOUNT_PREFIX)
+        if namespace == SYSTEM_NAMESPACE and key.startswith(prefixes):
+            self._has_changed = True
+            self._namespaces.clear()
+            self._accounts.clear()
+
+    def admit(
+        self, operations: Sequence[Operation], namespaces: Iterable[NamespaceId], tokens: Tokens
+    ) -> Outcome | None:
+        """Count a write, which the caller must then accept, or return its refusal.
+
+        `namespaces` are those of the operations, each once.
+        """
+        accounts: dict[_LimitedAccount, set[NamespaceId]] = {}
+        for namespace in namespaces:
+            if namespace == SYSTEM_NAMESPACE:
+                if reason := self._token_excess(operations, tokens):
+                    return refused("quota_exceeded", reason)
+            elif (limited := self._limited(namespace)) is not None:
+                accounts.setdefault(limited, set()).add(namespace)
+        changes = []
+        for limited, own in accounts.items():
+            of_keys = [
+                one for one in operations if isinstance(one, _OF_KEY) and one.namespace in own
+            ]
+            change, reason = self._change(limited, of_keys)
+            if reason:
+                return refused("quota_exceeded", reason)
+            changes.append((limited, change))
+        for limited, change in changes:
+            limited.usage = limited.usage.plus(change)
+        return None
+
+    def _row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
+        return self._ahead.get((namespace, key)) or self._txn.row(namespace, key)
+
+    # --- bytes and keys
+
+    def _limited(self, namespace: NamespaceId) -> _LimitedAccount | None:
+        """Return the account of a namespace, if it has a quota of bytes or keys."""
+        if namespace not in self._namespaces:
+            row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
+            account = namespace_owner_in(row)
+            limited = None if account is None else self._limited_account(account)
+            self._namespaces[namespace] = limited
+        return self._namespaces[namespace]
+
+    def _limited_account(self, account: AccountId) -> _LimitedAccount | None:
+        if account not in self._accounts:
+            self._accounts[account] = self._load(account)
+        return self._accounts[account]
+
+    def _load(self, account: AccountId) -> _LimitedAccount | None:
+        quota = self.quota(account)
+        if quota.bytes is None and quota.keys is None:
+            return None
+        if self._tail_bound is None:
+            entries = self._tail.entries
+            sizes = [counted_bytes(key, row) for entry in entries for _, key, row in entry.rows]
+            self._tail_bound = _bound(sizes)
+            # An undelete in the tail adds more than its own row.
+            self._has_changed |= any(
+                namespace == SYSTEM_NAMESPACE and key.startswith(NAMESPACE_PREFIX)
+                for entry in entries
+                for namespace, key, _ in entry.rows
+            )
+        return _LimitedAccount(account, quota, self._txn.usage(account).plus(self._tail_bound))
+
+    def _change(
+        self, limited: _LimitedAccount, operations: Sequence[Put | Delete]
+    ) -> tuple[Usage, str]:
+        """Return what operations add to the usage of an account, and why they may not, or ""."""
+        sizes = list(map(_counted_bytes, operations))
+        if not limited.is_exact:
+            bound = _bound(sizes)
+            if not (self._has_changed or limited.excess(bound, adds_row=True)):
+                return bound, ""
+            limited.usage, limited.is_exact = self._exact_usage(limited), True
+        last = {
+            (one.namespace, one.key): _usage(size, is_deleted=type(one) is Delete)
+            for one, size in zip(operations, sizes, strict=True)
+        }
+        change, adds_row = _NOTHING, False
+        for (namespace, key), usage in last.items():
+            before = self._row(namespace, key)
+            change = change.plus(usage).minus(_usage_of_row(key, before))
+            adds_row = adds_row or before is None
+        return change, limited.excess(change, adds_row=adds_row)
+
+    def _exact_usage(self, limited: _LimitedAccount) -> Usage:
+        """Return the usage after the rows ahead. The store may have applied some of them."""
+        txn = self._txn
+        usage = txn.usage(limited.account)
+        for account, change in self._system_changes():
+            if account == limited.account:
+                usage = usage.plus(change)
+        for (namespace, key), row in self._ahead.items():
+            if self._limited(namespace) is limited:
+                before = _usage_of_row(key, txn.row(namespace, key))
+                usage = usage.plus(_usage_of_row(key, row)).minus(before)
+        return usage
+
+    def _system_changes(self) -> Iterator[tuple[AccountId, Usage]]:
+        for (namespace, key), row in self._ahead.items():
+            if namespace == SYSTEM_NAMESPACE:
+                yield from owner_changes(self._txn, key, self._txn.row(namespace, key), row)
+
+    # --- hidden namespaces
+
+    def count_kept(self, account: AccountId, hidden: Sequence[NamespaceId]) -> int:
+        """Return how many of these namespaces, from the first on, fit into the account's quota."""
+        quota = self.quota(account)
+        kept = _LimitedAccount(account, quota, _NOTHING)
+        usages = self._usage_of_each(hidden[: min(quota.namespaces, NAMESPACES_PER_ACCOUNT_MAX)])
+        for count, usage in enumerate(usages):
+            if kept.excess(usage, adds_row=True):
+                return count
+            kept.usage = kept.usage.plus(usage)
+        return len(usages)
+
+    def undelete_refusal(self, account: AccountId, namespace: NamespaceId) -> Outcome | None:
+        """Return a refusal if the keys of a hidden namespace would exceed the account's quota."""
+        limited = self._limited_account(account)
+        if limited is None:
+            return None
+        limited.usage, limited.is_exact = self._exact_usage(limited), True
+        (usage,) = self._usage_of_each([namespace])
+        reason = limited.excess(usage, adds_row=False)
+        warning = "If you delete a namespace for this, use --forever, or it may push this one out"
+        return refused("quota_exceeded", f"{reason}. {warning}") if reason else None
+
+    def _usage_of_each(self, namespaces: Sequence[NamespaceId]) -> list[Usage]:
+        """Return what the rows of each namespace count, with the rows ahead."""
+        txn = self._txn
+        usages = {one: usage_of_totals(txn.totals(one)) for one in namespaces}
+        for (namespace, key), row in self._ahead.items():
+            if namespace in usages:
+                before = _usage_of_row(key, txn.row(namespace, key))
+                usages[namespace] = usages[namespace].plus(_usage_of_row(key, row)).minus(before)
+        return list(usages.values())
+
+    # --- tokens
+
+    def _token_excess(self, operations: Sequence[Operation], tokens: Tokens) -> str:
+        """Return why a write may not create its tokens, or "" if it may.
+
+        A write without a token has no limit, so `kvp2p token recover` always works.
+        """
+        owners = [
+            system_rows.decode_owner(one.value)
+            for one in operations
+            if is_system_put(one, TOKEN_PREFIX)
+        ]
+        if not (owners and tokens):
+            return ""
+        changes, is_of_cluster = list(self._system_changes()), self.is_of_cluster(tokens)
+        for owner in () if is_of_cluster else filter(None, owners):
+            count = self._txn.usage(owner).tokens
+            count += sum(change.tokens for account, change in changes if account == owner)
+            if count + owners.count(owner) > (limit := self.quota(owner).tokens):
+                return (
+                    f"the account has {count} tokens, including expired ones; its quota is "
+                    f"{limit}. Revoke some, {_RAISE}"
+                )
+        count = sum(usage.tokens for _, usage in (*self._txn.all_usage(), *changes))
+        limit = TOKENS_MAX if is_of_cluster else TOKENS_MAX - TOKENS_RESERVED
+        if count + len(owners) <= limit:
+            return ""
+        return (
+            f"the cluster has reached its limit of {limit} tokens. Revoke some, also expired ones"
+        )
+
+
+def is_system_put(operation: Operation, *prefixes: bytes) -> TypeGuard[Put]:
+    """Return whether an operation stores a system row under one of these prefixes."""
+    return (
+        type(operation) is Put
+        and operation.namespace == SYSTEM_NAMESPACE
+        and operation.key.startswith(prefixes)
+    )
+
+
+def _counted_bytes(operation: Put | Delete) -> int:
+    """Return `counted_bytes` of the row that an operation writes."""
+    size = ROW_HEAD_BYTES + len(operation.key)
+    if isinstance(operation, Delete):
+        return size
+    value = operation.value
+    is_listed = operation.is_chunked or operation.is_object  # the list begins with the size
+    size += int.from_bytes(value[:8], "big") if is_listed else len(value)
+    return size + len(operation.metadata or b"")
+
+
+def _bound(sizes: Sequence[int]) -> Usage:
+    """Return the most that rows of these sizes can add."""
+    total = sum(sizes)
+    return Usage(total, len(sizes), min(total, len(sizes) * (ROW_HEAD_BYTES + KEY_BYTES_MAX)))
+
+
+def _usage(size: int, *, is_deleted: bool) -> Usage:
+    return Usage(deleted_bytes=size) if is_deleted else Usage(size, 1)
+
+
+def _usage_of_row(key: bytes, row: bytes | None) -> Usage:
+    if row is None:
+        return _NOTHING
+    return _usage(counted_bytes(key, row), is_deleted=is_tombstone(row))

@@ -1,0 +1,38 @@
+"""Rows: their kind, and which of two rows of a key stays."""
+
+import pytest
+
+from kvp2p.core.data.row import (
+    Kind,
+    decode_headers,
+    encode_row,
+    join_metadata,
+    join_rows,
+    row_header_lines,
+    split_metadata,
+)
+from kvp2p.core.ids import FIRST_EPOCH, VERSION_ZERO, Stamp, make_version
+
+OLDER, NEWER = (
+    encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(stamp), FIRST_EPOCH))
+    for stamp in (1, 2)
+)
+
+
+def test_row_has_the_kind_that_was_encoded() -> None:
+    assert OLDER[0] == Kind.VALUE
+
+
+def test_row_with_the_greater_version_stays() -> None:
+    assert join_rows(None, OLDER) == OLDER
+    assert join_rows(OLDER, NEWER) == join_rows(NEWER, OLDER) == NEWER
+
+
+@pytest.mark.parametrize("custom", [None, b'"a\\nb"'])
+def test_metadata_keeps_the_json_of_the_client_apart_from_the_headers(custom: bytes | None) -> None:
+    lines = b"Cache-Control: a: b\r\nContent-Type: text/css\r\n"
+    assert join_metadata(custom, b"") == custom
+    assert split_metadata(join_metadata(custom, lines)) == (custom, lines)
+    assert decode_headers(lines) == {"cache-control": "a: b", "content-type": "text/css"}
+    row = encode_row(Kind.VALUE, b"a\nvalue", join_metadata(custom, lines), 0, VERSION_ZERO)
+    assert row_header_lines(row) == lines

@@ -1,0 +1,188 @@
+"""One wrong clock destroys nothing, and a cluster whose clocks were corrected works as usual."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvp2p.core.data.messages import Digest, TimeoutNow
+from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Now, Version, first_stamp_at, version_ms
+from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock
+from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
+from tests.core.harness import EPOCH_MS, MS, SETTINGS, SPACE, Cluster, Node, put, value_at, version
+
+DAY_MS = 86_400_000
+QUICK = replace(SETTINGS, purge_interval_ms=1_000, purge_after_ms=5_000)
+FOR_A_DAY = Put(SYSTEM_NAMESPACE, b"day", b"value", expires_in=86_400)
+
+
+def restart_all(cluster: Cluster, offsets_ms: dict[Node, int]) -> Node:
+    """Stop all nodes, and start the given ones with these clocks. Return the new leader."""
+    for node in list(cluster.nodes.values()):
+        cluster.crash(node)
+    for node, offset_ms in offsets_ms.items():
+        node.wall_offset_ms = offset_ms
+        cluster.restart(node)
+    return cluster.elect()
+
+
+def error_ms(node: Node) -> int:
+    """Return the node's estimate of the cluster's clock minus the true time."""
+    shared = node.machine.shared
+    shared.now = node.now()
+    return shared.clock_ms() - (shared.now.wall_ms - node.wall_offset_ms)
+
+
+def cured(cluster: Cluster, nodes: list[Node]) -> Node:
+    """Write while all clocks are two days ahead, and correct them. Return the leader."""
+    leader = restart_all(cluster, dict.fromkeys(nodes, 2 * DAY_MS))
+    leader.make_space()
+    assert version_ms(leader.commit(put(b"ahead", namespace=SPACE))) > EPOCH_MS + DAY_MS
+    cluster.pass_ms(3_000)
+    return restart_all(cluster, dict.fromkeys(nodes, 0))
+
+
+@pytest.mark.parametrize("wrong_ms", [2 * DAY_MS, -2 * DAY_MS])
+@pytest.mark.parametrize("is_leader_wrong", [True, False])
+def test_one_wrong_clock_after_a_power_cut_removes_nothing(
+    wrong_ms: int, is_leader_wrong: bool
+) -> None:
+    cluster = Cluster()
+    a, b, c = cluster.add_voters(settings=QUICK)
+    cluster.crash(c)
+    a.commit(FOR_A_DAY)
+    offsets_ms = {a: wrong_ms, c: 0} if is_leader_wrong else {a: 0, c: wrong_ms}
+    assert restart_all(cluster, offsets_ms) is a
+    assert abs(version_ms(a.commit(FOR_A_DAY._replace(key=b"new"))) - EPOCH_MS) < 60_000
+    cluster.pass_ms(10_000)
+    cluster.restart(b)
+    cluster.pass_ms(10_000)
+    for node in (a, b, c):
+        assert abs(error_ms(node)) < 100
+        assert value_at(node.store, b"day") == value_at(node.store, b"new") == b"value"
+
+
+def test_node_that_starts_alone_with_a_wrong_clock_keeps_its_log_and_history() -> None:
+    cluster = Cluster()
+    a, _, _ = cluster.add_voters(settings=QUICK)
+    a.make_space()
+    a.commit(put(b"key", b"old", SPACE))
+    a.commit(put(b"key", b"new", SPACE))
+    before = a.machine.shared.store.garbage
+    for node in list(cluster.nodes.values()):
+        cluster.crash(node)
+    a.wall_offset_ms = 2 * DAY_MS
+    cluster.restart(a)
+    cluster.pass_ms(5_000)
+    assert a.machine.shared.store.garbage == before
+
+
+def test_non_voters_cannot_confirm_a_jump() -> None:
+    cluster = Cluster()
+    a, _, _, d, e = cluster.add_voters("abc", "de")
+    a.wall_offset_ms = d.wall_offset_ms = e.wall_offset_ms = DAY_MS
+    cluster.pass_ms(5_000)
+    assert error_ms(a) == 0
+
+
+def test_non_voter_stops_the_jump_of_the_only_voter_at_its_start() -> None:
+    cluster = Cluster()
+    a, b = cluster.add_voters("a", "b")
+    assert error_ms(restart_all(cluster, {a: DAY_MS, b: 0})) == 0
+
+
+def test_leader_that_is_cut_off_never_follows_its_own_jump() -> None:
+    cluster = Cluster()
+    a, b, c = cluster.add_voters()
+    cluster.crash(b)
+    cluster.crash(c)
+    a.wall_offset_ms = DAY_MS
+    cluster.pass_ms(700_000)
+    assert (a.role, error_ms(a)) == ("leader", 0)
+
+
+def test_small_steps_of_the_leaders_clock_do_not_add_up() -> None:
+    cluster = Cluster()
+    a, _, _ = cluster.add_voters()
+    for _ in range(5):
+        a.wall_offset_ms += 9_000
+        cluster.pass_ms(2_000)
+    assert error_ms(a) == 9_000
+
+
+def test_tombstones_log_and_history_age_as_usual_after_the_cure() -> None:
+    cluster = Cluster()
+    leader = cured(cluster, cluster.add_voters(settings=replace(QUICK, log_age_ms=10_000)))
+    shared = leader.machine.shared
+    assert error_ms(leader) == 0
+    leader.commit(Delete(SPACE, b"ahead"))
+    cluster.pass_ms(4_900)
+    assert shared.store.garbage.tombstones == 1
+    cluster.pass_ms(3_000)
+    assert shared.store.garbage.tombstones == 0
+    assert shared.store.garbage.history_bytes
+    cluster.pass_ms(13_000)
+    assert shared.store.garbage.history_bytes == shared.store.garbage.log_positions == 0
+
+
+def test_stamps_from_before_the_cure_do_not_confirm_a_wrong_clock() -> None:
+    cluster = Cluster()
+    a, _, c = nodes = cluster.add_voters()
+    cured(cluster, nodes)
+    cluster.pass_ms(5_000)
+    assert abs(error_ms(restart_all(cluster, {a: 2 * DAY_MS, c: 0}))) < 100
+
+
+@pytest.mark.parametrize("later", [version(5, 2), version(200, 2, EpochId(b"next"))])
+def test_ages_count_anew_if_stamps_may_have_fallen(later: Version) -> None:
+    ages = StampAges(1_000)
+    assert ages.old_below(version(100), Now(0, 0), 0) == 0
+    assert ages.old_below(version(150), Now(MS, 0), 0) == 0
+    assert ages.old_below(version(150), Now(1_000 * MS, 0), 0) == 101
+    assert ages.old_below(later, Now(2_000 * MS, 0), 0) == 0
+    assert ages.old_below(later, Now(2_000 * MS, 0), 1_007) == first_stamp_at(7)
+
+
+def test_non_voter_that_boots_in_the_past_shortens_no_lifetime() -> None:
+    cluster = Cluster()
+    a, b = cluster.add_voters("a", "b", settings=QUICK)
+    a.commit(put(b"any"))
+    cluster.pass_ms(3_000)
+    restart_all(cluster, {a: 2 * DAY_MS, b: -1_000 * DAY_MS})  # the stop has lasted two days
+    a.commit(FOR_A_DAY)
+    b.wall_offset_ms = 2 * DAY_MS
+    cluster.pass_ms(15_000)
+    assert value_at(a.store, b"day") is not None
+
+
+def test_followers_give_up_a_jump_that_the_next_leader_has_missed() -> None:
+    cluster = Cluster()
+    a, b, c = cluster.add_voters()
+    cluster.pass_ms(3_000)
+    cluster.lost = (Digest,)
+    a.wall_offset_ms = b.wall_offset_ms = DAY_MS
+    for node in (a, b):
+        node.machine.shared.clock.add_reading(node.now().wall_ms, node.now(), a.term)
+        node.wall_offset_ms = 0
+    c.receive("a", TimeoutNow(a.term))
+    cluster.pass_ms(1_000)
+    assert (cluster.leader(), error_ms(b) > DAY_MS / 2) == (c, True)
+    cluster.lost = ()
+    cluster.pass_ms(10_000)
+    assert all(abs(error_ms(node)) < 1_000 for node in (a, b, c))
+
+
+def test_member_that_has_missed_the_cure_does_not_spread_its_time() -> None:
+    clock, now = LeaderClock(0, Now(0, EPOCH_MS)), Now(0, EPOCH_MS)
+    clock.add_reading(EPOCH_MS, now, term=3)
+    clock.add_reading(EPOCH_MS + DAY_MS, now, term=2)
+    assert clock.read(now) == EPOCH_MS
+
+
+def test_late_reading_of_a_new_leader_does_not_set_the_clock_back() -> None:
+    clock, now = LeaderClock(0, Now(0, EPOCH_MS)), Now(0, EPOCH_MS)
+    clock.add_reading(EPOCH_MS, now, term=2)
+    clock.add_reading(EPOCH_MS - 60_000, now, term=3)
+    assert clock.read(now) == EPOCH_MS

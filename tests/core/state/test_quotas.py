@@ -1,0 +1,203 @@
+"""The usage of accounts is exact, and the leader refuses what would exceed a quota."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.operations import (
+    CreateNamespace,
+    Delete,
+    DeleteNamespace,
+    Operation,
+    Put,
+    RenameNamespace,
+    refused,
+)
+from kvp2p.core.data.system_rows import Permission, Quota, Token, hash_token
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.state import quotas
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, NamespaceSweep
+from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.store_port import Usage
+from tests.core.harness import ACCOUNT, EPOCH_MS, SPACE, apply, large_put
+from tests.core.logs import Log, chunk_batch, state
+from tests.core.state.test_judge import codes, judged
+
+SHOP, GOODS, MORE = AccountId(b"B" * 16), NamespaceId(b"G" * 16), NamespaceId(b"M" * 16)
+OVER = "quota_exceeded"
+
+
+def quota(account: AccountId = SHOP, **limits: Any) -> Put:
+    value = system_rows.encode_account("shop", Quota(**limits))
+    return Put(SYSTEM_NAMESPACE, system_rows.account_key(account), value)
+
+
+def shop(**limits: Any) -> Log:
+    log = Log()
+    log.write(quota(**limits))
+    log.write(CreateNamespace(GOODS, SHOP, "goods"), CreateNamespace(MORE, SHOP, "more"))
+    return log
+
+
+def usage(log: Log, account: AccountId = SHOP) -> Usage:
+    with log.store.read() as txn:
+        assert dict(txn.all_usage()) == quotas.count_usage(txn)
+        return txn.usage(account)
+
+
+def token(name: str, account: AccountId) -> Put:
+    made = Token(hash_token(name), "", name, account, frozenset({Permission.ADMIN}), None, 0, 0)
+    return Put(SYSTEM_NAMESPACE, *system_rows.encode_token(made))
+
+
+def test_quota_holds_for_all_namespaces_of_an_account_and_for_no_other() -> None:
+    log = shop(keys=2)
+    log.write(Put(GOODS, b"a", b""), Put(MORE, b"a", b""), Put(MORE, b"a", b"twice"))
+    outcome = log.outcome(Put(SPACE, b"a", b""), Put(GOODS, b"b", b""))
+    assert outcome.code == OVER
+    assert outcome.message.startswith(
+        "the account has 2 keys, and the write adds 1; its quota is 2"
+    )
+    log.write(Put(SPACE, b"a", b""), Put(GOODS, b"a", b"a longer value"))
+    log.write(Delete(MORE, b"a"), Put(GOODS, b"b", b""))
+
+
+def test_key_counts_its_name_metadata_and_whole_value() -> None:
+    value = bytes(range(250))
+    log, large = shop(bytes=302), large_put(b"k", value)._replace(namespace=GOODS)
+    apply(log.store, chunk_batch(value))
+    assert log.outcome(large._replace(metadata=b'"ab"')).code == OVER
+    log.write(large._replace(metadata=b'"a"'))
+    assert usage(log) == Usage(bytes=302, keys=1, namespaces=2)
+
+
+def test_account_over_its_quota_can_delete_and_shorten_its_keys() -> None:
+    log = shop()
+    log.write(*(Put(GOODS, key, b"12") for key in (b"a", b"b", b"c")))
+    log.write(quota(bytes=0, keys=0))
+    assert log.outcome(Put(GOODS, b"a", b"123")).code == OVER
+    for operation in (
+        Put(GOODS, b"a", b"34"),
+        Put(GOODS, b"a", b"1"),
+        Delete(GOODS, b"b"),
+        Delete(GOODS, b"missing"),
+        RenameNamespace(GOODS, "renamed"),
+        DeleteNamespace(GOODS),
+    ):
+        log.write(operation)
+    apply(log.store, NamespaceSweep(GOODS, 10))
+    assert usage(log) == Usage(namespaces=1)
+
+
+def test_expired_key_counts_until_it_is_purged() -> None:
+    log, expires_at = shop(keys=1), EPOCH_MS // 1_000 + 60
+    log.write(Put(GOODS, b"a", b"", expires_at=expires_at))
+    log.clock_ms += 61_000
+    assert log.outcome(Put(GOODS, b"b", b"")).code == OVER
+    log.purge(expires_at)
+    assert usage(log) == Usage(namespaces=2)
+    log.write(Put(GOODS, b"b", b""))
+
+
+def test_tombstones_cannot_fill_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quotas, "QUOTA_DELETED_BYTES_MIN", 150)
+    log = shop(bytes=100)
+    log.write(Put(GOODS, b"k", b""), *(Delete(GOODS, key) for key in (b"a", b"b", b"c")))
+    assert "until they are purged; the limit is 150" in log.outcome(Delete(GOODS, b"d")).message
+    log.write(Delete(GOODS, b"k"))
+    assert log.outcome(Put(GOODS, b"new", b"")).code == OVER
+    log.purge()
+    log.write(Put(GOODS, b"new", b""))
+
+
+def test_changes_of_quotas_and_namespaces_count_within_their_group() -> None:
+    log = shop(keys=1)
+    a, b, c = (Put(MORE, key, b"") for key in (b"a", b"b", b"c"))
+    writes: list[Operation] = [Put(GOODS, b"a", b""), a, DeleteNamespace(GOODS), a, b]
+    writes += [quota(keys=2), b, c]
+    outcomes = log.group((CreateNamespace(NamespaceId(b"N" * 16), ACCOUNT, "n"),), *zip(writes))
+    assert [one.code for one in outcomes] == ["", "", OVER, "", "", OVER, "", "", OVER]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_judge_agrees_with_a_model_whatever_part_of_the_tail_is_applied(seed: int) -> None:
+    random, log = Random(seed), shop(keys=8, bytes=900)
+    sizes: dict[tuple[NamespaceId, bytes], int] = {}
+    refusals = 0
+
+    def operation() -> Put | Delete:
+        place = random.choice((GOODS, MORE)), b"%d" % random.randrange(8)
+        if random.random() < 0.3:
+            return Delete(*place)
+        return Put(*place, bytes(random.randrange(150)), expires_in=random.choice((0, 0, 60)))
+
+    for _ in range(40):
+        writes = [[operation() for _ in range(random.randint(1, 3))] for _ in range(3)]
+        expected = []
+        for write in writes:
+            after = dict(sizes)
+            for one in write:
+                after.pop((one.namespace, one.key), None)
+                if isinstance(one, Put):
+                    after[one.namespace, one.key] = 49 + len(one.value)
+            fits = len(after) <= 8 and sum(after.values()) <= 900
+            sizes, refusals = after if fits else sizes, refusals + (not fits)
+            expected.append("" if fits else OVER)
+        tail = state(log.store).tail
+        applied = tail.entries[: random.choice((0, 0, 1, 9))]
+        apply(log.store, ApplyBatch(applied, may_use_reserve=False))
+        with log.store.read() as txn:
+            judgement = judge(txn, WriteGroup(1, tail, tuple(map(tuple, writes)), EPOCH_MS))
+        assert codes(judgement) == expected
+        apply(log.store, AppendBatch(judgement.entries, may_use_reserve=False))
+    apply(log.store, ApplyBatch(state(log.store).tail.entries, may_use_reserve=False))
+    assert usage(log)[:2] == (sum(sizes.values()), len(sizes))
+    assert refusals
+
+
+def test_number_of_namespaces_has_a_quota() -> None:
+    outcome = shop(namespaces=2).outcome(CreateNamespace(NamespaceId(b"N" * 16), SHOP, "third"))
+    assert outcome.message == "the account has 2 namespaces; the limit is 2"
+
+
+def by(log: Log, caller: str, *operations: Operation, **fields: Any) -> list[str]:
+    """Judge each operation as a write of a token, and leave the entries in the tail."""
+    tokens = ((hash_token(caller),) if caller else (),) * len(operations)
+    return codes(judged(log.store, *zip(operations), tokens=tokens, **fields))
+
+
+def test_tokens_of_accounts_leave_room_for_those_of_the_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(quotas, "TOKENS_MAX", 7)
+    monkeypatch.setattr(quotas, "TOKENS_RESERVED", 2)
+    log, other = shop(tokens=2), AccountId(b"C" * 16)
+    log.write(token("root", ACCOUNT), token("shop", SHOP), token("other", other))
+    assert by(log, "shop", token("a", SHOP), token("b", SHOP)) == ["", OVER]
+    revocation = Delete(SYSTEM_NAMESPACE, token("a", SHOP).key)
+    assert by(log, "shop", token("b", SHOP), revocation, token("b", SHOP)) == [OVER, "", ""]
+    assert by(log, "other", token("c", other), token("d", other)) == ["", OVER]
+    assert by(log, "root", *(token(name, SHOP) for name in "efg")) == ["", "", OVER]
+    assert by(log, "", token("recovered", ACCOUNT)) == [""]
+
+
+def test_cluster_changes_tokens_and_quotas_on_a_full_disk() -> None:
+    log, full = shop(), refused("disk_full", "full")
+    log.write(token("root", ACCOUNT), token("shop", SHOP))
+    revocation = Delete(SYSTEM_NAMESPACE, token("shop", SHOP).key)
+    assert by(log, "shop", token("a", SHOP), revocation, no_room=full) == ["disk_full", ""]
+    assert by(log, "root", token("b", SHOP), quota(keys=1), no_room=full) == ["", ""]
+    assert by(log, "", token("recovered", ACCOUNT), no_room=full) == [""]
+
+
+def test_invalid_system_rows_have_no_owner_and_no_quota() -> None:
+    log = shop(keys=0)
+    log.write(Put(SYSTEM_NAMESPACE, system_rows.namespace_key(GOODS), b"not JSON"))
+    log.write(Put(GOODS, b"k", b""))
+    assert usage(log) == Usage(namespaces=1)
+    log.write(quota()._replace(value=b"not JSON"))
+    log.write(Put(MORE, b"k", b""))
