@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.third_party.installing import STORES, installed
 from tests.cli.conftest import CLOCK
-from tests.system.conformance.installing import STORES, installed
 
 Run = Callable[..., Any]
 Node = Any

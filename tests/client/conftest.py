@@ -13,10 +13,10 @@ import pytest
 import trio
 
 from kvp2p import Client
+from scripts.programs.third_party.installing import has_node
 from tests.cli.conftest import run_command
 from tests.client.rig import KINDS, client_of_kind
 from tests.system.cluster.rig import Cluster, running_cluster, until_equal
-from tests.system.conformance.installing import has_node
 
 __all__ = ["run_command"]
 

@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from kvp2p.core.data.system_rows import Permission
+from scripts.programs.third_party.installing import SSE_NPM, SSE_PYTHON, installed
 from tests.server.gateway.rig import READER, Rig, rig
 from tests.server.gateway.test_browsers import url_token
-from tests.system.conformance.installing import SSE_NPM, SSE_PYTHON, installed
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(180)]
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Client, __version__
+from scripts.programs.third_party.installing import NPM, installed
 from tests.client.rig import NOWHERE, Relay, json_lines
 from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
 from tests.system.cluster.rig import Cluster
-from tests.system.conformance.installing import NPM, installed
 from tests.test_documents import ROOT, code_blocks
 
 HERE = Path(__file__).parent

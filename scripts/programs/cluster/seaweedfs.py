@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.state_file import HOST, CannotError
-from tests.system.conformance.installing import SEAWEEDFS, installed
+from scripts.programs.third_party.installing import SEAWEEDFS, installed
 
 BUCKET: Final = "s3://kvp2p"
 READER: Final = "reader"  # an AWS_ACCESS_KEY_ID with the same secret, which may not write

@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.system.conformance.installing import CLIENTS
+from scripts.programs.third_party.installing import CLIENTS
 
 
 def replaced(text: str, changes: Mapping[str, str]) -> str:

@@ -20,7 +20,7 @@ from scripts.programs.bench.peers import protocols, templates
 from scripts.programs.bench.peers.load_client import LoadClient
 from scripts.programs.bench.peers.protocols import Conversation, WrongResponseError
 from scripts.programs.bench.peers.templates import Address
-from tests.system.conformance.installing import has_node
+from scripts.programs.third_party.installing import has_node
 
 GRPC_HEADERS, GRPC_TRAILERS = b"\0\0\1\1\4\0\0\0\1h", b"\0\0\1\1\5\0\0\0\1t"
 GRPC_DATA = b"\0\0\3\0\0\0\0\0\1abc"

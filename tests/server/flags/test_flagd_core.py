@@ -19,7 +19,7 @@ from kvp2p.core.data.flags import ARGUMENT_COUNTS
 from kvp2p.server.gateway.flags.evaluation import Flag
 from kvp2p.server.gateway.flags.rule_values import RuleFailed, RuleRun, parse_value, value_of
 from kvp2p.server.gateway.flags.rules import Rule
-from tests.system.conformance.installing import OPENFEATURE_NPM, installed
+from scripts.programs.third_party.installing import OPENFEATURE_NPM, installed
 
 pytestmark = pytest.mark.long
 

@@ -14,8 +14,8 @@ from playwright.sync_api import expect
 from scripts.programs import ROOT
 from scripts.programs.bench.figures.flags import EXAMPLE, example_page
 from scripts.programs.screenshots.browser import chromium
+from scripts.programs.third_party.installing import OPENFEATURE_NPM, OPENFEATURE_PYTHON, installed
 from tests.core.data.test_flags import flag
-from tests.system.conformance.installing import OPENFEATURE_NPM, OPENFEATURE_PYTHON, installed
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
 from tests.waiting import wait_until
 

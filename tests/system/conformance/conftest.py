@@ -24,9 +24,9 @@ from scripts.programs.cluster.clock_fault import shift_clock
 from scripts.programs.cluster.node_status import wait_until_equal
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.state_file import read_state
+from scripts.programs.third_party.installing import NPM, has_node, installed
 from tests.system.cluster.rig import Cluster, running_cluster
 from tests.system.conformance.case import Case
-from tests.system.conformance.installing import NPM, has_node, installed
 from tests.system.conformance.running import Place, running_miniflare, running_workerd, write_worker
 from tests.waiting import WAIT_S
 

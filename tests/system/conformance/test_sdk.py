@@ -11,10 +11,10 @@ from textwrap import dedent, indent
 
 import pytest
 
+from scripts.programs.third_party.installing import SDKS, installed
 from tests.system.cluster.rig import Cluster
 from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import IN_THE_BUCKET, NAMESPACES, check_objects
-from tests.system.conformance.installing import SDKS, installed
 from tests.system.conformance.sdk_cases import OF_ONE_SDK, SDK_GROUPS
 
 pytestmark = pytest.mark.slow

@@ -16,7 +16,7 @@ import pytest
 from scripts.programs.bench.peers import templates
 from scripts.programs.bench.peers.templates import Address, Template
 from scripts.programs.cluster.ports import choose_ports
-from tests.system.conformance.installing import NPM, installed
+from scripts.programs.third_party.installing import NPM, installed
 from tests.system.conformance.running import Place, running_workerd, write_worker
 
 pytestmark = pytest.mark.slow

@@ -13,10 +13,10 @@ from string import Template
 import pytest
 
 from scripts.programs.cluster.state_file import read_state
+from scripts.programs.third_party.installing import NPM, installed
 from tests.system.cluster.rig import Cluster
 from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import NAMESPACES, check_objects
-from tests.system.conformance.installing import NPM, installed
 from tests.system.conformance.wrangler_cases import FILES, LONG, WRANGLER_GROUPS
 
 pytestmark = pytest.mark.slow

@@ -33,7 +33,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.state_file import HOST
-from tests.system.conformance.installing import AZURITE, S3_SERVERS, installed
+from scripts.programs.third_party.installing import AZURITE, S3_SERVERS, installed
 from tests.waiting import WAIT_S, wait_until
 
 _KEY_ID, _SECRET, _REGION = f"GK{os.urandom(12).hex()}", os.urandom(32).hex(), "us-east-1"

@@ -16,7 +16,7 @@ import pytest
 from kvp2p.core.limits import KEY_WAIT_SECONDS_MAX
 from kvp2p.server.api.openapi.document import openapi_json, request_forms
 from kvp2p.server.api.openapi.schemas import PARAMETERS
-from tests.system.conformance.installing import SCHEMATHESIS, installed
+from scripts.programs.third_party.installing import SCHEMATHESIS, installed
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 
 pytestmark = pytest.mark.long

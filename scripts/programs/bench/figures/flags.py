@@ -34,7 +34,7 @@ from scripts.programs.bench.results import (
     at_most,
     quantiles_ms,
 )
-from tests.system.conformance.installing import OPENFEATURE_NPM, has_node, installed
+from scripts.programs.third_party.installing import OPENFEATURE_NPM, has_node, installed
 
 EXAMPLE = ROOT / "scripts/examples/flags"
 KEYS, CONNECTIONS = 10_000, 32

@@ -24,7 +24,7 @@ from scripts.programs.bench.peers.namespaces import Namespace, Status, cluster_o
 from scripts.programs.bench.peers.servers import Server
 from scripts.programs.bench.results import Budget, Figure, Row, Spread, at_least, at_most
 from scripts.programs.load_generator import percentile
-from tests.system.conformance.installing import has_node
+from scripts.programs.third_party.installing import has_node
 
 SHARE_OF_SECONDS = 0.2  # of `--seconds`, for each of about 40 loads
 SYNCS = 200  # for the time of one sync

@@ -7,7 +7,7 @@ from functools import cache
 from playwright.sync_api import Locator, Page, expect
 
 from scripts.programs.screenshots.browser import button
-from tests.system.conformance.installing import AXE, has_node, installed
+from scripts.programs.third_party.installing import AXE, has_node, installed
 
 TAB_PRESSES_MAX = 60
 
