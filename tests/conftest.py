@@ -43,10 +43,10 @@ STALL_FREE = (
     "tests/client/",
     "tests/net/",
     "tests/scripts/test_outcome_client.py",
-    "tests/server/gateway/",
+    "tests/http/gateway/",
     "tests/system/cluster/test_fault_proxy.py",
 )
-ABOUT_STALLS = "tests/server/gateway/test_pauses.py"
+ABOUT_STALLS = "tests/http/gateway/test_pauses.py"
 RANDOM = "tests/core/member/garbage_collection/test_purge_model.py"
 
 # Without stored bytecode, each run would compile all tests again, and each node that a test starts

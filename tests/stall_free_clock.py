@@ -18,8 +18,8 @@ import trio
 _STEP_S_MAX = 0.02  # a stall between two readings counts for at most this long
 # These modules set the deadlines of a gateway with `monotonic`. `current_view` is left out: it
 # compares the time with one that the node process has read.
-_GATEWAY = ("kvp2p.server.gateway.", "kvp2p.server.http.")
-_LEFT_OUT = "kvp2p.server.gateway.current_view"
+_GATEWAY = ("kvp2p.http.gateway.", "kvp2p.http.")
+_LEFT_OUT = "kvp2p.http.gateway.current_view"
 
 
 class StallFreeClock(trio.abc.Clock):
@@ -58,5 +58,5 @@ def stall_free_clock(test_patches: pytest.MonkeyPatch | None) -> Iterator[StallF
         for name, module in list(sys.modules.items()):
             if name.startswith(_GATEWAY) and name != _LEFT_OUT and hasattr(module, "monotonic"):
                 patch.setattr(module, "monotonic", clock.current_time)
-        patch.setattr("kvp2p.server.http.pause_detector.PAUSE_SECONDS_MIN", 60)
+        patch.setattr("kvp2p.http.pause_detector.PAUSE_SECONDS_MIN", 60)
         yield clock

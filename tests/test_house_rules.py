@@ -25,16 +25,18 @@ TEST_NAME_WORDS_MIN = 3
 LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
 
 # A package of kvp2p imports only those before it.
-PACKAGES = ("core", "store", "net", "client", "server", "cli")
+PACKAGES = ("core", "store", "net", "client", "runtime", "http", "server", "cli")
 _OTHER_MACHINES = ("core.edges", "core.archive", "core.bucket")
 # Inside a package: the folders that a folder must not import.
 MAY_NOT_IMPORT = {
     "core/data": ("core.state", "core.wire", "core.member", *_OTHER_MACHINES),
     "core/state": ("core.wire", "core.member", *_OTHER_MACHINES),
     "core/member": ("core.wire", *_OTHER_MACHINES),
-    "server/gateway": ("server.api", "server.node"),
-    "server/api": ("server.gateway", "server.node"),
-    "server/node": ("server.gateway", "server.api"),
+    "http/cloudflare": ("http.gateway", "http.api"),
+    "http/gateway": ("http.api",),
+    "http/api": ("http.gateway",),
+    "server/node": ("http",),
+    "server/supervisor": ("server.offline",),
 }
 
 # The core has no clock, no randomness, no I/O and no logging. So it must not import these modules.
@@ -433,7 +435,7 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_outside_its_layer, "kvp2p/core/data/a.py", "from kvp2p.core import member\n", 1),
     (import_outside_its_layer, "kvp2p/server/a.py", "from kvp2p import cli, client\n", 1),
     (import_outside_its_layer, "kvp2p/server/a.py", "from kvp2p import __version__\n", 0),
-    (import_outside_its_layer, "kvp2p/server/api/a.py", "import kvp2p.server.gateway.main\n", 1),
+    (import_outside_its_layer, "kvp2p/http/api/a.py", "import kvp2p.http.gateway.main\n", 1),
     (import_outside_its_layer, "kvp2p/cli/a.py", "from scripts import simulator\n", 1),
     (import_outside_its_layer, "kvp2p/limits.py", "", 1),
     (import_outside_its_layer, "kvp2p/utils/a.py", "", 1),

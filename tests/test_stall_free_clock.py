@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from kvp2p.server.http import pause_detector
+from kvp2p.http import pause_detector
 from tests.stall_free_clock import StallFreeClock, stall_free_clock
 
 

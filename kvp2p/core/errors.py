@@ -66,9 +66,9 @@ class HandshakeRefused(RemoteProtocolError):
     """A handshake failed, because one of the two nodes rejected the other.
 
     `by_peer` is True if the peer rejected this node. `reason` is one of the fixed words of
-    `net/handshake.py`. If two processes run with one node id, `addresses` has the address of the
-    process that keeps its links, then that of the rejected process. If the two nodes have no wire
-    version in common, `versions` has the lowest and the highest one of the peer.
+    `net/members/handshake.py`. If two processes run with one node id, `addresses` has the address
+    of the process that keeps its links, then that of the rejected process. If the two nodes have no
+    wire version in common, `versions` has the lowest and the highest one of the peer.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class TlsFailed(KvError):
 class RequestError(KvError):
     """The request of a client is invalid.
 
-    `code` tells programs what is wrong; `server/http/error_statuses.py` lists the codes. If the
+    `code` tells programs what is wrong; `http/error_statuses.py` lists the codes. If the
     request exceeds a limit, `limit` is that limit, and `given` is the number in the request. A
     client that may retry should wait for `retry_after_s`, or for a second if it is 0.
     """

@@ -50,10 +50,10 @@ from kvp2p.core.limits import EDGE_NAME_CHARS_MAX, HANDSHAKE_BYTES_MAX
 from kvp2p.core.wire.cbor import CborValue, blob, decode, encode, fixed, items, number, text
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.addresses import parse_mesh_url
-from kvp2p.net.handshake import CHECKS, KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
+from kvp2p.net.edges.tunnels import RelayBusy, open_way
 from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_outgoing
+from kvp2p.net.members.handshake import CHECKS, KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
 from kvp2p.net.tls.contexts import joining_context
-from kvp2p.net.tunnels import RelayBusy, open_way
 from kvp2p.net.websocket_transport import Transport, upgrade_client
 
 SECRET_BYTES: Final = 32

@@ -23,7 +23,7 @@ import trio
 from kvp2p.core.errors import LinkClosed, TlsFailed
 from kvp2p.core.ids import NodeId
 from kvp2p.core.places import Places
-from kvp2p.net.handshake import Refusal
+from kvp2p.net.members.handshake import Refusal
 from kvp2p.net.tcp import PeerCertificate, TcpStream
 from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
 

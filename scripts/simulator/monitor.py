@@ -29,7 +29,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.member.raft.log import chunks_of_entry
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.net.clocks import WallClock
-from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import ReplicaDriver
 from kvp2p.server.node.status import status_document
 from scripts.simulator.checkers.availability import healthy_majority
 from scripts.simulator.cluster import Cluster

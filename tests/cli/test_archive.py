@@ -22,10 +22,10 @@ from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreCorrupt, StoreFull
 from kvp2p.core.state.backlog import archive_of
-from kvp2p.server.archiver import restore
-from kvp2p.server.bucket.object_store import ObjectStoreBucket
-from kvp2p.server.supervisor.data_directory import create_cluster
-from kvp2p.server.supervisor.restored_cluster import found_restored_cluster
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket
+from kvp2p.server.offline import restore_archive as restore
+from kvp2p.server.offline.data_directory import create_cluster
+from kvp2p.server.offline.restored_cluster import found_restored_cluster
 from kvp2p.store import lmdb_store
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.encryption.whole_store import encryption_state

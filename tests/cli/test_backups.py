@@ -12,7 +12,7 @@ from kvp2p.cli.standard_streams import Stderr
 from kvp2p.core.data.messages import Member
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.state.system_state import voters_of
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import ROWS
 

@@ -42,9 +42,9 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.ids import EpochId, NamespaceId, first_stamp_at, make_version
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.server.bucket.objects import BucketObjects
+from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.server.bucket.scrub import BucketScrub, BucketSummary
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.checks.scrub import Finding
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher

@@ -10,7 +10,7 @@ import pytest
 
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import STORE_RESERVE_BYTES
-from kvp2p.server.supervisor import encrypt_node
+from kvp2p.server.offline import encrypt_node
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import ROWS
 

@@ -17,7 +17,7 @@ import pytest
 
 from kvp2p import Replica
 from kvp2p.cli.standard_streams import Stderr
-from kvp2p.server.supervisor.backup import make_backup
+from kvp2p.server.offline.backup import make_backup
 from tests.system.cluster.rig import running_cluster
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ import typer
 from kvp2p.cli.file_arguments import file_or_dash, path_only
 from kvp2p.cli.main import app
 from kvp2p.core.data.operations import CreateNamespace, Put
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from tests.store.batches import NAMESPACES, write

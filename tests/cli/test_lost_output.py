@@ -190,7 +190,7 @@ def test_problem_found_by_status_or_scrub_decides_the_exit_code_of_lost_output(
 ) -> None:
     node.members = [{"name": "n1", "node_id": "1" * 32, "data_url": node.url}]
     node.says = {"takes_writes": False}
-    monkeypatch.setattr("kvp2p.server.config.load_config", lambda _: None)
+    monkeypatch.setattr("kvp2p.runtime.config.load_config", lambda _: None)
     damage = {"what": "row", "namespace": None, "key": None, "message": "a row is damaged"}
     monkeypatch.setattr(
         "kvp2p.cli.commands.backups._scrubbed", lambda _: iter([{"damage": damage}])

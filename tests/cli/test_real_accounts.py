@@ -15,11 +15,11 @@ import pytest
 import trio
 
 from kvp2p.core.errors import ConfigError
-from kvp2p.server.api.cloudflare.tokens import ACCOUNT_RESOURCE, READ_GROUP
-from kvp2p.server.config import MAP_BYTES_MIN
-from kvp2p.server.supervisor.data_directory import create_member
+from kvp2p.http.api.cloudflare_rest.tokens import ACCOUNT_RESOURCE, READ_GROUP
+from kvp2p.runtime.config import MAP_BYTES_MIN
+from kvp2p.server.offline.data_directory import create_member
 from tests.cli.test_real_cluster import Cli
-from tests.server.api.cloudflare.test_tokens import USER_TOKENS, policy
+from tests.http.api.cloudflare_rest.test_tokens import USER_TOKENS, policy
 from tests.system.cluster.rig import Cluster, running_cluster, until_equal
 from tests.waiting import wait_until
 

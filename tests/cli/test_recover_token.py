@@ -11,7 +11,7 @@ import pytest
 
 from kvp2p.cli.commands.tokens import _require_node
 from kvp2p.cli.failures import Failure
-from tests.server.audit.logs import lines_of
+from tests.runtime.audit.logs import lines_of
 from tests.system.disks.nodes import Nodes, request, running_nodes
 
 PROGRAM = [sys.executable, "-c", "from kvp2p.cli.main import main; main()"]

@@ -15,8 +15,8 @@ import trio
 
 from kvp2p.core.data.system_rows import Permission
 from scripts.programs.third_party.installing import SSE_NPM, SSE_PYTHON, installed
-from tests.server.gateway.rig import READER, Rig, rig
-from tests.server.gateway.test_browsers import url_token
+from tests.http.gateway.rig import READER, Rig, rig
+from tests.http.gateway.test_browsers import url_token
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(180)]
 
@@ -126,7 +126,7 @@ async def test_library_reports_each_event_at_once_and_no_others(
     short_tmp_path: Path, folders: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch, library: str
 ) -> None:
     # Without heartbeats, an event that waits in a buffer never arrives.
-    heartbeat = "kvp2p.server.gateway.native.watch.WATCH_HEARTBEAT_SECONDS"
+    heartbeat = "kvp2p.http.gateway.native.watch.WATCH_HEARTBEAT_SECONDS"
     monkeypatch.setattr(heartbeat, 3_600)
     async with rig(short_tmp_path) as r, reading(r, folders, library, READER) as reader:
         assert await reader.next() == ("ready", {})

@@ -12,8 +12,8 @@ import pytest
 from kvp2p import Replica
 from kvp2p.client import RequestFailed
 from kvp2p.client.failover import Nodes
-from kvp2p.server.supervisor.backup import make_backup
-from kvp2p.server.supervisor.restore import restore_backup
+from kvp2p.server.offline.backup import make_backup
+from kvp2p.server.offline.restore_backup import restore_backup
 from tests.client.rig import until_ready
 from tests.client.test_javascript import PACKAGE
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster

@@ -14,10 +14,10 @@ import trio
 
 from kvp2p.core.data.messages import Message, Pull
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, NodeId, with_stamp
-from kvp2p.net.link import Link
 from kvp2p.net.link_security import EdgeHandover, LinkSecurity
-from kvp2p.net.mesh import Mesh
-from kvp2p.net.mesh_settings import MeshSettings
+from kvp2p.net.members.link import Link
+from kvp2p.net.members.mesh import Mesh
+from kvp2p.net.members.mesh_settings import MeshSettings
 from tests import waiting
 
 KEY = b"k" * 32

@@ -8,7 +8,7 @@ import trio
 
 from kvp2p.core.data.messages import Message
 from kvp2p.core.errors import LinkClosed
-from kvp2p.net.link import Link
+from kvp2p.net.members.link import Link
 from kvp2p.net.websocket_transport import CODE_NORMAL
 
 

@@ -17,7 +17,7 @@ from kvp2p.core.ids import NodeId
 from kvp2p.core.wire.cbor import encode
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net import joining
-from kvp2p.net.handshake import PROTOCOL, Refusal
+from kvp2p.net.edges.tunnels import Tunnels
 from kvp2p.net.joining import (
     _ASK,
     _AUTHORITY,
@@ -31,11 +31,11 @@ from kvp2p.net.joining import (
     parse_join_token,
 )
 from kvp2p.net.link_security import EdgeRequest
-from kvp2p.net.mesh import Mesh
-from kvp2p.net.mesh_settings import MeshSettings
+from kvp2p.net.members.handshake import PROTOCOL, Refusal
+from kvp2p.net.members.mesh import Mesh
+from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.authority import create_authority
-from kvp2p.net.tunnels import Tunnels
 from tests.net.hosts import CLUSTER, DATA_URL, KEY, RecordingHost, node_id
 from tests.net.tls import connections
 from tests.net.tls.connections import AUTHORITY, contexts

@@ -16,10 +16,10 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX, NOT_SENT_BYTES_MAX, UNAUTHENTICATED_LINKS_MAX
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Pong
-from kvp2p.net.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.linux import TCP_NOTSENT_LOWAT
-from kvp2p.net.mesh_settings import MeshSettings
+from kvp2p.net.members.handshake import Handshake, HandshakePhase, LocalIdentity
+from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import NOTICE_SECONDS, RateLimitedLog
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import edge_client_context
@@ -175,7 +175,7 @@ async def test_edge_is_handed_over_unread_also_if_its_hello_comes_in_pieces() ->
 
 
 async def test_silent_connections_make_room_for_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.net.mesh.SILENT_CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("kvp2p.net.members.mesh.SILENT_CONNECTIONS_MAX", 1)
     with closing(EdgeHandover()) as edges:
         patient = MeshSettings(handshake_timeout_ms=60_000)
         a, b = Node("a", settings=patient, edges=edges), Node("b", settings=HASTY)

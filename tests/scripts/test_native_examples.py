@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import Page
 
 from scripts.programs.cluster.ports import choose_ports
-from tests.server.api.console.conftest import browser, cluster, page
+from tests.console.conftest import browser, cluster, page
 from tests.system.cluster.rig import Cluster
 from tests.test_documents import ROOT, code_blocks, run_shell, running, shell_environment
 from tests.waiting import WAIT_S, wait_until

@@ -13,8 +13,8 @@ from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.errors import StoreError, StoreLocked
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.server.node.status import store_gauges
-from kvp2p.server.supervisor.data_directory import create_cluster
-from kvp2p.server.supervisor.encrypt_node import encrypt_node
+from kvp2p.server.offline.data_directory import create_cluster
+from kvp2p.server.offline.encrypt_node import encrypt_node
 from kvp2p.store.compaction import compact_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica

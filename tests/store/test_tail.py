@@ -11,8 +11,8 @@ from kvp2p.core.ids import FIRST_DISK, DiskId, EpochId
 from kvp2p.core.state.apply import summarize
 from kvp2p.core.state.batches import EpochBatch, NodeStateBatch
 from kvp2p.core.state.store_port import TermVote
-from kvp2p.server.supervisor.data_directory import create_cluster
-from kvp2p.server.supervisor.encrypt_node import encrypt_node
+from kvp2p.server.offline.data_directory import create_cluster
+from kvp2p.server.offline.encrypt_node import encrypt_node
 from kvp2p.store.checks.salvage import needs_salvage, salvage
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import TAIL

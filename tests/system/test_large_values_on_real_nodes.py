@@ -24,7 +24,7 @@ MIB = 1 << 20
 # How much the memory of a node process may grow. Measured: 6 MiB at most, for the chunks that it is
 # storing or pulling.
 NODE_GROWN_KIB_MAX = 12 * 1024
-# Only the long tests include this file, because tests/system/cluster, tests/server/gateway and
+# Only the long tests include this file, because tests/system/cluster, tests/http/gateway and
 # tests/system/bad_input test the same on a smaller scale.
 pytestmark = pytest.mark.long
 

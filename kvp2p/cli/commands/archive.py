@@ -34,7 +34,7 @@ from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX
 
 if TYPE_CHECKING:
-    from kvp2p.server.archiver.reader import ArchiveReader, RestoredState
+    from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState
     from kvp2p.store.reads.replica import Replica
 
 _DAY_SECONDS: Final = 86_400
@@ -179,7 +179,7 @@ def verify(
       kvp2p archive verify
     """
     from kvp2p.core.archive.replay import NEWEST_MS
-    from kvp2p.server.archiver.restore import rehearse_restore
+    from kvp2p.server.offline.restore_archive import rehearse_restore
 
     found = _status(session, needs_leader=True)
     if found.needs_snapshot:
@@ -291,7 +291,7 @@ def restore_from_archive(
     as_json: bool,
 ) -> None:
     """Do the work of `kvp2p restore` for an archive."""
-    from kvp2p.server.archiver.restore import restore_archive
+    from kvp2p.server.offline.restore_archive import restore_archive
 
     reader, at_ms = _open_reader(url, key), _time_to_restore(at)
     folder = reader.choose_epoch(epoch, at_ms)
@@ -324,7 +324,7 @@ def restore_from_archive(
 
 def read_archive(url: str, key: str | None, at: str | None, epoch: str | None) -> Replica:
     """Return a reader of the keys that an archive has at a time. The caller closes it."""
-    from kvp2p.server.archiver.restore import open_archive
+    from kvp2p.server.offline.restore_archive import open_archive
 
     reader, at_ms = _open_reader(url, key), _time_to_restore(at)
     folder = reader.choose_epoch(epoch, at_ms)
@@ -378,8 +378,8 @@ def _read_key(key: str | None) -> bytes:
 
 def _open_reader(url: str, key: str | None) -> ArchiveReader:
     """Return a reader of the archive at a URL. Raises Failure."""
-    from kvp2p.server.archiver.reader import ArchiveReader
-    from kvp2p.server.bucket.object_store import ObjectStoreBucket
+    from kvp2p.runtime.objects.archive_reader import ArchiveReader
+    from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 
     present_ms = time.time_ns() // 1_000_000 + _CLOCK_ERROR_MS_MAX
     try:

@@ -41,7 +41,7 @@ from kvp2p.client.status.wording import counted, listed, shown_size, shown_time
 
 if TYPE_CHECKING:
     from kvp2p.server.bucket.scrub import BucketSummary
-    from kvp2p.server.supervisor.backup import Manifest
+    from kvp2p.server.offline.backup import Manifest
     from kvp2p.store.checks.scrub import Finding
 
 _LOST_DAMAGE: Final = "damage was found, but could not be printed"
@@ -104,7 +104,7 @@ def backup(
       kvp2p backup ./n1 /mnt/backups/n1 --overwrite
       kvp2p backup ./n1 - | ssh vault 'umask 077; cat > n1.backup'
     """
-    from kvp2p.server.supervisor.backup import make_backup, stream_backup
+    from kvp2p.server.offline.backup import make_backup, stream_backup
 
     if file == DASH and as_json:
         usage("--json and the backup cannot both go to stdout; remove --json, or name a file")
@@ -221,7 +221,7 @@ def restore(
 def _restore_backup(
     file: Path, directory: Path, master_key: str | None, lead_alone: bool, as_json: bool
 ) -> None:
-    from kvp2p.server.supervisor.restore import restore_backup
+    from kvp2p.server.offline.restore_backup import restore_backup
 
     with open_backup_file(file) as source, byte_progress("restoring") as on_progress:
         made = restore_backup(
@@ -315,7 +315,7 @@ def scrub(
       kvp2p scrub ./n1 --bucket --mib-per-second 0
       kvp2p scrub ./n1 --mib-per-second 4 --json
     """
-    from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, load_config
+    from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 
     load_config(directory / CONFIG_FILE)
     mode = "consistent" if consistent else "slices"
@@ -402,8 +402,8 @@ def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) 
     """Let the node repair its store, and check the store again. Return the field `repair`."""
     import trio
 
-    from kvp2p.server import log_output
-    from kvp2p.server.config import LOCK_FILE, STORE_DIRECTORY
+    from kvp2p.runtime import log_output
+    from kvp2p.runtime.config import LOCK_FILE, STORE_DIRECTORY
     from kvp2p.server.supervisor.startup_checks import running_supervisor
     from kvp2p.store.checks.damage_flag import damaged_transaction
 
@@ -437,9 +437,9 @@ async def _wait_for_repair() -> tuple[int, str]:
     from kvp2p.core.data.operations import Ending
     from kvp2p.core.errors import NodeUnavailable
     from kvp2p.core.limits import WRITE_DEADLINE_MS
-    from kvp2p.server.config import SOCKET_FILE
-    from kvp2p.server.unix_socket.messages import LocalRepair
-    from kvp2p.server.unix_socket.node_client import NodeClient
+    from kvp2p.runtime.config import SOCKET_FILE
+    from kvp2p.runtime.ipc.messages import LocalRepair
+    from kvp2p.runtime.ipc.node_client import NodeClient
 
     async def follow(node: NodeClient) -> tuple[int, str]:
         before = json.loads(await node.query("status"))

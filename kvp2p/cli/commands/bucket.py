@@ -105,7 +105,7 @@ def put_with_consent(
 
 def bucket_url(text: str) -> str:
     """Return the URL of an object store in an argument. Raises Failure."""
-    from kvp2p.server.bucket.object_store import checked_url
+    from kvp2p.runtime.objects.object_store import checked_url
 
     try:
         return checked_url(text)

@@ -29,7 +29,7 @@ from kvp2p.cli.failures import REFUSED, Failure, refused, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.session import Session, Token, Url, session_of
-from kvp2p.server.config import LOOPBACK
+from kvp2p.runtime.config import LOOPBACK
 
 COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April 2025
 SOURCE: Final = "source"
@@ -210,7 +210,7 @@ def _namespaces(session: Session, wanted: Mapping[str, str]) -> tuple[str, dict[
 
     Missing namespaces are created.
     """
-    from kvp2p.server.http.path_decoding import LOOKS_LIKE_ID
+    from kvp2p.runtime.url_paths import LOOKS_LIKE_ID
 
     with session.client() as client:
         known = {key: one for one in client.namespaces() for key in (one.id, one.title)}

@@ -65,7 +65,7 @@ from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
     from kvp2p.client.bulk_client import BulkClient
-    from kvp2p.server.bucket.objects import BucketObjects
+    from kvp2p.runtime.objects.bucket_values import BucketObjects
     from kvp2p.store.reads.replica import Replica, StoredValue
 
 _NAMESPACES_SHOWN_MAX: Final = 20
@@ -302,7 +302,7 @@ def _copy_backup(
     prefix: str,
     bulk: BulkFile,
 ) -> None:
-    from kvp2p.server.supervisor.restore import open_backup
+    from kvp2p.server.offline.restore_backup import open_backup
 
     with open_backup_file(file) as source, byte_progress("unpacking") as on_progress:
         replica, manifest = open_backup(source, master_key=master_key, on_progress=on_progress)
@@ -315,7 +315,7 @@ def _copy_backup(
 def _copy_replica(
     replica: Replica, source: str, bucket: str | None, namespace: str, prefix: str, bulk: BulkFile
 ) -> None:
-    from kvp2p.server.bucket.objects import BucketObjects
+    from kvp2p.runtime.objects.bucket_values import BucketObjects
 
     chosen = _find_namespace(replica, namespace, source)
     objects = BucketObjects(replica.store, moved_to=bucket)

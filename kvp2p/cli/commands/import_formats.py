@@ -34,10 +34,10 @@ from kvp2p.client import Found
 from kvp2p.client.status.wording import counted
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
-from kvp2p.server.http.cloudflare_bulk_items import value_of
-from kvp2p.server.http.json_text import encode_metadata, require_metadata_size
-from kvp2p.server.http.path_decoding import require_key
-from kvp2p.server.http.value_headers import encode_headers
+from kvp2p.http.cloudflare.bulk_items import value_of
+from kvp2p.http.json_text import encode_metadata, require_metadata_size
+from kvp2p.http.value_headers import encode_headers
+from kvp2p.runtime.url_paths import require_key
 
 
 class DumpFormat(StrEnum):

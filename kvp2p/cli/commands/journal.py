@@ -3,7 +3,7 @@
 Decides: which row wins if several journals have a key. The nodes cannot decide that: a merged row
 gets a new stamp, and would then win against a newer row of the next journal.
 Keeps true: a merged row leaves the journal only after its result was printed.
-In and out: one request for each slice of a journal (see `server/api/admin/journal.py`).
+In and out: one request for each slice of a journal (see `http/api/admin/journal.py`).
 """
 
 from __future__ import annotations

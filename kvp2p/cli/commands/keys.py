@@ -42,7 +42,7 @@ from kvp2p.client.status.wording import counted
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
-from kvp2p.server.http.value_headers import encode_headers
+from kvp2p.http.value_headers import encode_headers
 from kvp2p.store.atomic_file import replace_atomically
 
 LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar

@@ -125,9 +125,9 @@ def init(
       kvp2p init --dir ./till-1 --join TOKEN --site berlin
     """
     from kvp2p.net.joining import parse_join_token
-    from kvp2p.server.config import CONFIG_FILE, load_config
-    from kvp2p.server.listeners import with_address
-    from kvp2p.server.supervisor.data_directory import create_cluster, create_edge, create_member
+    from kvp2p.runtime.config import CONFIG_FILE, load_config
+    from kvp2p.runtime.listeners import with_address
+    from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
 
     settings: dict[str, object] = {
         "host": host,
@@ -204,7 +204,7 @@ def serve(
       kvp2p serve --dir ./n1 --bind-namespace 8801=flags --bind-namespace unix:/run/texts.sock=texts
       kvp2p serve --dir ./n1 --log-format json --log-level warning
     """
-    from kvp2p.server.config import CONFIG_FILE, load_config
+    from kvp2p.runtime.config import CONFIG_FILE, load_config
     from kvp2p.server.supervisor.__main__ import replace_process
     from kvp2p.server.supervisor.main import serve as run
     from kvp2p.server.supervisor.startup_checks import is_edge
@@ -252,7 +252,7 @@ def config(directory: Directory, as_json: Json = False) -> None:
     """
     import tomllib
 
-    from kvp2p.server.config import CONFIG_FILE, dump, load_config
+    from kvp2p.runtime.config import CONFIG_FILE, dump, load_config
 
     text = dump(load_config(directory / CONFIG_FILE))
     sys.stdout.write(json.dumps(tomllib.loads(text), indent=2) + "\n" if as_json else text)
@@ -273,7 +273,7 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
       kvp2p encrypt --dir ./n1 --master-key file:master.key
       kvp2p encrypt --dir ./n1
     """
-    from kvp2p.server.supervisor.encrypt_node import encrypt_node
+    from kvp2p.server.offline.encrypt_node import encrypt_node
 
     try:
         with byte_progress("encrypting") as on_progress:
@@ -325,7 +325,7 @@ def compact(
       kvp2p compact --dir ./n1
       kvp2p compact --dir ./n1 --drop-history
     """
-    from kvp2p.server.config import CONFIG_FILE, LOCK_FILE, STORE_DIRECTORY, load_config
+    from kvp2p.runtime.config import CONFIG_FILE, LOCK_FILE, STORE_DIRECTORY, load_config
     from kvp2p.server.supervisor.startup_checks import running_supervisor
     from kvp2p.store.compaction import compact_store
 

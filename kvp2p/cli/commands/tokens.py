@@ -345,7 +345,7 @@ def recover(directory: Directory, as_json: Json = False) -> None:
       kvp2p token recover --dir ./n1
     """
     from kvp2p.core.data.system_rows import hash_token
-    from kvp2p.server.supervisor.data_directory import make_token
+    from kvp2p.server.offline.data_directory import make_token
 
     text = make_token()
     token_hash = hash_token(text)
@@ -367,7 +367,7 @@ def _send(directory: Path, token_hash: bytes, *, is_undone: bool = False) -> Non
     import trio
 
     from kvp2p.core.data.operations import Ending
-    from kvp2p.server import log_output
+    from kvp2p.runtime import log_output
 
     log_output.configure("error", "console", "token-recover")
     _require_node(directory)
@@ -387,7 +387,7 @@ def _send(directory: Path, token_hash: bytes, *, is_undone: bool = False) -> Non
 
 def _require_node(directory: Path) -> None:
     """Raise Failure unless this user can connect to the running node of the directory."""
-    from kvp2p.server.config import CONFIG_FILE, SOCKET_FILE
+    from kvp2p.runtime.config import CONFIG_FILE, SOCKET_FILE
 
     try:
         if not (directory / CONFIG_FILE).is_file():
@@ -419,9 +419,9 @@ async def _admin_command(token_hash: bytes, is_undone: bool) -> Outcome:
     import trio
 
     from kvp2p.core.data.operations import refused
-    from kvp2p.server.config import SOCKET_FILE
-    from kvp2p.server.unix_socket.messages import RecoverToken
-    from kvp2p.server.unix_socket.node_client import NodeClient
+    from kvp2p.runtime.config import SOCKET_FILE
+    from kvp2p.runtime.ipc.messages import RecoverToken
+    from kvp2p.runtime.ipc.node_client import NodeClient
 
     outcome = refused("node_unavailable", "the node process does not answer")
     async with trio.open_nursery() as nursery:

@@ -29,8 +29,8 @@ from typing import Any, Final
 import httpx
 
 from kvp2p.core.errors import ConfigError, KvError
-from kvp2p.server.config import CA_FILE, CONFIG_FILE, build_config
-from kvp2p.server.supervisor.data_directory import create_cluster, create_member, settings_text
+from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, build_config
+from kvp2p.server.offline.data_directory import create_cluster, create_member, settings_text
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
 RETRY_SECONDS: Final = 1.0  # a guess

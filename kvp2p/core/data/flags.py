@@ -3,7 +3,7 @@
 Decides: which values are valid flags.
 Keeps true: a definition is never served as a plain value, which would show its rule to everyone.
 In and out: a value in; a `Definition` out. The leader checks each write with this module, and
-gateways evaluate the rules (`server/gateway/flags/`).
+gateways evaluate the rules (`http/gateway/flags/`).
 Source: flagd's schemas `flags.json` and `targeting.json`, version 0. There is no `$ref`.
 """
 

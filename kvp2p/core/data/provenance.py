@@ -3,7 +3,7 @@
 Decides: the token ids that the system rows of these four record.
 Keeps true: a row names all ancestors of a token. So a search for a stolen token finds the row, also
 if the thief has used a child of that token, and has then revoked the child.
-In and out: `Token.lineage` in; a field of a system row out. `server/api/admin/access.py` lists it.
+In and out: `Token.lineage` in; a field of a system row out. `http/api/admin/access.py` lists it.
 """
 
 from __future__ import annotations

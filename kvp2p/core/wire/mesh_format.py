@@ -51,7 +51,7 @@ number of its kind, then these fields. A number behind the name of a field is it
   those of the previous run, and the rest. For usual keys, this halves a SnapshotRequest.
 * `operation_codec.py` has the format of operations and outcomes.
 * `deadline_ns` and `clock_ns` are times on the sender's CLOCK_MONOTONIC. The link of the receiver
-  converts them (`net/link.py`).
+  converts them (`net/members/link.py`).
 * Stamps and wall clocks end in the year 2262, as Linux's clock does, and incarnations are below
   2**63. Greater values are errors: a node that accepted the greatest value of 64 bits could never
   issue a greater one [I2].
@@ -148,6 +148,7 @@ class Credit:
     taken_bytes: int
 
 
-# Messages about a link itself. They use the control lane, and only `net/link.py` handles them.
+# Messages about a link itself. They use the control lane, and only `net/members/link.py` handles
+# them.
 LinkMessage = Ping | Pong | Credit
 LINK_MESSAGES: Final = (Ping, Pong, Credit)

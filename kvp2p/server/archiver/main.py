@@ -37,17 +37,17 @@ from kvp2p.core.ids import Now
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
 from kvp2p.core.member.events import Notice
 from kvp2p.core.state.backlog import archive_of
-from kvp2p.server import log_output
-from kvp2p.server.bucket.object_store import (
+from kvp2p.runtime import log_output
+from kvp2p.runtime.child_process import EXIT_UNNEEDED, ChildProcess
+from kvp2p.runtime.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.objects.object_store import (
     Bucket,
     ObjectStoreBucket,
     archive_key_of,
     request_seconds,
     seal,
 )
-from kvp2p.server.child_process import EXIT_UNNEEDED, ChildProcess
-from kvp2p.server.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
-from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.lmdb_store import LmdbStore
 
 NICENESS: Final = 5  # that of the api process

@@ -39,11 +39,11 @@ from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged, StoreCor
 from kvp2p.core.ids import Now
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, WRITE_DEADLINE_MS, WRITE_TIMEOUT_MS_MAX
 from kvp2p.core.member.events import Notice
-from kvp2p.server import log_output
-from kvp2p.server.bucket.object_store import Bucket, seal, unseal
-from kvp2p.server.bucket.objects import BucketObjects
+from kvp2p.runtime import log_output
+from kvp2p.runtime.ipc.node_client import NodeClient, OutcomeWaiter
+from kvp2p.runtime.objects.bucket_values import BucketObjects
+from kvp2p.runtime.objects.object_store import Bucket, seal, unseal
 from kvp2p.server.bucket.writes import BucketWrites
-from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
 from kvp2p.store.lmdb_store import LmdbStore
 
 TICK_SECONDS: Final = 0.1

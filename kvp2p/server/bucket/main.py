@@ -21,16 +21,16 @@ from kvp2p.core.bucket.keeper_state import KeeperSettings
 from kvp2p.core.data.row import is_object
 from kvp2p.core.errors import BucketError, ObjectDamaged, ValueUnavailable
 from kvp2p.core.limits import CACHE_FETCHES_MAX
+from kvp2p.http.expiry_clock import ExpiryClock
 from kvp2p.net.rate_limited_log import RateLimitedLog
-from kvp2p.server import log_output
+from kvp2p.runtime import log_output
+from kvp2p.runtime.cache.value_cache import Fetch, ValueCache
+from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS, ChildProcess
+from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.server.bucket.housekeeping import Housekeeping
-from kvp2p.server.bucket.objects import BucketObjects
 from kvp2p.server.bucket.writes import BucketWrites
-from kvp2p.server.cache.value_cache import Fetch, ValueCache
-from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS, ChildProcess
-from kvp2p.server.config import SOCKET_FILE, NodeConfig
-from kvp2p.server.http.expiry_clock import ExpiryClock
-from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 REPORT_SECONDS: Final = 1.0

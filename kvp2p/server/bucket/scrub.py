@@ -40,8 +40,8 @@ from kvp2p.core.data.row import (
 from kvp2p.core.errors import BucketRefused, ObjectDamaged
 from kvp2p.core.limits import SCRUB_DAMAGE_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
-from kvp2p.server.bucket.object_store import ObjectStoreBucket, repeated
-from kvp2p.server.bucket.objects import decrypted_chunks
+from kvp2p.runtime.objects.bucket_values import decrypted_chunks
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket, repeated
 from kvp2p.store.checks.consistency import Damage
 from kvp2p.store.checks.scrub import Finding, title_of
 from kvp2p.store.lmdb_store import LmdbStore

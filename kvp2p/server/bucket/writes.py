@@ -40,11 +40,11 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.judge import NOT_IN_BUCKET
 from kvp2p.net.rate_limited_log import RateLimitedLog
-from kvp2p.server.bucket.objects import BucketObjects, UploadedObject
-from kvp2p.server.cache.value_cache import ByteBudget
-from kvp2p.server.unix_socket.messages import LocalDecoder, SubmitWrite
-from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeWaiter
-from kvp2p.server.unix_socket.node_server import LocalConnection
+from kvp2p.runtime.cache.value_cache import ByteBudget
+from kvp2p.runtime.ipc.messages import LocalDecoder, SubmitWrite
+from kvp2p.runtime.ipc.node_client import NodeClient, OutcomeWaiter
+from kvp2p.runtime.objects.bucket_values import BucketObjects, UploadedObject
+from kvp2p.server.node.ipc_server import LocalConnection
 
 _COMMIT_SECONDS: Final = 1.0  # the end of a write's time is for its commit; guess
 _UPLOADS_PER_WRITE_MAX: Final = BUCKET_UPLOADS_MAX // 2

@@ -54,8 +54,8 @@ from kvp2p.net.clocks import WallClock
 from kvp2p.net.joining import fingerprint_of
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.rate_limited_log import RateLimitedLog
-from kvp2p.server.audit.audit_log import JOIN_EDGE, JOIN_MEMBER, OUTCOMES, AuditLog
-from kvp2p.server.tokens.token_limits import is_allowed
+from kvp2p.runtime.audit.audit_log import JOIN_EDGE, JOIN_MEMBER, OUTCOMES, AuditLog
+from kvp2p.runtime.tokens.token_limits import is_allowed
 from kvp2p.store.lmdb_store import LmdbStore
 
 # A member begins no write later than this after a request. With the write's deadline, its answer

@@ -57,17 +57,17 @@ from kvp2p.core.state.system_state import (
     voters_of,
 )
 from kvp2p.net.clocks import WallClock
-from kvp2p.net.handshake import KEY_BYTES, Refusal
 from kvp2p.net.link_security import EdgeRequest
-from kvp2p.net.mesh import Mesh
+from kvp2p.net.members.handshake import KEY_BYTES, Refusal
+from kvp2p.net.members.mesh import Mesh
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.contexts import last_certificate, link_client_context, link_server_context
 from kvp2p.net.tls.names import covered
-from kvp2p.server.audit.audit_log import AuditLog
-from kvp2p.server.config import CA_FILE, NodeConfig
+from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.config import CA_FILE, NodeConfig
+from kvp2p.runtime.ipc.node_client import OutcomeWaiter
 from kvp2p.server.node.admissions import Admissions
-from kvp2p.server.node.replica_driver import MS, ReplicaDriver
-from kvp2p.server.unix_socket.node_client import OutcomeWaiter
+from kvp2p.server.node.member_driver import MS, ReplicaDriver
 from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.store.lmdb_store import LmdbStore
 

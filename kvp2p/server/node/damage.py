@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from kvp2p.core.ids import DISK_BYTES, DiskId
-from kvp2p.server.child_process import EXIT_STORE_FAILED, ChildProcess, Drain
+from kvp2p.runtime.child_process import EXIT_STORE_FAILED, ChildProcess, Drain
 from kvp2p.store.checks.damage_flag import clear_damage_flag, damaged_transaction
 from kvp2p.store.checks.salvage import needs_salvage, salvage
 from kvp2p.store.lmdb_store import LmdbStore

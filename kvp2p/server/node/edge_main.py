@@ -27,25 +27,25 @@ from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.core.state.apply import state_of
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
-from kvp2p.net.claimed_addresses import ClaimedAddresses
-from kvp2p.net.edge_links import EdgeLinks
-from kvp2p.server.cache.slice_server import SliceServer
-from kvp2p.server.cache.value_cache import ValueCache
-from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
-from kvp2p.server.config import SOCKET_FILE, NodeConfig
-from kvp2p.server.listeners import end_at_new_address, open_cache_listener
-from kvp2p.server.node import status
-from kvp2p.server.node.certificates import certificate_gauges, edge_credentials
-from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
-from kvp2p.server.node.replica_driver import MS
-from kvp2p.server.node.status import ProcessFacts, node_process
-from kvp2p.server.unix_socket.messages import (
+from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
+from kvp2p.net.edges.links import EdgeLinks
+from kvp2p.runtime.cache.slice_server import SliceServer
+from kvp2p.runtime.cache.value_cache import ValueCache
+from kvp2p.runtime.child_process import NODE_DRAIN_SECONDS, ChildProcess
+from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
+from kvp2p.runtime.ipc.messages import (
     LocalMessage,
     LocalRepair,
     ReadinessReport,
     RecoverToken,
 )
-from kvp2p.server.unix_socket.node_server import LocalConnection, LocalServer
+from kvp2p.runtime.listeners import end_at_new_address, open_cache_listener
+from kvp2p.server.node import status
+from kvp2p.server.node.certificates import certificate_gauges, edge_credentials
+from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
+from kvp2p.server.node.ipc_server import LocalConnection, LocalServer
+from kvp2p.server.node.member_driver import MS
+from kvp2p.server.node.status import ProcessFacts, node_process
 
 _WARNING_NS: Final = 60_000 * MS  # between two warnings that no member is reached; guess
 _OWN_COUNTERS: Final = -1  # in place of a connection: this process reads the cache for neighbours

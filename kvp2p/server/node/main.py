@@ -23,17 +23,17 @@ from kvp2p.core.data.messages import Member
 from kvp2p.core.state.backlog import archive_of
 from kvp2p.core.state.system_state import bucket_of
 from kvp2p.net.link_security import EdgeHandover
-from kvp2p.net.mesh import Mesh
-from kvp2p.server.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
-from kvp2p.server.child_process import NODE_DRAIN_SECONDS, ChildProcess
-from kvp2p.server.config import SOCKET_FILE, NodeConfig
+from kvp2p.net.members.mesh import Mesh
+from kvp2p.runtime.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
+from kvp2p.runtime.child_process import NODE_DRAIN_SECONDS, ChildProcess
+from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
-from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.server.node.ipc_server import MemberServer
+from kvp2p.server.node.member_driver import ReplicaDriver
 from kvp2p.server.node.status import ProcessFacts, node_process, readiness
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
-from kvp2p.server.unix_socket.node_server import MemberServer
 from kvp2p.store.lmdb_store import LmdbStore
 
 log = structlog.get_logger("kvp2p.node")

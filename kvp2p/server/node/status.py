@@ -1,7 +1,7 @@
 """The `status` and `metrics` documents of the node process, and whether this node is ready.
 
 Keeps true: each fact has one source. `/readyz` and the status document use the same functions, and
-a metric that the status document also has is read from it. `server/api/metrics.py` explains each.
+a metric that the status document also has is read from it. `http/api/metrics.py` explains each.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.clocks import WallClock
-from kvp2p.net.handshake import CHECKS, Refusal, versions_text
-from kvp2p.net.link import Traffic
-from kvp2p.net.link_opening import FailedDial
+from kvp2p.net.members.handshake import CHECKS, Refusal, versions_text
+from kvp2p.net.members.link import Traffic
+from kvp2p.net.members.link_opening import FailedDial
 from kvp2p.net.tls.names import advice_on_missing
-from kvp2p.server.audit.audit_log import AuditLog
-from kvp2p.server.child_process import ChildProcess, Drain
-from kvp2p.server.config import STORE_DIRECTORY, NodeConfig
-from kvp2p.server.listeners import has_lost_address
-from kvp2p.server.log_output import logged_problems, problem_samples
+from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.child_process import ChildProcess, Drain
+from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
+from kvp2p.runtime.listeners import has_lost_address
+from kvp2p.runtime.log_output import logged_problems, problem_samples
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
-from kvp2p.server.node.replica_driver import ReplicaDriver, Store
+from kvp2p.server.node.member_driver import ReplicaDriver, Store
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore

@@ -26,9 +26,9 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import Identity
-from kvp2p.server.audit.audit_log import OUTCOMES, RECOVER_TOKEN, REVOKE_TOKEN, AuditLog
-from kvp2p.server.node.replica_driver import MS, ReplicaDriver
-from kvp2p.server.unix_socket.messages import RecoverToken
+from kvp2p.runtime.audit.audit_log import OUTCOMES, RECOVER_TOKEN, REVOKE_TOKEN, AuditLog
+from kvp2p.runtime.ipc.messages import RecoverToken
+from kvp2p.server.node.member_driver import MS, ReplicaDriver
 
 TOKEN_NAME: Final = "recovered admin token"
 

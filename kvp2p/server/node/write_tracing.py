@@ -51,7 +51,7 @@ from kvp2p.core.member.events import (
 )
 from kvp2p.core.member.machine import ReplicaMachine
 from kvp2p.core.state.batches import ApplyBatch
-from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import ReplicaDriver
 
 SPANS_SECONDS = 5  # ample, because a measurement calls `take` several times a second
 

@@ -36,22 +36,22 @@ from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.ids import VERSION_ZERO, Now, moved_version
 from kvp2p.core.limits import PUBLISHER_FIRST_BYTES_MAX, PUBLISHER_UNPROVEN_MAX
 from kvp2p.core.member.events import Notice
-from kvp2p.net.edge_links import EdgeLinks
+from kvp2p.net.edges.links import EdgeLinks
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.rate_limited_log import RateLimitedLog
-from kvp2p.server import log_output
-from kvp2p.server.api.admin.member_documents import first_that_fits
-from kvp2p.server.audit.audit_log import AuditLog
-from kvp2p.server.cache.slice_server import SliceServer
-from kvp2p.server.child_process import ChildProcess
-from kvp2p.server.config import SOCKET_FILE, NodeConfig
+from kvp2p.runtime import log_output
+from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.cache.slice_server import SliceServer
+from kvp2p.runtime.child_process import ChildProcess
+from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
+from kvp2p.runtime.ipc.member_client import MemberClient
+from kvp2p.runtime.ipc.member_documents import first_that_fits
+from kvp2p.runtime.ipc.messages import Query
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.request_policy import RequestPolicy
+from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules
 from kvp2p.server.node.status import PublisherSamples
 from kvp2p.server.publisher.writes import PassedWrites
-from kvp2p.server.tokens.request_policy import RequestPolicy
-from kvp2p.server.tokens.token_limits import SharedRates, TokenRules
-from kvp2p.server.unix_socket.member_client import MemberClient
-from kvp2p.server.unix_socket.messages import Query
-from kvp2p.server.unix_socket.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 NICENESS: Final = 5  # that of the api process

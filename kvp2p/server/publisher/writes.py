@@ -46,14 +46,14 @@ from kvp2p.core.limits import (
     UPLOADS_MAX,
 )
 from kvp2p.core.member.events import EndUpload, Reply, StageChunk
-from kvp2p.server.audit.audit_log import DELETE_KEY, PUT_KEY
-from kvp2p.server.child_process import REQUESTS_DRAIN_SECONDS
-from kvp2p.server.http.error_statuses import ERROR_STATUSES, failure_of
-from kvp2p.server.http.json_text import compact_metadata, require_metadata_size
-from kvp2p.server.http.path_decoding import require_key
-from kvp2p.server.http.value_headers import encode_headers
-from kvp2p.server.tokens.request_policy import GuardedRequest, RequestPolicy
-from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.http.error_statuses import ERROR_STATUSES, failure_of
+from kvp2p.http.json_text import compact_metadata, require_metadata_size
+from kvp2p.http.value_headers import encode_headers
+from kvp2p.runtime.audit.audit_log import DELETE_KEY, PUT_KEY
+from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
+from kvp2p.runtime.url_paths import require_key
 
 _DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the audit log needs the rest
 _STATUS_DONE: Final = 204

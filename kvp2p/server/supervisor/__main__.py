@@ -25,7 +25,7 @@ def main() -> int:
         return 2
     gc.disable()  # makes the imports faster; `main.py` enables it before the first fork
     from kvp2p.core.errors import ConfigError, KvError
-    from kvp2p.server.config import CONFIG_FILE, load_config
+    from kvp2p.runtime.config import CONFIG_FILE, load_config
     from kvp2p.server.supervisor.main import serve
 
     try:

@@ -20,9 +20,9 @@ from pathlib import Path
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.net.link_security import EdgeHandover
-from kvp2p.server import log_output
-from kvp2p.server.child_process import ChildProcess
-from kvp2p.server.config import (
+from kvp2p.runtime import log_output
+from kvp2p.runtime.child_process import ChildProcess
+from kvp2p.runtime.config import (
     API_SOCKET_FILE,
     AUTO,
     BUCKET_SOCKET_FILE,
@@ -31,10 +31,10 @@ from kvp2p.server.config import (
     STORE_DIRECTORY,
     NodeConfig,
 )
-from kvp2p.server.listeners import open_cache_listener, open_unix_listener, with_address
+from kvp2p.runtime.listeners import open_cache_listener, open_unix_listener, with_address
+from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.server.supervisor import startup_checks
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
-from kvp2p.server.tokens.token_limits import SharedRates
 from kvp2p.store.encryption.master_key import read_master_key
 
 # The module of each kind of child process, in the order of their start. The node process is first,
@@ -46,8 +46,8 @@ from kvp2p.store.encryption.master_key import read_master_key
 CHILD_MODULES = {
     "node": "kvp2p.server.node.main",
     "edge": "kvp2p.server.node.edge_main",
-    "gateway": "kvp2p.server.gateway.main",
-    "api": "kvp2p.server.api.main",
+    "gateway": "kvp2p.http.gateway.main",
+    "api": "kvp2p.http.api.main",
     "publisher": "kvp2p.server.publisher.main",
     "archiver": "kvp2p.server.archiver.main",
     "bucket": "kvp2p.server.bucket.main",

@@ -21,8 +21,8 @@ from pathlib import Path
 
 from kvp2p.core.errors import ConfigError, StoreError, StoreLocked
 from kvp2p.net.tls.contexts import client_port_context, load_certificate_files
-from kvp2p.server.config import LOOPBACK, STORE_DIRECTORY, NodeConfig
-from kvp2p.server.listeners import data_hosts
+from kvp2p.runtime.config import LOOPBACK, STORE_DIRECTORY, NodeConfig
+from kvp2p.runtime.listeners import data_hosts
 from kvp2p.server.supervisor.process_group import read_process
 from kvp2p.store.lmdb_environment import open_environment
 from kvp2p.store.tables.layout import META

@@ -43,8 +43,8 @@ from kvp2p.core.errors import (
     StoreError,
     StoreFormatError,
 )
-from kvp2p.server import log_output
-from kvp2p.server.child_process import (
+from kvp2p.runtime import log_output
+from kvp2p.runtime.child_process import (
     EXIT_FAILED,
     EXIT_FATAL,
     EXIT_MOVED,

@@ -8,7 +8,7 @@ Keeps true
   each table is enough.
 * The old data key is removed as soon as no value needs it.
 In and out: an open store and master keys in. The caller calls `begin`, stores the setting
-`master_key`, and then calls `advance` until the end (`server/supervisor/encrypt_node.py`).
+`master_key`, and then calls `advance` until the end (`server/offline/encrypt_node.py`).
 
 The first stage encrypts all values. The others overwrite the old values, which are still in unused
 parts of the file. There are two kinds of these parts:

@@ -36,9 +36,9 @@ from kvp2p.core.edges.messages import Delta, EdgeMessage
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
 from kvp2p.core.errors import TlsFailed
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
+from kvp2p.net.edges.tunnels import open_way
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import edge_client_context
-from kvp2p.net.tunnels import open_way
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.results import CannotMeasure
 

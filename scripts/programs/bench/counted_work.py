@@ -32,7 +32,7 @@ from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.serving.snapshots import serve
 from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.server.unix_socket.messages import LocalDecoder, SubmitWrite, encode_local
+from kvp2p.runtime.ipc.messages import LocalDecoder, SubmitWrite, encode_local
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.peers import templates
 from scripts.programs.bench.peers.templates import Address, Template
@@ -40,7 +40,7 @@ from scripts.programs.fuzz.fake_node import FakeNode
 from scripts.programs.fuzz.http_target import exchange, start_gateway
 from scripts.simulator.memory_store import MemoryStore
 from scripts.simulator.network import unpack
-from tests.server.gateway import rig
+from tests.http.gateway import rig
 
 _PACKAGE: Final = str(Path(kvp2p.__file__).parent)
 _FEW, _MANY = 20, 60

@@ -44,7 +44,7 @@ from pathlib import Path
 from typing import Any
 
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.server import log_output
+from kvp2p.runtime import log_output
 from scripts.programs.bench.bar_chart import bar_chart
 from scripts.programs.bench.bench_report import text_of
 from scripts.programs.bench.effort import Effort

@@ -16,8 +16,8 @@ from typing import Any
 
 import trio
 
-from kvp2p.server.config import SOCKET_FILE
-from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.runtime.config import SOCKET_FILE
+from kvp2p.runtime.ipc.node_client import NodeClient
 from scripts.programs.cluster.node_status import ask_status, read_pids
 from scripts.programs.cluster.signals import stop_cluster
 from scripts.programs.cluster.start_nodes import start_cluster

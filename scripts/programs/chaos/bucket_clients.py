@@ -36,7 +36,7 @@ from kvp2p.core.limits import (
     CHUNK_BYTES,
     WRITE_DEADLINE_MS,
 )
-from kvp2p.server.unix_socket.messages import SubmitWrite
+from kvp2p.runtime.ipc.messages import SubmitWrite
 from scripts.programs.chaos.client_sessions import CLIENT, PAUSE_SECONDS_MAX, RETRY_SECONDS
 from scripts.programs.chaos.final_state import WAIT_SECONDS_MAX, wait_until_equal
 from scripts.programs.chaos.member_faults import retry

@@ -29,7 +29,7 @@ from kvp2p.core.limits import (
     WRITE_DEADLINE_MS,
     WRITE_LARGE_MS_PER_MIB,
 )
-from kvp2p.server.http.pause_detector import PAUSE_SECONDS_MIN
+from kvp2p.http.pause_detector import PAUSE_SECONDS_MIN
 from scripts.programs.chaos.journal import Journal
 from scripts.programs.chaos.linearizable_reads import (
     PAGE_KEYS,

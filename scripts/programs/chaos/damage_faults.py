@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from kvp2p.core.errors import StoreError
-from kvp2p.server.config import STORE_DIRECTORY
+from kvp2p.runtime.config import STORE_DIRECTORY
 from kvp2p.store.tables.layout import META, ROWS, TABLE_NAMES
 from scripts.programs.chaos.fault_plan import Strike
 from scripts.programs.chaos.member_faults import replace_member, retry

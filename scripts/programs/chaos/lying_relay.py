@@ -27,9 +27,9 @@ from kvp2p.core.edges.messages import Announce, Delta, EdgeMessage, Push, decode
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.net.clocks import WallClock
-from kvp2p.net.edge_links import EdgeLinks, LinkEvent
-from kvp2p.server.cache.slice_server import SliceServer
-from kvp2p.server.config import CONFIG_FILE, STORE_DIRECTORY, NodeConfig, load_config
+from kvp2p.net.edges.links import EdgeLinks, LinkEvent
+from kvp2p.runtime.cache.slice_server import SliceServer
+from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, NodeConfig, load_config
 from kvp2p.server.node.certificates import edge_credentials
 from kvp2p.server.node.edge_driver import EdgeDriver
 from kvp2p.store.lmdb_store import LmdbStore

@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from kvp2p.server.supervisor.restore import restore_backup
+from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.chaos.client_sessions import CONTESTED, LASTING
 from scripts.programs.chaos.contending_sessions import ACCOUNTS

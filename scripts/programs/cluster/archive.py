@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from kvp2p.server.config import CONFIG_FILE
-from kvp2p.server.supervisor.data_directory import write_settings
+from kvp2p.runtime.config import CONFIG_FILE
+from kvp2p.server.offline.data_directory import write_settings
 from scripts.programs.cluster.data_directories import join, settings_of
 from scripts.programs.cluster.node_status import ask_status
 from scripts.programs.cluster.start_nodes import restart_node, start_cluster, wait_for_leader

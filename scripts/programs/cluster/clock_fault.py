@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kvp2p.core.data.operations import Ending
-from kvp2p.server.unix_socket.messages import SetClock
+from kvp2p.runtime.ipc.messages import SetClock
 from scripts.programs.cluster.node_socket import send_request
 from scripts.programs.cluster.state_file import (
     CannotError,

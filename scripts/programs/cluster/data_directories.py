@@ -51,7 +51,7 @@ def make_cluster(
     Return the state with all nodes. The others get their directories when they join.
     """
     from kvp2p.core.errors import KvError
-    from kvp2p.server.supervisor.data_directory import create_cluster
+    from kvp2p.server.offline.data_directory import create_cluster
 
     found = [one.name for one in directory.iterdir() if one.name != STATE_LOCK_FILE]
     if found:
@@ -84,7 +84,7 @@ def make_cluster(
 def join(node: Node, member: Node, state: State) -> None:
     """Make the data directory of a new node, which joins through a running member."""
     from kvp2p.core.errors import KvError
-    from kvp2p.server.supervisor.data_directory import create_member
+    from kvp2p.server.offline.data_directory import create_member
 
     try:
         create_member(
@@ -108,7 +108,7 @@ def join_edge(
 ) -> str:
     """Make the data directory of a new edge, add it to the state file, and return its name."""
     from kvp2p.core.errors import KvError
-    from kvp2p.server.supervisor.data_directory import create_edge
+    from kvp2p.server.offline.data_directory import create_edge
 
     ensure_proxy(directory)
     with changing(directory):
@@ -167,7 +167,7 @@ def empty_member(directory: Path, name: str) -> None:
 
 def restore_member(directory: Path, name: str, backup: Path, *, leads_alone: bool = False) -> None:
     """Replace the data directory of a stopped node by a backup. The node keeps its log file."""
-    from kvp2p.server.supervisor.restore import restore_backup
+    from kvp2p.server.offline.restore_backup import restore_backup
 
     node = read_state(directory).node(name)
     with _replacing(node):

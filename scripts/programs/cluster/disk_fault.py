@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import resource
 
-from kvp2p.server.config import STORE_DIRECTORY
+from kvp2p.runtime.config import STORE_DIRECTORY
 from kvp2p.store.file_locks import DATA_FILE
 from scripts.programs.cluster.node_status import read_pids
 from scripts.programs.cluster.state_file import CannotError, Node

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.server.config import SOCKET_FILE
-from kvp2p.server.unix_socket.messages import (
+from kvp2p.runtime.config import SOCKET_FILE
+from kvp2p.runtime.ipc.messages import (
     Hello,
     LocalDecoder,
     LocalMessage,

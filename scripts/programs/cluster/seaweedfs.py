@@ -53,7 +53,7 @@ class SeaweedFs:
     def start(self, *, waits_for_writes: bool = True) -> None:
         """Return when the server answers. It stores objects only after 15 s. Raises CannotError."""
         from kvp2p.core.errors import BucketError
-        from kvp2p.server.bucket.object_store import ObjectStoreBucket
+        from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 
         folder, ports = self._folder, self._ports
         options = [f"-dir={folder}", f"-ip={HOST}", f"-ip.bind={HOST}", "-master.telemetry=false"]

@@ -1,4 +1,4 @@
-"""The tables of kvp2p/docs/metrics.md, made from `kvp2p/server/api/metrics.py` and
+"""The tables of kvp2p/docs/metrics.md, made from `kvp2p/http/api/metrics.py` and
 `kvp2p/cli/deploy/alerts.yml`.
 """
 
@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 
 from kvp2p.cli.deploy import FOLDER
-from kvp2p.server.api.metrics import METRIC_HELP
+from kvp2p.http.api.metrics import METRIC_HELP
 from tests.document_tables import put_between, table_head, table_row
 
 BEGIN, END = "<!-- metrics: begin -->", "<!-- metrics: end -->"

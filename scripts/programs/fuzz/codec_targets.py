@@ -14,7 +14,7 @@ from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 from kvp2p.core.wire.cbor import decode, encode
 from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.server.unix_socket.messages import LocalDecoder, encode_local
+from kvp2p.runtime.ipc.messages import LocalDecoder, encode_local
 from scripts.programs.fuzz.replica_target import run_seed
 
 _CASES = 12  # the first inputs are the messages of this many `replica` cases

@@ -10,8 +10,8 @@ import trio
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import Version
-from kvp2p.server.unix_socket.messages import ReadinessReport
-from kvp2p.server.unix_socket.node_client import NodeClient, OutcomeCallback
+from kvp2p.runtime.ipc.messages import ReadinessReport
+from kvp2p.runtime.ipc.node_client import NodeClient, OutcomeCallback
 
 _DONE: Final = Outcome(Ending.ACKED, version=Version(b"\x01" * 20))
 

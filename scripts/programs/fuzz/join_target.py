@@ -34,7 +34,6 @@ from kvp2p.core.errors import (
 )
 from kvp2p.core.ids import ClusterId, NodeId
 from kvp2p.core.wire.cbor import encode
-from kvp2p.net.handshake import PROTOCOL, Refusal
 from kvp2p.net.joining import (
     _ASK,
     _AUTHORITY,
@@ -51,6 +50,7 @@ from kvp2p.net.joining import (
     serve_joining,
 )
 from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_incoming
+from kvp2p.net.members.handshake import PROTOCOL, Refusal
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue
 from kvp2p.net.tls.contexts import joining_context, link_server_context, public_key_in

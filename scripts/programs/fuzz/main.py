@@ -37,7 +37,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from kvp2p.cli.standard_streams import run_program
-from kvp2p.server.log_output import configure
+from kvp2p.runtime.log_output import configure
 from scripts.programs import ROOT
 from scripts.programs.fuzz import replica_target
 from scripts.programs.fuzz.flag_costs import feed_flags

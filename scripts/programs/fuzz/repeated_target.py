@@ -17,7 +17,7 @@ import trio
 from structlog.testing import capture_logs
 
 from kvp2p.core.data.operations import Operation
-from kvp2p.server.gateway.connection import pipeline
+from kvp2p.http.gateway.connection import pipeline
 from scripts.programs.fuzz.fake_node import FakeNode
 from scripts.programs.fuzz.http_target import (
     AUTH,

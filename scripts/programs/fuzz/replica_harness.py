@@ -65,7 +65,7 @@ from kvp2p.core.state.judge import judge
 from kvp2p.core.state.serving.snapshots import serve
 from kvp2p.core.state.store_port import Identity, TermVote
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.server.unix_socket.messages import (
+from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     LocalDecoder,
     LocalEndUpload,

@@ -20,7 +20,7 @@ from kvp2p.core.data.row import chunk_id
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.member.raft.election import Role
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.server.unix_socket.messages import (
+from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     LocalEndUpload,
     LocalMessage,

@@ -37,8 +37,8 @@ from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import VERSION_ZERO, moved_version
 from kvp2p.core.wire.cbor import encode
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.net.handshake import PROTOCOL
 from kvp2p.net.joining import _ASK, _JOIN, SECRET_BYTES, VERSION
+from kvp2p.net.members.handshake import PROTOCOL
 from kvp2p.net.tls.contexts import joining_context
 from scripts.programs.fuzz.http_target import seeds
 from scripts.programs.fuzz.mutation import mutate

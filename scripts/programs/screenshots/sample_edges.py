@@ -14,7 +14,7 @@ from kvp2p.core.edges import messages
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import VERSION_ZERO, Version
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, WRITE_DEADLINE_MS
-from kvp2p.server.unix_socket.messages import SubmitWrite
+from kvp2p.runtime.ipc.messages import SubmitWrite
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.bare_edges import BareEdge, BareEdges
 from scripts.programs.cluster.node_socket import send_request

@@ -32,7 +32,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.batches import Batch
 from kvp2p.core.state.store_port import Identity, ReadTransaction
-from kvp2p.server.archiver.reader import ArchiveReader
+from kvp2p.runtime.objects.archive_reader import ArchiveReader
 from kvp2p.store.checks.consistency import StoreCheck
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.hosts import KEY

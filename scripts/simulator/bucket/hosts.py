@@ -41,8 +41,8 @@ from kvp2p.core.ids import Now, version_ms
 from kvp2p.core.member.events import Notice
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of
+from kvp2p.runtime.objects.bucket_values import chunks_of_put
 from kvp2p.server.bucket.housekeeping import BUSY_SECONDS, TICK_SECONDS, perform_for_sweep
-from kvp2p.server.bucket.objects import chunks_of_put
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.archive.hosts import IDLE_TICK_S, KEY
 from scripts.simulator.archive.weather import BucketWeather

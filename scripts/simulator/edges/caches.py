@@ -1,4 +1,4 @@
-"""The simulated cache of an edge, in place of `server/cache/`.
+"""The simulated cache of an edge, in place of `runtime/cache/`.
 
 Decides: how long a request waits for a fetch, and when a fetch is given up.
 Keeps true: the host's part of fetches in `kvp2p/core/edges/events.py`. It checks no hash, so that

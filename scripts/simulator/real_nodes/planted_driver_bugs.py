@@ -14,7 +14,7 @@ from kvp2p.core.data.messages import Forward, Message
 from kvp2p.core.ids import NodeId, Now
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Event, PeerUp
-from kvp2p.server.node.replica_driver import BatchOutcome
+from kvp2p.server.node.member_driver import BatchOutcome
 from scripts.simulator.planted_bugs.disk_bugs import AcknowledgeBeforePersist
 from scripts.simulator.real_nodes.real_host import RealHost, SimulatedDriver
 from scripts.simulator.virtual_time import MS

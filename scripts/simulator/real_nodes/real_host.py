@@ -36,10 +36,10 @@ from kvp2p.core.member.events import (
 from kvp2p.core.member.machine import ReplicaMachine
 from kvp2p.core.state.batches import Batch
 from kvp2p.net.clocks import MonotonicClock, WallClock
-from kvp2p.net.mesh import Mesh
-from kvp2p.net.mesh_settings import MeshSettings
-from kvp2p.server.node import replica_driver as runtime
-from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.net.members.mesh import Mesh
+from kvp2p.net.members.mesh_settings import MeshSettings
+from kvp2p.server.node import member_driver as runtime
+from kvp2p.server.node.member_driver import ReplicaDriver
 from scripts.simulator.host import CHECK_EVERY, Host, MachineFailed
 from scripts.simulator.real_nodes.byte_network import ByteNetwork, HostSockets
 from scripts.simulator.real_nodes.deterministic_trio import OWNER

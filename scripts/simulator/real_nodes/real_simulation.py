@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from kvp2p.core.limits import INBOX_EVENTS_MAX
-from kvp2p.server.node import replica_driver as runtime
+from kvp2p.server.node import member_driver as runtime
 from scripts.simulator.faults.scenarios import scenario_plan
 from scripts.simulator.real_nodes.deterministic_trio import deterministic, replacing
 from scripts.simulator.real_nodes.real_host import RealHost

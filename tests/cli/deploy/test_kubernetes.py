@@ -40,7 +40,7 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
 from kvp2p.net.tls.authority import issue
 from kvp2p.net.tls.names import covered
-from kvp2p.server.config import load_config
+from kvp2p.runtime.config import load_config
 from tests.cli.deploy.rig import replaced
 from tests.net.tls.connections import AUTHORITY, KEY, PRIVATE_KEY
 from tests.net.tls.verifiers import credentials_in

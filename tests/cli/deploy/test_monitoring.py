@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from kvp2p.cli.deploy import FOLDER
-from kvp2p.server.api.metrics import METRIC_HELP
+from kvp2p.http.api.metrics import METRIC_HELP
 from scripts.programs.cluster.node_status import find_leader, http_request
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.docs_tables.metrics_table import alert_rules, metrics_in, unit_of

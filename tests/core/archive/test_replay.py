@@ -14,8 +14,8 @@ from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put
 from kvp2p.core.errors import ArchiveError, BucketError
 from kvp2p.core.ids import NamespaceId, version_ms
 from kvp2p.core.state.batches import ChunkBatch
-from kvp2p.server.archiver.reader import ArchiveReader
-from kvp2p.server.bucket.object_store import seal, unseal
+from kvp2p.runtime.objects.archive_reader import ArchiveReader
+from kvp2p.runtime.objects.object_store import seal, unseal
 from scripts.simulator.archive.hosts import KEY
 from scripts.simulator.archive.restores import restore
 from scripts.simulator.memory_store import MemoryStore

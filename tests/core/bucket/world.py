@@ -42,7 +42,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NamespaceId, Now
 from kvp2p.core.member.events import Notice
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
-from kvp2p.server.bucket.objects import chunks_of_put
+from kvp2p.runtime.objects.bucket_values import chunks_of_put
 from scripts.simulator.archive.bucket import MemoryBucket
 from scripts.simulator.bucket.hosts import first_of, perform_in_memory
 from tests.core.harness import CLUSTER, SPACE, apply, node_id

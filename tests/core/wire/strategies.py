@@ -80,7 +80,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.garbage_collection import is_purge_key
 from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong
-from kvp2p.server.unix_socket.messages import (
+from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     Hello,
     LocalEndUpload,

@@ -55,7 +55,7 @@ from kvp2p.core.ids import AccountId, NodeId, Stamp
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Ping
 from kvp2p.core.wire.operation_codec import decode_operations, encode_operations
-from kvp2p.server.unix_socket.messages import (
+from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     Hello,
     LocalDecoder,

@@ -6,7 +6,7 @@ from typing import Any, cast
 import pytest
 import trio
 
-from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.runtime.ipc.node_client import NodeClient
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import large_value_memory, large_values
 from scripts.programs.bench.figures.propagation import MarkRecorder

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvp2p.server.gateway.flags import operators
+from kvp2p.http.gateway.flags import operators
 from scripts.programs.fuzz.flag_costs import costs_of_seed, excesses
 
 pytestmark = pytest.mark.long

@@ -15,7 +15,7 @@ from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, refused,
 from kvp2p.core.data.row import ValueObject
 from kvp2p.core.errors import BucketError, StoreCorrupt
 from kvp2p.core.ids import FIRST_EPOCH
-from kvp2p.server.bucket.objects import UploadedObject, chunks_of_put
+from kvp2p.runtime.objects.bucket_values import UploadedObject, chunks_of_put
 from kvp2p.server.bucket.writes import BucketWrites
 from tests.core.harness import SPACE
 from tests.waiting import WAIT_S, until

@@ -38,7 +38,7 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.store_port import Identity
-from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import ReplicaDriver
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from scripts.simulator.store_inspection import chunk_states

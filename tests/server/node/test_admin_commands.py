@@ -7,15 +7,15 @@ import pytest
 
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome
 from kvp2p.core.ids import NodeId
-from kvp2p.server.node.status import readiness, status_document
-from kvp2p.server.unix_socket.messages import (
+from kvp2p.runtime.ipc.messages import (
     LocalForceLeader,
     LocalMoveLeader,
     ReadinessReport,
     SubmitWrite,
 )
+from kvp2p.server.node.status import readiness, status_document
 from tests.server.node.fake_mesh import GatedStore, a_put, identity_of, in_ms, make_store
-from tests.server.unix_socket.test_local_server import NODE, metrics_of, serving
+from tests.server.node.test_ipc_server import NODE, metrics_of, serving
 
 
 @pytest.fixture

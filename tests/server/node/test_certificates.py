@@ -22,20 +22,20 @@ from kvp2p.core.errors import RequestError, StoreFormatError, StoreFull
 from kvp2p.core.ids import DISK_BYTES, SYSTEM_NAMESPACE, DiskId, NodeId, Version
 from kvp2p.core.state.apply import mark_restored
 from kvp2p.net.clocks import WallClock
-from kvp2p.net.handshake import Refusal
+from kvp2p.net.members.handshake import Refusal
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.authority import create_authority, create_private_key, public_key_of
-from kvp2p.server.config import load_config
+from kvp2p.runtime.config import load_config
 from kvp2p.server.node import certificates as module
 from kvp2p.server.node.certificates import Certificates
-from kvp2p.server.supervisor.data_directory import Created, create_cluster
+from kvp2p.server.offline.data_directory import Created, create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.meta import CREDENTIALS
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from tests.net.tls.connections import connect
-from tests.server.audit.logs import opened as audit_log
-from tests.server.supervisor.members import member_of
+from tests.runtime.audit.logs import opened as audit_log
+from tests.server.offline.members import member_of
 from tests.waiting import wait_until
 
 OTHER = NodeId(b"o" * 16)

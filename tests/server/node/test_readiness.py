@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from kvp2p.net.link_opening import FailedDial
-from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.net.members.link_opening import FailedDial
+from kvp2p.server.node.member_driver import ReplicaDriver
 from kvp2p.server.node.status import FailedDials, readiness, skew_problem
 from tests.core.harness import Cluster, Node
 

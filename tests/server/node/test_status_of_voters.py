@@ -9,7 +9,7 @@ from kvp2p.client.status.report import State, remarks_about, state_of
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.net.clocks import WallClock
-from kvp2p.server.node.replica_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import ReplicaDriver
 from kvp2p.server.node.status import status_document
 from tests.core.harness import Cluster
 from tests.core.plays import configure, fill_disk, started, stored, write_without_chunks_at

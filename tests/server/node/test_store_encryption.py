@@ -9,8 +9,8 @@ import trio
 from kvp2p.client.admin_documents import EncryptionStatus
 from kvp2p.server.node import status
 from kvp2p.server.node.status import StoreEncryption
-from kvp2p.server.supervisor.data_directory import create_cluster
-from kvp2p.server.supervisor.encrypt_node import encrypt_node, write_setting
+from kvp2p.server.offline.data_directory import create_cluster
+from kvp2p.server.offline.encrypt_node import encrypt_node, write_setting
 from kvp2p.store.encryption import master_key
 from kvp2p.store.lmdb_store import LmdbStore
 

@@ -26,7 +26,7 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
-from kvp2p.server.node.replica_driver import BatchOutcome, StoreWriter
+from kvp2p.server.node.member_driver import BatchOutcome, StoreWriter
 from tests.server.node.fake_mesh import GatedStore, make_store
 from tests.waiting import until
 

@@ -11,15 +11,15 @@ from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import Permission, decode_token, hash_token, token_key
 from kvp2p.core.ids import NodeId
 from kvp2p.core.state.store_port import system_rows_under
-from kvp2p.server.audit.audit_log import AuditLog
-from kvp2p.server.audit.settings import AuditSettings
+from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.audit.settings import AuditSettings
+from kvp2p.runtime.ipc.messages import RecoverToken
 from kvp2p.server.node.main import LeadershipRecord
 from kvp2p.server.node.status import audit_log_problem
 from kvp2p.server.node.token_recovery import TokenRecovery
-from kvp2p.server.unix_socket.messages import RecoverToken
-from tests.server.audit.logs import lines_of, opened
+from tests.runtime.audit.logs import lines_of, opened
 from tests.server.node.fake_mesh import FakeLink, GatedStore, identity_of, make_store
-from tests.server.unix_socket.test_local_server import NODE, serving
+from tests.server.node.test_ipc_server import NODE, serving
 from tests.waiting import until, wait_until
 
 OTHER = NodeId(b"o" * 16)

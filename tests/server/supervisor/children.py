@@ -15,8 +15,8 @@ from pathlib import Path
 import trio
 
 from kvp2p.core.errors import StoreError, StoreFormatError
-from kvp2p.server import log_output
-from kvp2p.server.child_process import EXIT_UNNEEDED, NODE_DRAIN_SECONDS, ChildProcess
+from kvp2p.runtime import log_output
+from kvp2p.runtime.child_process import EXIT_UNNEEDED, NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
 
 EVENTS = Path("events")

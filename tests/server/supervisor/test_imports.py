@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.offline.data_directory import create_cluster
 
 PROGRAM = """
 import json, sys
 from pathlib import Path
-from kvp2p.server.config import load_config
-from kvp2p.server import log_output
+from kvp2p.runtime.config import load_config
+from kvp2p.runtime import log_output
 from kvp2p.server.supervisor import main
 
 config = load_config(Path(sys.argv[1]) / "kvp2p.toml")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.server.supervisor.startup_checks import lock_directory
 from kvp2p.server.supervisor.supervisor import STARTS_MAX
 from kvp2p.store.file_locks import lock_data_file, try_lock_out_others

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.errors import ConfigError, StoreLocked
-from kvp2p.net.mesh_settings import MeshSettings
-from kvp2p.server.config import HttpSettings, NodeConfig
+from kvp2p.net.members.mesh_settings import MeshSettings
+from kvp2p.runtime.config import HttpSettings, NodeConfig
 from kvp2p.server.supervisor.startup_checks import (
     check_certificate,
     check_dial_from,

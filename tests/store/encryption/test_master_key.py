@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.errors import ConfigError, MasterKeyError, MasterKeyUnavailable
-from kvp2p.server.config import build_config
+from kvp2p.runtime.config import build_config
 from kvp2p.server.supervisor.process_group import read_process
 from kvp2p.store.encryption import master_key
 from kvp2p.store.encryption.master_key import (

@@ -11,7 +11,7 @@ import pytest
 from kvp2p import Replica
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
 from kvp2p.core.errors import RequestError
-from tests.server.gateway.rig import NAMESPACE, OTHER_NAMESPACE, Writer, make_store, version_of
+from tests.http.gateway.rig import NAMESPACE, OTHER_NAMESPACE, Writer, make_store, version_of
 
 
 def test_replica_watch_blocks_until_the_next_change(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from itertools import cycle
 
 import trio
 
-from tests.server.gateway.rig import Reply, Wire
+from tests.http.gateway.rig import Reply, Wire
 from tests.system.bad_input.by_hand import first_message, reset
 from tests.system.bad_input.cluster import BODY_TIMEOUT_S, HEAD_TIMEOUT_S, IDLE_TIMEOUT_S, Cluster
 from tests.system.bad_input.rows import VALUE_BYTES_MAX, Large, large, put, raw, request

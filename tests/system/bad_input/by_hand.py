@@ -27,9 +27,9 @@ from kvp2p.core.wire.cbor import CborValue, decode
 from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import LinkMessage, Ping, Pong
-from kvp2p.net.flow_control import lane_of
-from kvp2p.net.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.link_security import secure_outgoing
+from kvp2p.net.members.flow_control import lane_of
+from kvp2p.net.members.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import joining_context
 from tests.system.bad_input.cluster import LINK_TIMEOUT_S, Cluster

@@ -18,7 +18,7 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.errors import LinkClosed, TlsFailed
 from kvp2p.core.ids import NodeId
 from kvp2p.core.wire.cbor import CborValue, encode
-from kvp2p.net.handshake import NONCE_BYTES, Handshake, Refusal
+from kvp2p.net.members.handshake import NONCE_BYTES, Handshake, Refusal
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.authority import create_private_key
 from kvp2p.net.tls.contexts import TLS_FIRST_BYTE, joining_context, link_server_context

@@ -39,7 +39,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, EpochId, Name
 from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.state.system_state import occasion_for_new_signing_key
 from kvp2p.net.joining import SECRET_BYTES, Welcome
-from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.listing import encode_cursor
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.data_directories import join, make_cluster

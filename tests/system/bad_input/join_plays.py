@@ -25,7 +25,6 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId
 from kvp2p.core.wire.cbor import encode
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.net.handshake import PROTOCOL
 from kvp2p.net.joining import (
     _ASK,
     _JOIN,
@@ -37,6 +36,7 @@ from kvp2p.net.joining import (
     _join,
     fingerprint_of,
 )
+from kvp2p.net.members.handshake import PROTOCOL
 from kvp2p.net.tls.authority import create_private_key, public_key_of
 from kvp2p.net.tls.contexts import joining_context
 from tests.system.bad_input.by_hand import identity, shake_hands, upgraded

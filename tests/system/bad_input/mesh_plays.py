@@ -57,7 +57,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.wire import mesh_format
 from kvp2p.core.wire.cbor import CborValue, encode
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.net.handshake import LocalIdentity
+from kvp2p.net.members.handshake import LocalIdentity
 from kvp2p.net.tcp import TcpStream
 from scripts.programs.bench.bare_edges import BareEdges
 from tests.system.bad_input.by_hand import (

@@ -7,7 +7,7 @@ import time
 import pytest
 import trio
 
-from tests.server.gateway.rig import Reply, Wire
+from tests.http.gateway.rig import Reply, Wire
 from tests.system.bad_input.cluster import Cluster
 from tests.system.bad_input.http_table import HTTP_GROUPS
 from tests.system.bad_input.rows import HttpRow, Message, StoredRow, request

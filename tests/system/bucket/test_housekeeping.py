@@ -20,11 +20,11 @@ from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
+from kvp2p.runtime.config import SOCKET_FILE
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.server.bucket.housekeeping import Housekeeping
-from kvp2p.server.bucket.objects import BucketObjects
 from kvp2p.server.bucket.writes import BucketWrites
-from kvp2p.server.config import SOCKET_FILE
-from kvp2p.server.unix_socket.node_client import NodeClient
 from tests.system.cluster.rig import running_cluster
 from tests.system.edges.rig import Served, edge_cluster
 from tests.waiting import until, wait_until

@@ -17,14 +17,14 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from kvp2p.server.api.metrics import METRIC_HELP
+from kvp2p.http.api.metrics import METRIC_HELP
 from kvp2p.server.supervisor.process_group import group_members, read_process
 from scripts.programs import ROOT
 from scripts.programs.cluster.node_status import are_equal, http_request
 from scripts.programs.cluster.start_nodes import add_node, start_cluster, wait_until_ready
 from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
 from scripts.programs.docs_tables.metrics_table import type_of
-from tests.server.api.metric_rules import described_metrics, faults
+from tests.http.api.metric_rules import described_metrics, faults
 from tests.system.cluster.rig import PROGRAM, SECONDS_MAX, Cluster
 from tests.waiting import wait_until
 

@@ -20,8 +20,8 @@ import trio
 
 from kvp2p import Replica
 from kvp2p.client import Namespace, Unavailable
-from kvp2p.server.supervisor.backup import make_backup
-from kvp2p.server.supervisor.restore import restore_backup
+from kvp2p.server.offline.backup import make_backup
+from kvp2p.server.offline.restore_backup import restore_backup
 from scripts.programs.cluster.data_directories import restore_member
 from scripts.programs.cluster.members import replace_node
 from scripts.programs.cluster.node_status import ask_status, http_request

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Replica
-from tests.server.audit.logs import lines_of
+from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import Cluster, running_cluster
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.server.config import load_config
+from kvp2p.runtime.config import load_config
 from scripts.programs.cluster.data_directories import empty_member
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.ports import choose_ports

@@ -27,9 +27,9 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.net.joining import JoinToken, _join, _join_as_edge, parse_join_token
 from kvp2p.net.link_security import EdgeRequest
-from kvp2p.server.supervisor.data_directory import create_edge
+from kvp2p.server.offline.data_directory import create_edge
 from scripts.programs.cluster.node_status import http_request
-from tests.server.audit.logs import lines_of
+from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import Cluster, in_thread, running_cluster, until, until_equal
 from tests.waiting import wait_until
 

@@ -16,7 +16,7 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import MEMBERS_MAX
 from kvp2p.net.joining import _join, parse_join_token
-from kvp2p.server.supervisor.data_directory import create_member
+from kvp2p.server.offline.data_directory import create_member
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.cluster.rig import Cluster, in_thread, running_cluster

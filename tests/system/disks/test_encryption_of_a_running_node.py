@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.server.supervisor.encrypt_node import write_setting
+from kvp2p.server.offline.encrypt_node import write_setting
 from tests.system.disks.nodes import Nodes, running_nodes
 from tests.system.disks.test_scrub_of_a_running_node import KEYS, PROGRAM, Writer, scrub
 from tests.waiting import wait_until

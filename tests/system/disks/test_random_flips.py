@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from kvp2p.server.supervisor.encrypt_node import encrypt_node
+from kvp2p.server.offline.encrypt_node import encrypt_node
 from kvp2p.store.tables.layout import META, ROWS, TABLE_NAMES
 from scripts.programs.chaos.store_commands import master_key
 from scripts.programs.cluster.bit_flips import flip_random_bit

@@ -18,7 +18,7 @@ import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.ids import NamespaceId
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from scripts.programs.cluster.ports import choose_ports
 from tests.store.batches import write

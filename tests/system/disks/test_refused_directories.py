@@ -9,7 +9,7 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.server.supervisor.startup_checks import lock_directory
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.meta import FORMAT_KEY

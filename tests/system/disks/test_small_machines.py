@@ -13,8 +13,8 @@ from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.errors import StoreFull
 from kvp2p.core.limits import STORE_RESERVE_BYTES
 from kvp2p.core.state.apply import write_alone
-from kvp2p.server.config import MAP_BYTES_MAX
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.runtime.config import MAP_BYTES_MAX
+from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.server.config import CONFIG_FILE
+from kvp2p.runtime.config import CONFIG_FILE
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 

@@ -11,9 +11,9 @@ import httpx
 import pytest
 
 from kvp2p import Replica
-from kvp2p.server.config import CONFIG_FILE
-from kvp2p.server.supervisor.backup import make_backup
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.runtime.config import CONFIG_FILE
+from kvp2p.server.offline.backup import make_backup
+from kvp2p.server.offline.data_directory import create_cluster
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.disks.nodes import ROOT
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster

@@ -14,9 +14,9 @@ import pytest
 
 from kvp2p import Replica
 from kvp2p.client import ConfigError, RequestFailed
-from kvp2p.server.supervisor.backup import make_backup
-from kvp2p.server.supervisor.encrypt_node import encrypt_node
-from kvp2p.server.supervisor.restore import restore_backup
+from kvp2p.server.offline.backup import make_backup
+from kvp2p.server.offline.encrypt_node import encrypt_node
+from kvp2p.server.offline.restore_backup import restore_backup
 from scripts.programs.process_usage import proportional_anonymous_mb
 from tests.store.whole_check import check_store
 from tests.system.disks.nodes import RESERVE_BYTES

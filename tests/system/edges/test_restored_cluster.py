@@ -8,7 +8,7 @@ import pytest
 
 from kvp2p import Client
 from kvp2p.core.errors import ConfigError
-from kvp2p.server.supervisor.data_directory import create_member
+from kvp2p.server.offline.data_directory import create_member
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.edges.rig import Served, edge_cluster
 from tests.waiting import wait_until

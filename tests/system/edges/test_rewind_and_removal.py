@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.server.supervisor.backup import make_backup
-from kvp2p.server.supervisor.restore import restore_backup
+from kvp2p.server.offline.backup import make_backup
+from kvp2p.server.offline.restore_backup import restore_backup
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 

@@ -14,10 +14,10 @@ from kvp2p import Client, Replica
 from kvp2p.client import AtomicDelete, AtomicPut, RequestError, RequestFailed
 from kvp2p.core.data.admission import decode_authority
 from kvp2p.core.data.system_rows import hash_token
-from kvp2p.server.api.metrics import METRIC_HELP
+from kvp2p.http.api.metrics import METRIC_HELP
 from kvp2p.store.lmdb_store import LmdbStore
 from scripts.programs.cluster.ports import choose_ports
-from tests.server.api.metric_rules import described_metrics, faults
+from tests.http.api.metric_rules import described_metrics, faults
 from tests.store.whole_check import check_store
 from tests.system.disks.nodes import request
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster

@@ -10,7 +10,7 @@ import pytest
 from kvp2p.core.data.admission import decode_authority
 from kvp2p.net.tls.authority import unseal
 from kvp2p.server.node import certificates
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.net.tls.verifiers import (
     Verifier,

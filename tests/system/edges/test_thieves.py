@@ -15,7 +15,7 @@ import pytest
 from kvp2p import Client, Replica
 from kvp2p.core.data.system_rows import hash_token
 from kvp2p.core.errors import ConfigError, KvError
-from kvp2p.server.supervisor.data_directory import create_edge, create_member
+from kvp2p.server.offline.data_directory import create_edge, create_member
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.disks.nodes import ROOT, request
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster

@@ -22,9 +22,9 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.state.backlog import archive_of
 from kvp2p.core.state.system_state import bucket_of
-from kvp2p.server.bucket import folder_listing
-from kvp2p.server.bucket.object_store import ObjectStoreBucket
-from kvp2p.server.supervisor.data_directory import create_cluster
+from kvp2p.runtime.objects import folder_listing
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket
+from kvp2p.server.offline.data_directory import create_cluster
 from scripts.programs.cluster.ports import choose_ports
 from tests.cli.conftest import Result, run_command
 from tests.system.bucket.test_housekeeping import keep_in_haste, progress_in, submit

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.server.api.openapi.document import openapi_json, request_forms
+from kvp2p.http.api.openapi.document import openapi_json, request_forms
 from scripts.programs.third_party.installing import GO, NPM, OPENAPI_GENERATOR, installed
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.system.openapi.test_schemathesis import NEVER_SERVED, real_things

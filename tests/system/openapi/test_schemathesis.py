@@ -14,8 +14,8 @@ import httpx
 import pytest
 
 from kvp2p.core.limits import KEY_WAIT_SECONDS_MAX
-from kvp2p.server.api.openapi.document import openapi_json, request_forms
-from kvp2p.server.api.openapi.schemas import PARAMETERS
+from kvp2p.http.api.openapi.document import openapi_json, request_forms
+from kvp2p.http.api.openapi.schemas import PARAMETERS
 from scripts.programs.third_party.installing import SCHEMATHESIS, installed
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 

@@ -36,7 +36,7 @@ from kvp2p.core import limits
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.screenshots.browser import button, chromium, link, sign_in
 from scripts.programs.third_party.installing import NPM, installed
-from tests.server.audit.logs import lines_of
+from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import Cluster, running_cluster
 from tests.system.conformance.running import running, workerd_program
 from tests.system.proxies.programs import DOCUMENT, PROGRAMS, running_proxy, write_certificate

@@ -16,7 +16,7 @@ from typing import ClassVar
 import pytest
 
 from kvp2p import Client, Replica
-from kvp2p.server.bucket.object_store import ObjectStoreBucket
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from scripts.programs.cluster import archive
 from scripts.programs.cluster.seaweedfs import BUCKET
 from scripts.programs.cluster.signals import signal_node, stop_cluster

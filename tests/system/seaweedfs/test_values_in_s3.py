@@ -20,8 +20,8 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import decode_object, row_value_at
 from kvp2p.core.errors import BucketRefused, ObjectDamaged
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.server.bucket.object_store import ObjectStoreBucket
-from kvp2p.server.bucket.objects import BucketObjects
+from kvp2p.runtime.objects.bucket_values import BucketObjects
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
 from scripts.programs.cluster.bucket import object_rows, set_storage

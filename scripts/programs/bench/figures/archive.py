@@ -18,7 +18,7 @@ from typing import Final
 
 from kvp2p import Client, Replica
 from kvp2p.core.archive.uploader import UploaderSettings
-from kvp2p.server.bucket.object_store import ObjectStoreBucket
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.bootstrap import has_all

@@ -23,7 +23,7 @@ import trio
 
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.server.config import PIDS_FILE
+from kvp2p.runtime.config import PIDS_FILE
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench.bare_edges import BareEdges, admission
 from scripts.programs.bench.effort import Effort

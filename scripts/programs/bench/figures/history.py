@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from kvp2p import Replica
 from kvp2p.core.data.row import ROW_HEAD_BYTES
 from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
-from kvp2p.server.config import STORE_DIRECTORY
+from kvp2p.runtime.config import STORE_DIRECTORY
 from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
 from scripts.programs.bench.effort import Effort

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 import trio
 
 from kvp2p.client import Unavailable
-from kvp2p.server.unix_socket.node_client import NodeClient
+from kvp2p.runtime.ipc.node_client import NodeClient
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE
 from scripts.programs.bench.measured_cluster import Cluster, Node, cluster, node_client, query

@@ -1,0 +1,152 @@
+"""The list of all access to a cluster: tokens, join tokens, members, edges, archive and bucket.
+
+Decides: what counts as a grant, and the command that ends each one.
+Keeps true: the list has every grant that was acknowledged before the request. Without a leader that
+confirms this, the request fails. The leader refuses the writes of a revoked token, so a list after
+a revocation has all that this token has left behind.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import AccessList, Grant
+from kvp2p.core.data.admission import ADMITTED_PREFIX, AdmittedRow, admitted_node
+from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.state.system_state import bucket_of, removed_members_of, voters_of
+from kvp2p.http.api.admin.join_tokens import usable_join_tokens
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.tokens import all_tokens
+from kvp2p.http.api.json_responses import json_response
+from kvp2p.http.consistency import not_linearizable
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.store.reads.replica import View
+
+_EVERYTHING: Final = "all data, and the keys of the cluster"
+
+
+class AdminAccess:
+    """The route /admin/v1/access."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def list(self, request: Request) -> Response:
+        """Return all grants, or those that the token `granted_by` or its descendants have given."""
+        self._permissions.require(request, Permission.ADMIN)
+        wanted = request.query_params.get("granted_by")
+        if wanted is not None and not re.fullmatch("[0-9a-f]{16}", wanted):
+            message = "granted_by must be the id of a token or join token, which has 16 hex digits"
+            raise RequestError("bad_query", message)
+        outcome = await self._node.read_index()
+        if outcome.ending is not Ending.ACKED:
+            raise not_linearizable(outcome.code, outcome.message)
+        titles = {found.namespace: found.title for found in self._permissions.replica.namespaces()}
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            txn = view.transaction
+            grants = [*_members(txn), *_object_stores(txn), *_tokens(view, titles), *_edges(txn)]
+        if wanted is not None:
+            grants = [grant for grant in grants if wanted in (*grant.created_by, *grant.changed_by)]
+        return json_response(AccessList(grants=grants))
+
+
+def _members(txn: ReadTransaction) -> Iterator[Grant]:
+    """Yield all admitted nodes, also those that have never started."""
+    names = {member.node: member.name for member in txn.members}
+    gone = removed_members_of(txn) - voters_of(txn).nodes()  # a voter still gets all data
+    for key, row in system_rows_under(txn, ADMITTED_PREFIX):
+        node, admitted = admitted_node(key), decode_row_value(row, AdmittedRow)
+        if node is not None and admitted is not None and node not in gone:
+            yield Grant(
+                kind="member",
+                id=node.hex(),
+                name=names.get(node, ""),
+                scope=_EVERYTHING,
+                created_by=admitted.provenance.created_by,
+                end_command=f"kvp2p member remove {node.hex()}",
+            )
+
+
+def _object_stores(txn: ReadTransaction) -> Iterator[Grant]:
+    if archive := archive_of(txn):
+        yield Grant(
+            kind="archive",
+            id=archive.url,
+            scope=_EVERYTHING,
+            created_by=archive.provenance.created_by,
+            changed_by=archive.provenance.changed_by,
+            end_command="kvp2p archive stop",
+        )
+    if bucket := bucket_of(txn):
+        yield Grant(
+            kind="bucket",
+            id=bucket.url,
+            scope="large values, encrypted",
+            created_by=bucket.provenance.created_by,
+            changed_by=bucket.provenance.changed_by,
+            end_command="kvp2p bucket set OTHER_URL",
+        )
+
+
+def _tokens(view: View, titles: dict[NamespaceId, str]) -> Iterator[Grant]:
+    tokens = {token.token_id: token for token in all_tokens(view)}
+    for token in sorted(tokens.values(), key=lambda token: token.created_ms):
+        is_own = token.account == view.transaction.identity.account
+        account = "" if is_own else f"; account {token.account.hex()}"
+        yield Grant(
+            kind="token",
+            id=token.token_id,
+            name=token.name,
+            scope=_token_scope(token, titles) + account,
+            expires_at=token.expires_at or None,
+            created_by=token.lineage[:-1],
+            end_command=f"kvp2p token revoke {token.token_id}",
+        )
+    for join_token in usable_join_tokens(view):
+        edges = f"edges to {_edge_scope(join_token.namespaces, is_writable=join_token.writable)}"
+        yield Grant(
+            kind="join-token",
+            id=join_token.id,
+            scope=f"admits {edges if join_token.edge else 'members'}",
+            expires_at=join_token.expires_at,
+            created_by=tokens[join_token.parent].lineage if join_token.parent else (),
+            end_command=f"kvp2p join-token revoke {join_token.id}",
+        )
+
+
+def _token_scope(token: Token, titles: dict[NamespaceId, str]) -> str:
+    names = sorted(titles.get(namespace, namespace.hex()) for namespace in token.namespaces or ())
+    scope = f"{', '.join(sorted(token.permissions))}: {', '.join(names) or 'all namespaces'}"
+    prefixes = [f"prefix {prefix.decode('utf-8', 'replace')!r}" for prefix in token.prefixes]
+    return "; ".join([scope, *prefixes])
+
+
+def _edges(txn: ReadTransaction) -> Iterator[Grant]:
+    for key, row in system_rows_under(txn, EDGE_PREFIX):
+        if edge := decode_row_value(row, EdgeRow):
+            name = key.removeprefix(EDGE_PREFIX).decode("utf-8", "replace")
+            yield Grant(
+                kind="edge",
+                id=name,
+                scope=_edge_scope(edge.namespaces, is_writable=edge.is_writable),
+                created_by=edge.provenance.created_by,
+                changed_by=edge.provenance.changed_by,
+                end_command=f"kvp2p edge remove {shlex.quote(name)}",
+            )
+
+
+def _edge_scope(patterns: Iterable[str], *, is_writable: bool) -> str:
+    return f"{'read, pass on writes' if is_writable else 'read'}: {', '.join(patterns)}"

@@ -1,0 +1,190 @@
+"""Accounts: list and create them, and change their quotas.
+
+Decides: which names are valid, and the id of a new account. Several accounts may have the same
+name.
+Keeps true: an account is never deleted, because namespaces and tokens refer to it. Only an admin of
+the cluster changes a quota.
+`http/api/cloudflare_rest/accounts.py` uses the functions of this module, too.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+from msgspec import structs
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import (
+    AccountInfo,
+    AccountList,
+)
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
+from kvp2p.core.data.system_rows import (
+    DEFAULT_QUOTA,
+    Account,
+    Permission,
+    Quota,
+)
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import (
+    ID_BYTES,
+    SYSTEM_NAMESPACE,
+    AccountId,
+)
+from kvp2p.core.limits import (
+    ACCOUNT_NAME_CHARS_MAX,
+    ACCOUNTS_MAX,
+    NAMESPACES_PER_ACCOUNT_MAX,
+    QUOTA_MAX,
+    TOKENS_MAX,
+    TOKENS_RESERVED,
+)
+from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.http.api.admin.cluster import parse_hex
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import (
+    json_response,
+    parse_name,
+    read_object,
+    require_acked,
+)
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.store.reads.replica import View
+
+# The fields of a quota, and their greatest values.
+QUOTAS: Final = {
+    "bytes": QUOTA_MAX,
+    "keys": QUOTA_MAX,
+    "tokens": TOKENS_MAX - TOKENS_RESERVED,
+    "namespaces": NAMESPACES_PER_ACCOUNT_MAX,
+}
+
+
+class AdminAccounts:
+    """The routes under /admin/v1/accounts."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return all accounts, ordered by id."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            accounts = [account_info(view, one) for one in all_accounts(view)]
+        return json_response(AccountList(accounts=accounts))
+
+    async def create(self, request: Request) -> Response:
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        fields = await read_object(request)
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            account = new_account(view, fields.get("name"))
+            info = account_info(view, account)
+        guarded(request).subject = account.account.hex()
+        require_acked(await submit_write(request, self._node, [account_creation(account)]))
+        return json_response(info, 201)
+
+    async def change_quota(self, request: Request) -> Response:
+        """Change the fields of a quota that the request contains, and return the account."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        fields = await read_object(request)
+        await self._node.read_index()  # this node may lack the account, or its latest quota
+        account_id = AccountId(parse_hex(request.path_params["account_id"], ID_BYTES, "account id"))
+        key = system_rows.account_key(account_id)
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            account, row = find_account(view, account_id), view.stored_row(SYSTEM_NAMESPACE, key)
+            if account is None or row is None:
+                raise RequestError("account_not_found", f"no account has the id {account_id.hex()}")
+            if account_id == view.transaction.identity.account and "tokens" in fields:
+                raise RequestError(
+                    "bad_request",
+                    "the first account has no quota of tokens, because its admins are those of "
+                    "the cluster",
+                )
+            account = replace(account, quota=_parse_quota(fields, account.quota))
+            info = account_info(view, account)
+        value = system_rows.encode_account(account.name, account.quota)
+        put = Put(
+            SYSTEM_NAMESPACE,
+            key,
+            value,
+            condition=Condition.VERSION_IS,
+            if_version=row_version(row),
+        )
+        changes = (f"{name}={json.dumps(value)}" for name, value in fields.items())
+        guarded(request).subject = " ".join((account_id.hex(), *changes))
+        require_acked(await submit_write(request, self._node, [put]))
+        return json_response(info)
+
+
+def _parse_quota(fields: Mapping[str, object], quota: Quota) -> Quota:
+    """Return a quota with the changes of a request. null restores the default of a field."""
+    unknown = sorted(set(fields) - set(QUOTAS))
+    if unknown or not fields:
+        wrong = f"unknown field {unknown[0][:80]!r}" if unknown else "the request has no field"
+        raise RequestError("bad_request", f"{wrong}; a quota has {', '.join(QUOTAS)}")
+    for name, value in fields.items():
+        if value is not None and (type(value) is not int or not 0 <= value <= QUOTAS[name]):
+            raise RequestError(
+                "bad_request",
+                f"{name} must be a whole number from 0 to {QUOTAS[name]}, or null for the default",
+                QUOTAS[name],
+            )
+        given = getattr(DEFAULT_QUOTA, name) if value is None else value
+        quota = structs.replace(quota, **{name: given})
+    return quota
+
+
+def account_info(view: View, account: Account) -> AccountInfo:
+    """Return an account with its usage and its quota."""
+    usage, quota = view.transaction.usage(account.account), structs.asdict(account.quota)
+    if account.account == view.transaction.identity.account:
+        quota["tokens"] = None
+    used = {name: getattr(usage, name) for name in QUOTAS}
+    return AccountInfo(id=account.account.hex(), name=account.name, usage=used, quota=quota)
+
+
+def find_account(view: View, account: AccountId) -> Account | None:
+    """Return the account with this id, or None."""
+    key = system_rows.account_key(account)
+    row = view.stored_row(SYSTEM_NAMESPACE, key)
+    if row is None or not is_value(row):
+        return None
+    return system_rows.decode_account(key, bytes(row[ROW_HEAD_BYTES:]))
+
+
+def all_accounts(view: View) -> list[Account]:
+    """Return all accounts, ordered by id."""
+    return [
+        system_rows.decode_account(key, bytes(row[ROW_HEAD_BYTES:]))
+        for key, row in system_rows_under(view.transaction, system_rows.ACCOUNT_PREFIX)
+        if is_value(row)
+    ]
+
+
+def new_account(view: View, name: object) -> Account:
+    """Return a new account with a random id. It is not stored yet.
+
+    Raises RequestError if the name is invalid or there are too many accounts.
+    """
+    name = parse_name(name, ACCOUNT_NAME_CHARS_MAX)
+    if len(all_accounts(view)) >= ACCOUNTS_MAX:
+        raise RequestError(
+            "bad_request",
+            f"the cluster has {ACCOUNTS_MAX} accounts, which is the limit",
+            ACCOUNTS_MAX,
+        )
+    return Account(AccountId(secrets.token_bytes(ID_BYTES)), name)
+
+
+def account_creation(account: Account) -> Put:
+    """Return the write that creates an account."""
+    key, value = system_rows.account_key(account.account), system_rows.encode_account(account.name)
+    return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)

@@ -1,0 +1,145 @@
+"""The certificate authority of the cluster.
+
+Decides: the successor of the authority, and its names.
+Keeps true:
+* The private key of the authority never leaves the cluster.
+* A rotation needs no restart: each node issues its next certificate as soon as it has received the
+  new authority, and certificates of the old one stay valid until then.
+"""
+
+from __future__ import annotations
+
+import time
+
+import trio
+from msgspec import Struct, ValidationError, convert
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import AuthorityInfo
+from kvp2p.core.data.admission import (
+    AUTHORITY_KEY,
+    Authority,
+    decode_authority,
+    encode_authority,
+)
+from kvp2p.core.data.operations import Acknowledge, Condition, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import ConfigError, RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
+from kvp2p.core.limits import AUTHORITY_NAMES_CHARS_MAX
+from kvp2p.core.state.system_state import removed_members_of, voters_of
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.guard import submit_write
+from kvp2p.http.api.json_responses import json_response, parse_object, read_body, require_acked
+from kvp2p.net.joining import fingerprint_of
+from kvp2p.net.tls.names import LOOPBACK_NAMES, address_of, authority_names, spelled
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.store.reads.replica import View
+
+
+class RotationRequest(Struct, forbid_unknown_fields=True):
+    """How the names of the new authority differ from those of the present one."""
+
+    add_names: list[str] = []
+    remove_names: list[str] = []
+
+
+class AdminAuthority:
+    """The routes under /admin/v1/authority."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def show(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the certificate that clients must trust, and its fingerprint."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            authority, _ = authority_of(view)
+        return json_response(_info(authority))
+
+    async def rotate(self, request: Request) -> Response:
+        """Replace the authority by a new one."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        body = await read_body(request)
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            authority, version = authority_of(view)
+            transaction = view.transaction
+            identity, credentials = transaction.identity, transaction.credentials
+            if removed_members_of(transaction) & voters_of(transaction).nodes():
+                # It still gets all data, so it would also get the key of the new authority.
+                raise RequestError(
+                    "bad_request",
+                    "a removed node is still a voter. Wait until `kvp2p status` names another "
+                    "voter in its place, then try again",
+                )
+        assert credentials is not None, "`kvp2p init` has created them"
+        names = _changed_names(authority.names, body)
+
+        def create() -> Authority:
+            from kvp2p.net.tls.authority import create_authority
+
+            key = credentials.cluster_key
+            return create_authority(
+                identity.cluster, key, time.time(), replaced=authority, names=names
+            )
+
+        successor = await trio.to_thread.run_sync(create)
+        put = Put(
+            SYSTEM_NAMESPACE,
+            AUTHORITY_KEY,
+            encode_authority(successor),
+            condition=Condition.VERSION_IS,
+            if_version=version,
+        )
+        outcome = await submit_write(request, self._node, [put], acknowledge=Acknowledge.MAJORITY)
+        require_acked(outcome)
+        return json_response(_info(successor))
+
+
+def authority_of(view: View) -> tuple[Authority, Version]:
+    """Return the authority, and the version of its row. Raises RequestError `not_ready`."""
+    row = view.stored_row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
+    authority = None if row is None or not is_value(row) else decode_authority(row[ROW_HEAD_BYTES:])
+    if row is None or authority is None:
+        raise RequestError(
+            "not_ready",
+            "this node has not received the certificate authority yet. Try again",
+        )
+    return authority, row_version(row)
+
+
+def _changed_names(present: tuple[str, ...], body: bytes) -> tuple[str, ...]:
+    """Return the names that a request wants for the new authority. Raises RequestError."""
+    try:
+        wanted = convert(parse_object(body) if body else {}, RotationRequest)
+    except (ValidationError, UnicodeError) as error:
+        message = f"invalid body: {str(error)[:200]}; the fields are add_names and remove_names"
+        raise RequestError("bad_request", message) from error
+    for names in (wanted.add_names, wanted.remove_names):
+        if len(" ".join(names)) > AUTHORITY_NAMES_CHARS_MAX:
+            message = f"the names are too long; the limit is {AUTHORITY_NAMES_CHARS_MAX} characters"
+            raise RequestError("bad_request", message)
+    for name in wanted.add_names:
+        if address_of(name) or not spelled(name):
+            forms = "kv.example.com or *.kv.example.com. An IP address needs no entry"
+            raise RequestError("bad_request", f"invalid name {name[:80]!r}; use one like {forms}")
+    removable = [name for name in present if name not in LOOPBACK_NAMES]
+    removed = set(map(spelled, wanted.remove_names))
+    if not removed.issubset(removable):
+        message = f"only these names can be removed: {', '.join(removable) or 'none'}"
+        raise RequestError("bad_request", message)
+    try:
+        return authority_names([name for name in present if name not in removed] + wanted.add_names)
+    except ConfigError as error:
+        raise RequestError("bad_request", str(error)) from error
+
+
+def _info(authority: Authority) -> AuthorityInfo:
+    certificate = authority.certificate
+    return AuthorityInfo(
+        fingerprint=fingerprint_of(certificate).hex(),
+        certificate=certificate,
+        names=list(authority.names),
+    )

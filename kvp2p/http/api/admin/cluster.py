@@ -1,0 +1,316 @@
+"""The leader, the members and the settings of the cluster: read them, and change them.
+
+Decides: which changes are rejected before anything is written.
+Keeps true: a change of the settings, and the removal of a member, is a write to the system
+namespace. It reaches every node like any other write. Admin commands about the leader go to the
+node process, which knows whether they are possible.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import LeaderInfo, ListedMember, SettingsInfo
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.admission import admitted_key, admitted_with
+from kvp2p.core.data.messages import Member
+from kvp2p.core.data.operations import (
+    ACKNOWLEDGE_NAMES,
+    Acknowledge,
+    Condition,
+    Operation,
+    Outcome,
+    Put,
+)
+from kvp2p.core.data.row import row_value_at, row_version
+from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
+from kvp2p.core.limits import KEEP_DELETED_S_MAX, VOTERS_MAX, WRITE_DEADLINE_MS
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import no_vote_members_of, settings_of
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import begin_write, json_response, read_object, require_acked
+from kvp2p.runtime.ipc.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
+from kvp2p.runtime.ipc.node_client import AdminCommand, NodeClient
+from kvp2p.store.reads.replica import View
+
+_REPLACE_AFTER_S_MAX: Final = 365 * 86_400  # guess: a year is longer than any useful setting
+# The settings in seconds, with their least and their greatest values.
+SETTINGS_IN_SECONDS: Final = {
+    "replace_after_s": (1, _REPLACE_AFTER_S_MAX),
+    "keep_deleted_s": (0, KEEP_DELETED_S_MAX),
+}
+
+
+class AdminCluster:
+    """The routes under /admin/v1/leader, members and settings."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    # --- members
+
+    async def members(self, request: Request) -> Response:  # async is required by Endpoints
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            return json_response({"members": listed_members(view.transaction)})
+
+    async def remove_member(self, request: Request) -> Response:
+        """Remove the member whose id is in the path, unless it is the leader or this node."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            removal = _removal(view, _parse_node(request.path_params["node_id"]))
+        return empty_response(await self._write(request, removal))
+
+    # --- the leader
+
+    async def leader(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the last leader whose first entry this node has applied, and its term."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            transaction = view.transaction
+            members, leader = transaction.members, last_leader(transaction)
+            term = version_term(transaction.position)
+        shown = next((_listed(one, leader) for one in members if one.node == leader), None)
+        if shown is None and leader is not None:
+            shown = ListedMember(node_id=leader.hex(), leader=True)
+        return json_response(LeaderInfo(term=term, leader=shown))
+
+    async def move_leader(self, request: Request) -> Response:
+        """Hand over the leadership to another node. Only the leader can do this."""
+        successor = await self._named_node(request)
+        return await self._admin_command(request, lambda number: LocalMoveLeader(number, successor))
+
+    async def force_leader(self, request: Request) -> Response:
+        """Start a new epoch in which this node is the leader and the only voter.
+
+        The operator who sends this request accepts that writes of missing nodes may be lost.
+        """
+        self._permissions.require(request, Permission.ADMIN)
+        return await self._admin_command(request, LocalForceLeader)
+
+    async def rejoin(self, request: Request) -> Response:
+        """Change this node to the epoch of a peer. The journal keeps the rows that it loses."""
+        peer = await self._named_node(request)
+        with self._permissions.replica.view() as view:
+            if peer == view.transaction.identity.node:
+                raise RequestError("bad_request", "a node cannot rejoin itself; name a peer")
+        return await self._admin_command(request, lambda number: LocalRejoin(number, peer))
+
+    async def _named_node(self, request: Request) -> NodeId:
+        """Return the node in the body of an admin command, and note it for the audit log."""
+        self._permissions.require(request, Permission.ADMIN)
+        node = _parse_node((await read_object(request)).get("node_id"))
+        guarded(request).subject = node.hex()
+        self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
+        return node
+
+    # --- settings
+
+    async def settings(self, request: Request) -> Response:  # async is required by Endpoints
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            settings = settings_of(view.transaction)
+        return json_response(SettingsInfo(**system_rows.settings_as_json(settings)))
+
+    async def change_settings(self, request: Request) -> Response:
+        """Change the settings that the request contains, and return all of them."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        fields = await read_object(request)
+        guarded(request).subject = json.dumps(fields)
+        settings, outcome = await self._change_settings(request, fields)
+        if outcome.code == "precondition_failed":  # this node lacked the latest settings
+            await self._node.read_index()
+            settings, outcome = await self._change_settings(request, fields)
+        require_acked(outcome)
+        return json_response(SettingsInfo(**system_rows.settings_as_json(settings)))
+
+    async def _change_settings(
+        self, request: Request, fields: Mapping[str, object]
+    ) -> tuple[ClusterSettings, Outcome]:
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            known = {one.node for one in view.transaction.members}
+            settings = parse_settings(fields, settings_of(view.transaction), known)
+            _require_votes(view.transaction, settings)
+            row = view.stored_row(SYSTEM_NAMESPACE, SETTINGS_KEY)
+        # With the condition, this write cannot overwrite a change that another operator has made
+        # since the settings were read.
+        put = Put(
+            SYSTEM_NAMESPACE,
+            SETTINGS_KEY,
+            system_rows.encode_settings(settings),
+            condition=Condition.ABSENT if row is None else Condition.VERSION_IS,
+            if_version=None if row is None else row_version(row),
+        )
+        return settings, await self._write(request, put)
+
+    # --- sending
+
+    async def _write(self, request: Request, operation: Operation) -> Outcome:
+        """Write a system row. A majority is enough, even if the settings ask for all voters:
+        when one is lost, an operator must be able to change the settings and to remove it.
+        """
+        return await submit_write(
+            request, self._node, [operation], acknowledge=Acknowledge.MAJORITY
+        )
+
+    async def _admin_command(
+        self, request: Request, make: Callable[[int], AdminCommand]
+    ) -> Response:
+        """Send an admin command to the node process. `make` creates it from the number of the
+        request.
+        """
+        begin_write(request)
+        return empty_response(await self._node.admin_command(make, WRITE_DEADLINE_MS))
+
+
+def empty_response(outcome: Outcome) -> Response:
+    """Return status 204. Raises RequestError unless the outcome is *acked*."""
+    require_acked(outcome)
+    return Response(status_code=204)
+
+
+def parse_settings(
+    fields: Mapping[str, object], settings: ClusterSettings, members: set[NodeId]
+) -> ClusterSettings:
+    """Return the settings with the changes of a request. Raises RequestError for a wrong field."""
+    names = ("acknowledge", "voters", *SETTINGS_IN_SECONDS)
+    unknown = sorted(set(fields) - set(names))
+    if unknown or not fields:
+        wrong = f"unknown setting {unknown[0][:80]!r}" if unknown else "the request has no setting"
+        raise RequestError("bad_request", f"{wrong}; the settings are {', '.join(names)}")
+    if "voters" in fields:
+        settings = replace(settings, voters=_parse_voters(fields["voters"], members))
+    if "acknowledge" in fields:
+        wanted = fields["acknowledge"]
+        if not isinstance(wanted, str) or wanted not in ACKNOWLEDGE_NAMES:
+            raise RequestError(
+                "bad_request", f"acknowledge must be one of {', '.join(ACKNOWLEDGE_NAMES)}"
+            )
+        settings = replace(settings, acknowledge=ACKNOWLEDGE_NAMES[wanted])
+    return replace(
+        settings,
+        replace_after_s=_parse_seconds(fields, "replace_after_s", settings.replace_after_s),
+        keep_deleted_s=_parse_seconds(fields, "keep_deleted_s", settings.keep_deleted_s),
+    )
+
+
+def _parse_seconds(fields: Mapping[str, object], name: str, present: int) -> int:
+    seconds, (least, most) = fields.get(name, present), SETTINGS_IN_SECONDS[name]
+    if type(seconds) is not int or not least <= seconds <= most:
+        raise RequestError("bad_request", f"{name} must be a whole number from {least} to {most}")
+    return seconds
+
+
+def _parse_voters(value: object, members: set[NodeId]) -> int | tuple[NodeId, ...]:
+    count = len(value) if isinstance(value, list) else value
+    if type(count) is not int or not 1 <= count <= VOTERS_MAX or count % 2 == 0:
+        raise RequestError(
+            "bad_request",
+            f"the number of voters must be odd, from 1 to {VOTERS_MAX}. Four voters, "
+            "for example, survive only one loss, as three do",
+        )
+    if not isinstance(value, list):
+        return count
+    nodes = tuple(map(_parse_node, value))
+    for node in nodes:
+        if node not in members:
+            raise RequestError("member_not_found", f"no member has the id {node.hex()}")
+    if len(set(nodes)) < len(nodes):
+        raise RequestError("bad_request", "a node is listed twice in voters")
+    return nodes
+
+
+def _require_votes(transaction: ReadTransaction, settings: ClusterSettings) -> None:
+    """Raise RequestError if the settings name a voter that has joined with `--no-vote`."""
+    named = settings.voters if isinstance(settings.voters, tuple) else ()
+    barred = no_vote_members_of(transaction).intersection(named)
+    for member in transaction.members:
+        if member.node in barred:
+            raise RequestError(
+                "bad_request",
+                f"{member.name} has joined with --no-vote, so it cannot be a voter. Name other "
+                "nodes, or remove it and let it join again without that option",
+            )
+
+
+def _removal(view: View, node: NodeId) -> Operation:
+    """Return the write that removes a member. Raises RequestError if it must not be removed."""
+    transaction = view.transaction
+    member = next((one for one in transaction.members if one.node == node), None)
+    # A node may have joined, and not told the others about itself.
+    admitted = admitted_with(transaction.row(SYSTEM_NAMESPACE, admitted_key(node)))
+    if member is None and admitted is None:
+        raise RequestError("member_not_found", f"no member has the id {node.hex()}")
+    name = node.hex() if member is None else member.name
+    if last_leader(transaction) == node:
+        raise RequestError(
+            "bad_request",
+            f"{name} is the leader. Move the leadership first: kvp2p leader move NODE. If "
+            f"{name} is lost and no other node leads: kvp2p leader force NODE",
+        )
+    if node == transaction.identity.node:
+        raise RequestError(
+            "bad_request", "a node cannot remove itself; send the request to another node"
+        )
+    wanted = settings_of(transaction).voters
+    if isinstance(wanted, tuple) and node in wanted:
+        # The other chosen nodes would remain voters, and their number would be even.
+        raise RequestError(
+            "bad_request",
+            f"{name} was chosen as a voter by name. First choose others, or let the "
+            f"leader choose: kvp2p leader voters {len(wanted)}",
+        )
+    removed_ms = time.time_ns() // 1_000_000
+    return Put(
+        SYSTEM_NAMESPACE,
+        system_rows.removed_key(node),
+        system_rows.encode_removed(name, removed_ms),
+    )
+
+
+def _parse_node(value: object) -> NodeId:
+    return NodeId(parse_hex(value, ID_BYTES, "node id"))
+
+
+def parse_hex(value: object, count: int, what: str) -> bytes:
+    """Return the bytes of lower-case hex digits. Raises RequestError for anything else."""
+    try:
+        parsed = bytes.fromhex(value) if isinstance(value, str) else b""
+    except ValueError:
+        parsed = b""
+    if len(parsed) != count or parsed.hex() != value:
+        shown = value[:80] if isinstance(value, str) else value
+        raise RequestError(
+            "bad_request", f"invalid {what} {shown!r}: it must be {2 * count} lower-case hex digits"
+        )
+    return parsed
+
+
+def last_leader(transaction: ReadTransaction) -> NodeId | None:
+    """Return the node that the row `leader` names, or None if the row is missing or invalid."""
+    row = transaction.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY) or b""
+    return system_rows.decode_leader(row[row_value_at(row) :]) if row else None
+
+
+def listed_members(transaction: ReadTransaction) -> list[ListedMember]:
+    """Return the members as the API shows them."""
+    leader = last_leader(transaction)
+    return [_listed(one, leader) for one in transaction.members]
+
+
+def _listed(member: Member, leader: NodeId | None) -> ListedMember:
+    return ListedMember(
+        node_id=member.node.hex(),
+        name=member.name,
+        incarnation=member.incarnation,
+        data_url=member.data_url,
+        mesh_url=member.mesh_url,
+        leader=member.node == leader,
+    )

@@ -1,0 +1,452 @@
+"""The edges: list, change, remove, rewind and adopt them, and forget those that stay silent.
+
+Decides: when the members are asked for their contacts. `edge_claims.py` judges each report.
+Keeps true:
+* An edge without a recent report has no lag and no upstream: they are unknown.
+* Members are asked only for a request, or by the leader when an edge may be due to be forgotten.
+  Requests that arrive together share the answers. Without edges, no member is asked.
+* A change of an edge fails if its row has changed since it was read.
+In and out: the rows of the store, and the contacts of each member's publisher, in; documents and
+writes out. `core/edges/contacts.py` joins the contacts, and decides which edges to forget.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+import structlog
+import trio
+from msgspec import UNSET, Meta, Struct, UnsetType, structs
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
+from kvp2p.client.status.wording import shown_duration
+from kvp2p.core.data.edges import (
+    SIGNING_KEY,
+    EdgeRow,
+    Patterns,
+    SigningRow,
+    decode_row_value,
+    edge_adoption,
+    edge_change,
+    edge_put,
+    edge_rewind,
+)
+from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
+from kvp2p.core.data.row import row_version
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.edges.contacts import (
+    ROUND_MS,
+    SILENT_MS,
+    ContactPage,
+    Forgetting,
+    LastReport,
+    newest_reports,
+)
+from kvp2p.core.edges.publisher.directory import Directory, KnownEdge
+from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NodeId
+from kvp2p.core.limits import (
+    ATOMIC_OPERATIONS_MAX,
+    EDGE_FORGET_SECONDS_MIN,
+    EDGE_JOIN_TOKEN_SECONDS_MAX,
+    EDGE_PATTERNS_MAX,
+    EDGES_MAX,
+    WRITE_DEADLINE_MS,
+)
+from kvp2p.http.api.admin.cluster import empty_response, last_leader
+from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import json_response, read_object, require_acked
+from kvp2p.runtime.audit.audit_log import FORGET_EDGE, OUTCOMES, AuditLog
+from kvp2p.runtime.ipc.node_client import NodeClient
+
+_LOG: Final = structlog.get_logger("kvp2p.api")
+STATES: Final = ("current", "behind", "silent", "unknown")
+_SHARED_S: Final = 2.0  # for so long, the answers of the members serve further requests; guess
+_ASKING_S: Final = 3.0  # for all pages of a member; guess
+_NAMES_MAX: Final = 20  # in each list of a summary
+
+FetchPage = Callable[[NodeId, str, type[ContactPage]], Awaitable[ContactPage | None]]
+
+
+class _MemberContacts(NamedTuple):
+    """The name of a member, and all its contacts."""
+
+    member: str
+    contacts: ContactPage | None
+
+
+class EdgeChangeRequest(Struct, forbid_unknown_fields=True):
+    """The body of a request that changes an edge."""
+
+    namespaces: Patterns | UnsetType = UNSET
+    writable: bool | UnsetType = UNSET
+    forget_after_s: Annotated[int, Meta(ge=0, le=EDGE_JOIN_TOKEN_SECONDS_MAX)] | UnsetType = UNSET
+
+
+class EdgeSurvey:
+    """Finds out how the edges are, and forgets those that stay silent."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient, fetch: FetchPage) -> None:
+        self._replica = permissions.replica
+        self._node = node
+        self.fetch = fetch
+        self._directory = Directory()
+        self._epoch = b""
+        self._asking = trio.Lock()
+        self._answers: list[_MemberContacts] = []
+        self._answered_at = float("-inf")
+        self._forgetting = Forgetting()
+        self._forgotten = 0
+
+    def rows(self) -> dict[str, KnownEdge]:
+        """Return the edges of the store. The next call changes this mapping."""
+        with self._replica.view() as view:
+            txn = view.transaction
+            if txn.epoch.id != self._epoch or not txn.bootstrapped or any(txn.uncovered):
+                self._directory.forget()  # the log does not have all changes
+            self._epoch = txn.epoch.id if txn.bootstrapped and not any(txn.uncovered) else b""
+            self._directory.update(txn)
+        return self._directory.edges
+
+    async def survey(self) -> tuple[list[EdgeInfo], EdgeTotals]:
+        """Return all edges, ordered by name, and their summary."""
+        answers: list[_MemberContacts] = []
+        if self.rows():
+            asked_at = trio.current_time()
+            async with self._asking:
+                if asked_at > self._answered_at + _SHARED_S:
+                    self._answers = await self._ask_members()
+                    self._answered_at = trio.current_time()
+                answers = self._answers
+        pages = [one.contacts for one in answers if one.contacts is not None]
+        unanswered = sorted(one.member for one in answers if one.contacts is None)
+        listened_ms = 0 if unanswered else min((one.listened_ms for one in pages), default=0)
+        reports, clock_ms, rows = newest_reports(pages), int(self._replica.now() * 1e3), self.rows()
+        with self._replica.view() as view:
+            epoch = view.transaction.epoch
+        facts = ClusterFacts(
+            clock_ms=clock_ms,
+            epoch=epoch,
+            members=frozenset(answer.member for answer in answers),
+            edges=rows,
+            keys=known_keys(self._directory.signing, pages),
+        )
+        edges = [
+            _describe(name, rows[name].row, reports.get(name), listened_ms, facts)
+            for name in sorted(rows)
+        ]
+        for edge in edges:
+            if self._directory.awaits_adoption(edge.name):
+                edge.awaits_adoption, edge.problems = True, ["it waits for `kvp2p edge adopt`"]
+        return edges, _summary(edges, unanswered)
+
+    async def _ask_members(self) -> list[_MemberContacts]:
+        with self._replica.view() as view:
+            members = view.transaction.members
+        found: dict[NodeId, ContactPage] = {}
+
+        async def ask(member: NodeId) -> None:
+            reports: list[LastReport] = []
+            listened_ms = []
+            while len(reports) <= EDGES_MAX:
+                after = reports[-1].name if reports else ""
+                page = await self.fetch(member, f"contacts?{after}", ContactPage)
+                if page is None:
+                    return
+                reports += page.reports
+                listened_ms.append(page.listened_ms)  # the publisher may restart between pages
+                if not page.has_more:
+                    found[member] = ContactPage(min(listened_ms), reports, key=page.key)
+                    return
+
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.relative_deadline = _ASKING_S
+            for member in members:
+                nursery.start_soon(ask, member.node)
+        return [_MemberContacts(one.name, found.get(one.node)) for one in members]
+
+    def _leads(self) -> bool:
+        with self._replica.view() as view:
+            return last_leader(view.transaction) == view.transaction.identity.node
+
+    async def samples(self) -> dict[str, float]:
+        """Return the metrics of the edges. Only the leader asks the members for them."""
+        edges, summary = await self.survey() if self._leads() else ([], _summary([], []))
+        return {
+            **{f'kvp2p_cluster_edges{{state="{one}"}}': summary.states[one] for one in STATES},
+            "kvp2p_cluster_sites": summary.sites,
+            "kvp2p_cluster_copied_edges": summary.copied,
+            "kvp2p_cluster_edges_beyond_fork": summary.beyond_fork,
+            "kvp2p_cluster_edges_with_wrong_key": summary.unknown_key + summary.old_key,
+            "kvp2p_cluster_edge_lag_seconds": (_greatest_lag_ms(edges) or 0) / 1_000,
+            "kvp2p_api_forgotten_edges_total": self._forgotten,
+        }
+
+    async def run(self, audit: AuditLog) -> None:
+        """Forget silent edges while this node leads, until cancelled."""
+        while True:
+            await trio.sleep(ROUND_MS / 1_000)
+            try:
+                await self.forget_silent(audit, time.monotonic_ns() // 1_000_000)
+            except StoreError as error:
+                _LOG.error("store_unreadable", reason=str(error))
+
+    async def forget_silent(self, audit: AuditLog, now_ms: int) -> None:
+        """Run one round. Every member follows the rows, so a new leader can go on at once."""
+        # An edge that waits for its adoption cannot report, so its silence means nothing.
+        is_waiting = self._directory.awaits_adoption
+        rows = {name: edge for name, edge in self.rows().items() if not is_waiting(name)}
+        if not (self._forgetting.is_due(rows, now_ms) and self._leads()):
+            return
+        # A node that has been replaced as the leader may not know all members.
+        is_current = (await self._node.read_index()).ending is Ending.ACKED
+        answers = await self._ask_members() if is_current else []
+        names = self._forgetting.decide(rows, [one.contacts for one in answers], now_ms)
+        for start in range(0, len(names), ATOMIC_OPERATIONS_MAX // 2):
+            some = names[start : start + ATOMIC_OPERATIONS_MAX // 2]
+            writes = [one for name in some for one in edge_change(name, None, rows[name].version)]
+            outcome = await self._node.submit(writes, WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
+            if outcome.ending is Ending.REFUSED:
+                return  # the next round decides again
+            for name in some:
+                audit.record(FORGET_EDGE, OUTCOMES[outcome.ending], subject=name)
+            if outcome.ending is Ending.UNKNOWN:
+                return
+            self._forgotten += len(some)
+            _LOG.info("edges_forgotten", names=" ".join(some))
+
+
+def _describe(
+    name: str, row: EdgeRow, report: LastReport | None, listened_ms: int, facts: ClusterFacts
+) -> EdgeInfo:
+    """Return an edge. All members have collected reports for `listened_ms`."""
+    edge = EdgeInfo(
+        name=name,
+        site=row.site,
+        namespaces=list(row.namespaces),
+        writable=row.is_writable,
+        forget_after_s=row.forget_after_s,
+        url=row.url,
+        state="silent" if listened_ms > SILENT_MS else "unknown",
+    )
+    if report is None:
+        if edge.state == "silent":
+            since = shown_duration(listened_ms)
+            edge.problems.append(f"never seen, or not since a member started {since} ago")
+        return edge
+    add_claims(edge, report, facts)
+    return edge
+
+
+def _states(edges: Iterable[EdgeInfo]) -> dict[str, int]:
+    counts = Counter(one.state for one in edges)
+    return {state: counts[state] for state in STATES}
+
+
+def _greatest_lag_ms(edges: Iterable[EdgeInfo]) -> int | None:
+    return max((one.lag_ms for one in edges if one.lag_ms is not None), default=None)
+
+
+def _runs_with_old_key(edge: EdgeInfo) -> bool:
+    """A silent edge does not count: it may have been off since the key was replaced."""
+    return edge.signing_key == "old" and edge.state == "behind"
+
+
+def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
+    copied = [one.name for one in edges if one.copied]
+    beyond_fork = [one.name for one in edges if one.beyond_fork]
+    unknown_key = [edge.name for edge in edges if edge.signing_key == "unknown"]
+    old_key = [edge.name for edge in edges if _runs_with_old_key(edge)]
+    return EdgeTotals(
+        edges=len(edges),
+        sites=len({one.site for one in edges} - {None}),
+        states=_states(edges),
+        copied=len(copied),
+        copied_names=copied[:_NAMES_MAX],
+        beyond_fork=len(beyond_fork),
+        beyond_fork_names=beyond_fork[:_NAMES_MAX],
+        unknown_key=len(unknown_key),
+        unknown_key_names=unknown_key[:_NAMES_MAX],
+        old_key=len(old_key),
+        old_key_names=old_key[:_NAMES_MAX],
+        awaiting_adoption=sum(one.awaits_adoption for one in edges),
+        unanswered=unanswered,
+    )
+
+
+def _sites(edges: Sequence[EdgeInfo], members: set[str]) -> list[SiteInfo]:
+    """Return the sites, ordered by name. The edges without a site come first, as one site."""
+    by_site: defaultdict[str, list[EdgeInfo]] = defaultdict(list)
+    for edge in edges:
+        by_site[edge.site or ""].append(edge)
+    return [
+        SiteInfo(
+            name=name or None,
+            edges=len(some),
+            states=_states(some),
+            problems=sum(bool(one.problems) for one in some),
+            lag_ms=_greatest_lag_ms(some),
+            upstreams=sorted(members.intersection(one.upstream for one in some)),
+        )
+        for name, some in sorted(by_site.items())
+    ]
+
+
+def _chosen(edges: list[EdgeInfo], query: Mapping[str, str]) -> list[EdgeInfo]:
+    if "site" in query:
+        edges = [one for one in edges if (one.site or "") == query["site"]]
+    if text := query.get("search", "").lower():
+        edges = [one for one in edges if text in f"{one.name} {one.site or ''}".lower()]
+    return edges
+
+
+def _urgency(edge: EdgeInfo) -> tuple[bool, bool, bool, int]:
+    has_wrong_key = edge.signing_key == "unknown" or _runs_with_old_key(edge)
+    is_stuck = edge.copied or edge.beyond_fork or has_wrong_key
+    return not is_stuck, edge.state != "behind", edge.state == "current", -(edge.lag_ms or 0)
+
+
+class AdminEdges:
+    """The routes under /admin/v1/edges, /admin/v1/rewind-edges and /admin/v1/adopt-edges."""
+
+    def __init__(
+        self, permissions: ClusterPermissions, node: NodeClient, survey: EdgeSurvey
+    ) -> None:
+        self._permissions = permissions
+        self._node = node
+        self._survey = survey
+
+    async def list(self, request: Request) -> Response:
+        """Return the edges that the query chooses, all sites, and the summary of all edges.
+
+        With a `limit`, the edges that need attention come first.
+        """
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            epoch = view.transaction.epoch.id.hex()
+            members = sorted({one.name for one in view.transaction.members})
+        limit = request.query_params.get("limit")
+        if limit is not None and not (limit.isascii() and limit.isdigit() and len(limit) <= 6):
+            raise RequestError("bad_query", "limit must be a whole number from 0 to 999999")
+        edges, summary = await self._survey.survey()
+        chosen = _chosen(edges, request.query_params)
+        document = EdgeList(
+            edges=chosen if limit is None else sorted(chosen, key=_urgency)[: int(limit)],
+            matches=len(chosen),
+            sites=_sites(edges, set(members)),
+            members=members,
+            summary=summary,
+            epoch=epoch,
+        )
+        headers = {"Cache-Control": "no-store"}
+        # For 10 000 edges, `json_response` takes twenty times as long.
+        return Response(msgspec.json.encode(document), 200, headers, "application/json")
+
+    async def change(self, request: Request) -> Response:
+        """Change the fields of an edge that the request contains, and return all of them."""
+        caller = self._permissions.require(request, Permission.ADMIN)  # before reading the body
+        fields, name = await read_object(request), request.path_params["edge"]
+        guarded(request).subject = f"{name} {json.dumps(fields)}"
+        changes = _parse_change(fields)
+        known = await self._find(request, name)
+        row = structs.replace(known.row, **changes)
+        if row != known.row:
+            row = structs.replace(row, provenance=row.provenance.changed(caller.lineage))
+        if (row.namespaces, row.is_writable) != (known.row.namespaces, known.row.is_writable):
+            require_acked(await self._write(request, edge_change(name, row, known.version)))
+        elif row != known.row:  # its certificates stay valid
+            require_acked(await self._write(request, [edge_put(name, row, known.version)]))
+        return json_response(
+            EdgeSettings(
+                name=name,
+                site=row.site,
+                namespaces=list(row.namespaces),
+                writable=row.is_writable,
+                forget_after_s=row.forget_after_s,
+            )
+        )
+
+    async def remove(self, request: Request) -> Response:
+        """Remove the edge whose name is in the path, and revoke its certificates."""
+        self._permissions.require(request, Permission.ADMIN)
+        name = request.path_params["edge"]
+        revocation, removal = edge_change(name, None, (await self._find(request, name)).version)
+        # An edge can change the address in its row. It must not escape its removal in this way.
+        writes = (revocation, removal._replace(condition=Condition.PRESENT, if_version=None))
+        return empty_response(await self._write(request, writes))
+
+    async def rewind(self, request: Request) -> Response:
+        """Let the edges that are beyond the fork of an epoch drop their data."""
+        epoch = await self._named_epoch(request)
+        return empty_response(await self._write(request, [edge_rewind(epoch)]))
+
+    async def adopt(self, request: Request) -> Response:
+        """Let the edges of the original follow this restored cluster."""
+        epoch = await self._named_epoch(request)
+        await self._node.read_index()  # this node may lack the latest signing key
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            row = view.stored_row(SYSTEM_NAMESPACE, SIGNING_KEY)
+        signing = decode_row_value(row, SigningRow)
+        if row is None or signing is None or not signing.withheld:
+            raise RequestError(
+                "bad_request",
+                "this cluster was not restored from an archive, or has adopted its edges already; "
+                "nothing was changed. See `kvp2p edge list`",
+            )
+        writes = edge_adoption(signing, row_version(row), epoch)
+        return empty_response(await self._write(request, writes))
+
+    async def _named_epoch(self, request: Request) -> EpochId:
+        """Return the present epoch. Raises RequestError unless the request names it."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        wanted = (await read_object(request)).get("epoch")
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            epoch = view.transaction.epoch.id
+        if wanted != epoch.hex():
+            raise RequestError(
+                "bad_request",
+                f"epoch must be the present epoch of this node, {epoch.hex()}; nothing was changed",
+            )
+        guarded(request).subject = epoch.hex()
+        return epoch
+
+    async def _find(self, request: Request, name: str) -> KnownEdge:
+        await self._node.read_index()  # this node may lack the edge, or its latest row
+        self._permissions.require(request, Permission.ADMIN)  # the token may have ended meanwhile
+        known = self._survey.rows().get(name)
+        if known is None:
+            raise RequestError("edge_not_found", f"no edge has the name {name[:80]!r}")
+        return known
+
+    async def _write(self, request: Request, operations: Sequence[Put | Delete]) -> Outcome:
+        """Write system rows. A majority is enough, as for the removal of a member."""
+        return await submit_write(request, self._node, operations, acknowledge=Acknowledge.MAJORITY)
+
+
+def _parse_change(fields: Mapping[str, object]) -> dict[str, object]:
+    """Return the fields of an `EdgeRow` that a request changes. Raises RequestError."""
+    advice = (
+        f"an edge has namespaces (1 to {EDGE_PATTERNS_MAX} patterns), writable (true or false) and "
+        f"forget_after_s (0 for never, or at least {EDGE_FORGET_SECONDS_MIN})"
+    )
+    try:
+        change = msgspec.convert(fields, EdgeChangeRequest)
+    except ValueError as error:
+        raise RequestError("bad_request", f"{str(error)[:200]}; {advice}") from error
+    if not fields:
+        raise RequestError("bad_request", f"the request has no field; {advice}")
+    if change.forget_after_s is not UNSET and 0 < change.forget_after_s < EDGE_FORGET_SECONDS_MIN:
+        raise RequestError("bad_request", f"forget_after_s is too short; {advice}")
+    if change.namespaces is not UNSET and not all(map(str.isprintable, change.namespaces)):
+        raise RequestError("bad_request", f"a pattern has unprintable characters; {advice}")
+    names = ("namespaces", "is_writable", "forget_after_s")
+    changes = zip(names, structs.astuple(change), strict=True)
+    return {name: value for name, value in changes if value is not UNSET}

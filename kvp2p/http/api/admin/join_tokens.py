@@ -1,0 +1,206 @@
+"""Join tokens: create, list and revoke them.
+
+Decides: the secret of a join token, and which terms it may have.
+Keeps true:
+* Only the hash of a join token's secret is stored. Its text is only in the response that creates
+  it.
+* A join token names its parent. It has the lifetime and the addresses of that token, and ends when
+  that is revoked (`server/node/admissions.py`).
+* A token for members yields all data and keys of the cluster. So it lasts for a day at most.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import Struct, ValidationError, convert
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import JoinTokenInfo, JoinTokenList, NewJoinToken
+from kvp2p.core.data.admission import (
+    JOIN_PREFIX,
+    JOIN_TOKEN_SECONDS,
+    JoinTerms,
+    join_token_creation,
+    join_token_id,
+)
+from kvp2p.core.data.edges import EdgeTerms, decode_row_value, matches
+from kvp2p.core.data.operations import Acknowledge, Delete
+from kvp2p.core.data.row import ROW_HEAD_BYTES, row_expires_at
+from kvp2p.core.data.system_rows import Permission, decode_token, token_key
+from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import (
+    EDGE_FORGET_SECONDS_MIN,
+    EDGE_JOIN_TOKEN_SECONDS_MAX,
+    EDGE_JOIN_TOKEN_USES_MAX,
+    EDGE_PATTERNS_MAX,
+    MEMBER_JOIN_TOKEN_SECONDS_MAX,
+    MEMBERS_MAX,
+    NAMESPACE_TITLE_CHARS_MAX,
+)
+from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.http.api.admin.authority import authority_of
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.guard import submit_write
+from kvp2p.http.api.json_responses import json_response, parse_object, read_body, require_acked
+from kvp2p.net.joining import SECRET_BYTES, JoinToken, fingerprint_of
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.store.reads.replica import View
+
+_ID_DIGITS: Final = 16  # the id of a token is the start of its hash
+
+
+class JoinTokenRequest(Struct, forbid_unknown_fields=True):
+    """The body of a request that creates a join token."""
+
+    uses: int = 1
+    expires_in: int = JOIN_TOKEN_SECONDS
+    no_vote: bool = False
+    edge: bool = False
+    namespaces: tuple[str, ...] = ()
+    writable: bool = False
+    forget_after_s: int = 0
+
+
+class AdminJoinTokens:
+    """The routes under /admin/v1/join-tokens."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def create(self, request: Request) -> Response:
+        """Create a join token, with the address of this node. Only this response contains it."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        wanted = _parse(await read_body(request))
+        with self._permissions.view(request, Permission.ADMIN) as (view, parent):
+            txn = view.transaction
+            fingerprint = fingerprint_of(authority_of(view)[0].certificate)
+            url = next(one.mesh_url for one in txn.members if one.node == txn.identity.node)
+            existing = self._permissions.namespaces(view, parent)
+            unmatched = [
+                pattern
+                for pattern in wanted.namespaces
+                if not any(matches([pattern], one, txn.identity.account) for one in existing)
+            ]
+        secret = secrets.token_bytes(SECRET_BYTES)
+        token = JoinToken(url.rpartition("://")[2], fingerprint, secret, wanted.edge)
+        patterns = tuple(dict.fromkeys(wanted.namespaces))
+        edge = EdgeTerms(patterns, wanted.writable, wanted.forget_after_s) if wanted.edge else None
+        terms = JoinTerms(
+            parent.token_hash.hex(), fingerprint.hex(), wanted.uses, 0, wanted.no_vote, edge
+        )
+        creation = join_token_creation(secret, terms, wanted.expires_in)
+        require_acked(await submit_write(request, self._node, [creation]))
+        expires_at = int(time.time()) + wanted.expires_in
+        created = NewJoinToken(
+            join_token=token.text,
+            id=join_token_id(creation.key),
+            expires_at=min(expires_at, parent.expires_at or expires_at),
+            unmatched=unmatched,
+        )
+        return json_response(created, 201)
+
+    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+        """List the join tokens that can still be used, by their expiry."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            found = sorted(usable_join_tokens(view), key=lambda one: one.expires_at)
+        return json_response(JoinTokenList(join_tokens=found))
+
+    async def revoke(self, request: Request) -> Response:
+        """Revoke a join token. The machines that have joined with it stay."""
+        wanted = request.path_params["token_id"]
+        self._permissions.require(request, Permission.ADMIN)
+        require_acked(await self._node.read_index())  # the token may be new
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            rows = system_rows_under(view.transaction, JOIN_PREFIX)
+            keys = [
+                key
+                for key, row in rows
+                if join_token_id(key) == wanted and decode_row_value(row, JoinTerms)
+            ]
+        if not keys:
+            raise RequestError(
+                "token_not_found",
+                f"there is no join token {wanted[:80]!r}; `kvp2p join-token list` shows the ids",
+            )
+        deletes = [Delete(SYSTEM_NAMESPACE, key) for key in keys]
+        outcome = await submit_write(request, self._node, deletes, acknowledge=Acknowledge.MAJORITY)
+        require_acked(outcome)
+        return json_response({"revoked": wanted})
+
+
+def usable_join_tokens(view: View) -> Iterator[JoinTokenInfo]:
+    """Yield the join tokens that can still admit a machine."""
+    txn, fingerprint = view.transaction, fingerprint_of(authority_of(view)[0].certificate)
+    for key, row in system_rows_under(txn, JOIN_PREFIX):
+        terms = decode_row_value(row, JoinTerms)
+        if terms is None or terms.used >= terms.uses or not terms.is_for(fingerprint):
+            continue
+        expires_at = row_expires_at(row)
+        if terms.parent:
+            parent_key = token_key(bytes.fromhex(terms.parent))
+            parent_row = txn.row(SYSTEM_NAMESPACE, parent_key) or b""
+            try:
+                parent = decode_token(parent_key, parent_row[ROW_HEAD_BYTES:])
+            except RemoteProtocolError:
+                continue  # it is revoked
+            expires_at = min(expires_at, parent.expires_at or expires_at)
+        if expires_at > time.time():
+            edge = terms.edge
+            yield JoinTokenInfo(
+                id=join_token_id(key),
+                parent=terms.parent[:_ID_DIGITS],
+                uses=terms.uses,
+                used=terms.used,
+                expires_at=expires_at,
+                no_vote=terms.no_vote,
+                edge=edge is not None,
+                namespaces=list(edge.namespaces) if edge else [],
+                writable=edge is not None and edge.is_writable,
+                forget_after_s=edge.forget_after_s if edge else 0,
+            )
+
+
+def _parse(body: bytes) -> JoinTokenRequest:
+    """Return the fields of a request. Raises RequestError if one is invalid."""
+    try:
+        wanted = convert(parse_object(body) if body else {}, JoinTokenRequest)
+    except (ValidationError, UnicodeError) as error:
+        fields = ", ".join(JoinTokenRequest.__struct_fields__)
+        message = f"invalid body: {str(error)[:200]}; the fields are {fields}"
+        raise RequestError("bad_request", message) from error
+    if not wanted.edge:
+        if wanted.namespaces or wanted.writable or wanted.forget_after_s:
+            message = "namespaces, writable and forget_after_s are only for edges; also set edge"
+            raise RequestError("bad_request", message)
+        _require_range("uses of a token for members", wanted.uses, 1, MEMBERS_MAX)
+        longest = MEMBER_JOIN_TOKEN_SECONDS_MAX
+        _require_range("expires_in of a token for members", wanted.expires_in, 1, longest)
+        return wanted
+    if wanted.no_vote:
+        raise RequestError("bad_request", "no_vote is only for members; an edge never votes")
+    _require_range("uses", wanted.uses, 1, EDGE_JOIN_TOKEN_USES_MAX)
+    _require_range("expires_in", wanted.expires_in, 1, EDGE_JOIN_TOKEN_SECONDS_MAX)
+    if seconds := wanted.forget_after_s:
+        longest = EDGE_JOIN_TOKEN_SECONDS_MAX
+        _require_range("forget_after_s", seconds, EDGE_FORGET_SECONDS_MIN, longest)
+    _require_range("the number of namespaces", len(wanted.namespaces), 1, EDGE_PATTERNS_MAX)
+    for pattern in wanted.namespaces:
+        if not (1 <= len(pattern) <= NAMESPACE_TITLE_CHARS_MAX and pattern.isprintable()):
+            raise RequestError(
+                "bad_request",
+                f"invalid pattern {pattern[:80]!r}; use the id of a namespace, or a title of 1 to "
+                f"{NAMESPACE_TITLE_CHARS_MAX} printable characters in which * matches any text",
+            )
+    return wanted
+
+
+def _require_range(name: str, value: int, least: int, greatest: int) -> None:
+    if not least <= value <= greatest:
+        raise RequestError("bad_request", f"{name} must be from {least} to {greatest}", greatest)

@@ -1,0 +1,177 @@
+"""Namespaces: list the deleted ones, undelete them, delete them forever, or mark them for flags.
+
+Decides: each token that may delete a namespace may also do all of this.
+Keeps true: a deleted namespace is listed until a Purge has removed it [I7].
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+import trio
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import (
+    DeletedNamespace,
+    DeletedNamespaceList,
+    NamespaceFlags,
+)
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.flags import why_not_a_flag
+from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
+from kvp2p.core.data.row import (
+    ROW_HEAD_BYTES,
+    is_value,
+    row_expires_at,
+    row_value_at,
+    row_version,
+)
+from kvp2p.core.data.system_rows import (
+    Permission,
+    StoredNamespace,
+    Token,
+)
+from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.ids import (
+    ID_BYTES,
+    SYSTEM_NAMESPACE,
+    NamespaceId,
+    version_ms,
+)
+from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
+from kvp2p.http.api.admin.archive import write_rows
+from kvp2p.http.api.admin.cluster import parse_hex
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.cloudflare_rest.namespaces import title_of
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import (
+    json_response,
+    parse_object,
+    read_body,
+    require_acked,
+)
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.store.reads.listing import flag_rows, require_namespace
+from kvp2p.store.reads.replica import View
+
+
+class AdminNamespaces:
+    """The routes /admin/v1/deleted-namespaces, and those under /admin/v1/namespaces."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def list_deleted(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the deleted namespaces that the token may undelete, the last deleted first."""
+        with self._permissions.view_for_any_token(request) as (view, token):
+            _require_admin(token)
+            found = sorted(_deleted(view, token), key=lambda one: one.version, reverse=True)
+        return json_response(DeletedNamespaceList(namespaces=found))
+
+    async def undelete(self, request: Request) -> Response:
+        """Show a deleted namespace again. The body may give it another `title`."""
+        self._require_admin(request)  # check before reading the body
+        fields = parse_object(await read_body(request) or b"{}")
+        if unknown := sorted(fields.keys() - {"title"}):
+            message = f"unknown field {unknown[0][:80]!r}; the only field is title"
+            raise RequestError("bad_request", message)
+        new_title = title_of(fields) if fields else None
+        found = await self._find(request)
+        title = guarded(request).subject = new_title or found.title
+        return await self._write(request, UndeleteNamespace(found.namespace, title), title)
+
+    async def delete_forever(self, request: Request) -> Response:
+        """Remove a namespace with all its keys at once. It may be a deleted one."""
+        self._require_admin(request)
+        found = await self._find(request)
+        guarded(request).subject = found.title
+        return await self._write(request, DeleteNamespace(found.namespace), found.title)
+
+    async def change_flags(self, request: Request) -> Response:
+        """Turn flags on or off for a namespace. To turn them on, all values must be valid flags."""
+        self._require_admin(request)
+        fields = parse_object(await read_body(request))
+        if not isinstance(has_flags := fields.pop("has_flags", None), bool) or fields:
+            raise RequestError("bad_request", 'the body must be {"has_flags": true}, or false')
+        namespace, replica = (await self._find(request)).namespace, self._permissions.replica
+        guarded(request).subject = "on" if has_flags else "off"
+
+        def changed(txn: ReadTransaction) -> Operation:
+            require_namespace(txn, namespace)
+            key = system_rows.namespace_key(namespace)
+            row = txn.row(SYSTEM_NAMESPACE, key) or b""
+            found = system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+            if has_flags and (found.bucket_threshold or found.is_moving):
+                message = "flags cannot be in the bucket; first set the storage to local"
+                raise RequestError("bad_namespace", message)
+            return system_rows.namespace_put(replace(found, has_flags=has_flags), row_version(row))
+
+        if has_flags:
+            with replica.view() as view:
+                rows = flag_rows(view.transaction, namespace, system_rows.ALL_KEYS, replica.now)
+            for key, row in rows.items():
+                if why := why_not_a_flag(key, row[row_value_at(row) :] if is_value(row) else None):
+                    raise RequestError("bad_flag", f"{why}. First correct or delete it")
+                await trio.lowlevel.checkpoint()
+        await write_rows(request, replica, self._node, lambda txn: [changed(txn)])
+        return json_response(NamespaceFlags(has_flags=has_flags))
+
+    def _require_admin(self, request: Request) -> None:
+        with self._permissions.view_for_any_token(request) as (_, token):
+            _require_admin(token)
+
+    async def _find(self, request: Request) -> StoredNamespace:
+        """Return the namespace of the path, deleted or not. The leader checks which it is."""
+        text = request.path_params["namespace_id"]
+        namespace = NamespaceId(parse_hex(text, ID_BYTES, "namespace id"))
+        guarded(request).namespace = namespace.hex()
+        await self._node.read_index()  # this node may lack the namespace, or its latest title
+        key = system_rows.namespace_key(namespace)
+        with self._permissions.view_for_any_token(request) as (view, token):
+            found = _administered(token, key, view.stored_row(SYSTEM_NAMESPACE, key) or b"")
+        if found is None:
+            message = f"there is no namespace {namespace.hex()}, also not among the deleted ones"
+            raise RequestError("namespace_not_found", message)
+        return found
+
+    async def _write(self, request: Request, operation: Operation, title: str) -> Response:
+        outcome = await submit_write(request, self._node, [operation])
+        require_acked(outcome)
+        assert outcome.version is not None, "an acknowledged write has a version"
+        guarded(request).version = outcome.version
+        document = {"id": operation.namespace.hex(), "title": title}
+        return json_response(document | {"version": outcome.version.hex()})
+
+
+def _require_admin(token: Token) -> None:
+    if Permission.ADMIN not in token.permissions:
+        raise RequestError("forbidden", f"the token {token.name!r} needs the permission admin")
+
+
+def _administered(token: Token, key: bytes, row: bytes) -> StoredNamespace | None:
+    """Return the namespace of a system row, if the row is valid and the token may delete it."""
+    with suppress(RemoteProtocolError):
+        found = system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+        if token.allows(Permission.ADMIN, found.namespace, found.account):
+            return found
+    return None
+
+
+def _deleted(view: View, token: Token) -> Iterator[DeletedNamespace]:
+    txn = view.transaction
+    for key, row in system_rows_under(txn, system_rows.NAMESPACE_PREFIX):
+        if system_rows.hides_namespace(row) and (found := _administered(token, key, row)):
+            totals, version = txn.totals(found.namespace) or NO_TOTALS, row_version(row)
+            yield DeletedNamespace(
+                id=found.namespace.hex(),
+                title=found.title,
+                keys=totals.live,
+                bytes=totals.live_bytes,
+                version=version.hex(),
+                deleted_at=version_ms(version) // 1_000,
+                kept_until=row_expires_at(row),
+            )

@@ -1,0 +1,84 @@
+"""Checks the tokens of requests that concern the whole cluster.
+
+Decides: whether a token may use a route. The token must belong to the cluster's own account, and
+must not be restricted to some namespaces. Without this rule, an admin of another account could
+create a token for any account.
+Keeps true:
+* A token stops working as soon as this node has received its revocation, because each request
+  checks its token against the store.
+* Until this node has received the tokens of the cluster, every request gets 503 and not 401,
+  because the token of the request may be valid.
+* Views are closed before each `await`, so a slow client cannot keep a transaction open.
+Errors: RequestError `unauthorized`, `forbidden` or `not_ready`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from starlette.requests import Request
+
+from kvp2p.core.data.system_rows import ALL_KEYS, Permission, StoredNamespace, Token
+from kvp2p.core.errors import RequestError
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.token_check import TokenChecker, require_keys
+from kvp2p.store.reads.replica import Replica, View
+
+
+class ClusterPermissions:
+    """Opens views of the store for requests with sufficient permission."""
+
+    def __init__(self, replica: Replica, node: NodeClient) -> None:
+        self.replica = replica
+        self._token_checker = TokenChecker(lambda: node.readiness.reason)
+
+    @contextmanager
+    def view(self, request: Request, permission: Permission) -> Iterator[tuple[View, Token]]:
+        """Open a view of the store. Raises RequestError unless the token of the request has
+        `permission` on the whole cluster.
+        """
+        with self.view_for_any_token(request) as (view, token):
+            if not token.allows(permission, None, view.transaction.identity.account):
+                raise RequestError(
+                    "forbidden",
+                    f"the token {token.name!r} needs the permission {permission} "
+                    "on the whole cluster",
+                )
+            yield view, token
+
+    @contextmanager
+    def view_for_any_token(self, request: Request) -> Iterator[tuple[View, Token]]:
+        """Open a view of the store. Raises RequestError unless the request has a valid token."""
+        with self.replica.view() as view:
+            self._token_checker.refresh(view)
+            authorization = request.headers.get("authorization", "").encode("latin-1")
+            yield view, self._token_checker.token(view, authorization)
+
+    def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
+        """Return the namespaces that a token may see."""
+        return self._token_checker.namespaces(view, token)
+
+    def require_for_node(self, request: Request, permission: Permission) -> Token:
+        """Return the token of a request for the state of this node.
+
+        An edge accepts each token that may read, because it must not be shown a mightier one.
+        """
+        with self.view_for_any_token(request) as (_, token):
+            if permission is Permission.METRICS and Permission.READ in token.permissions:
+                permission = Permission.READ  # it includes the metrics
+        if not self.replica.is_edge:
+            return self.require(request, permission)
+        if token.permissions.isdisjoint({permission, Permission.READ, Permission.ADMIN}):
+            needed = Permission.READ if permission is Permission.ADMIN else permission
+            message = f"the token {token.name!r} needs the permission {needed}"
+            raise RequestError("forbidden", message)
+        require_keys(token, ALL_KEYS)
+        return token
+
+    def require(self, request: Request, permission: Permission) -> Token:
+        """Return the token of a request. Raises RequestError unless it has `permission` on the
+        whole cluster.
+        """
+        with self.view(request, permission) as (_, token):
+            return token

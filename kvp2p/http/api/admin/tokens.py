@@ -1,0 +1,437 @@
+"""Tokens: list, create, revoke, and tell a token what it may see and do.
+
+Decides: which new tokens are valid, and their secret text.
+Keeps true:
+* Only the hash of a token is stored. Its text is only in the response to the request that creates
+  it.
+* Each change is written to the system namespace, and reaches every node like any other write.
+* A new token never has more than the token that creates it (`runtime/tokens/inheritance.py`).
+* The last token that may administer the cluster cannot be revoked.
+* When a revocation with children is acknowledged, no descendant is left that it should revoke.
+`http/api/cloudflare_rest/tokens.py` uses the functions of this module, too.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Final
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import TokenInfo, TokenList
+from kvp2p.core.data import system_rows
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Condition,
+    Delete,
+    Ending,
+    Outcome,
+    Put,
+    Tokens,
+    unknown,
+)
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, parse_id
+from kvp2p.core.limits import (
+    KEY_BYTES_MAX,
+    NAMESPACES_PER_ACCOUNT_MAX,
+    TOKEN_ANCESTORS_MAX,
+    TOKEN_BYTES_PER_SECOND_MAX,
+    TOKEN_NAME_CHARS_MAX,
+    TOKEN_PREFIXES_MAX,
+    TOKEN_REQUESTS_PER_SECOND_MAX,
+    WRITE_DEADLINE_MS,
+)
+from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.http.api.admin.accounts import account_info, find_account
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import json_response, parse_name, read_object, require_acked
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.inheritance import child_of
+from kvp2p.runtime.tokens.token_limits import parse_addresses
+from kvp2p.store.reads.replica import Replica, View
+
+_FIELDS: Final = frozenset(
+    {
+        "name",
+        "permissions",
+        "namespaces",
+        "account",
+        "expires_at",
+        "requests_per_second",
+        "bytes_per_second",
+        "addresses",
+        "prefixes",
+    }
+)
+# The limit for `expires_at`, in unix seconds. Up to this limit, clients that parse JSON numbers as
+# floating-point numbers read the exact value.
+TOKEN_EXPIRES_AT_MAX: Final = 1 << 40
+_REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
+
+
+class AdminTokens:
+    """The routes under /admin/v1/tokens."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return all tokens, the oldest first, without their texts and hashes."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            tokens = sorted(all_tokens(view), key=lambda one: (one.created_ms, one.token_id))
+        return json_response(TokenList(tokens=[_info(one) for one in tokens]))
+
+    async def create(self, request: Request) -> Response:
+        """Create a token. Only this response contains its text."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        fields = await read_object(request)
+        if fields.get("namespaces") is not None:  # this node may lack the latest titles
+            require_acked(await self._node.read_index())
+        with self._permissions.view(request, Permission.ADMIN) as (view, creator):
+            text, token = _parse_token(fields, creator, view, self._permissions)
+        guarded(request).subject = token.token_id
+        outcome = await submit_write(request, self._node, [token_creation(token)])
+        require_acked(outcome)
+        version = "" if outcome.version is None else outcome.version.hex()
+        return json_response(_info(token, text, version), 201)
+
+    async def revoke(self, request: Request) -> Response:
+        """Revoke the token whose id is in the path, unless it is the last admin token."""
+        caller = self._permissions.require(request, Permission.ADMIN)
+        replica, token_id = self._permissions.replica, request.path_params["token_id"]
+        outcome = await revoke_token(request, replica, self._node, caller, token_id)
+        require_acked(outcome)
+        headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}
+        return Response(status_code=204, headers=headers)
+
+
+def all_tokens(view: View) -> Iterator[Token]:
+    """Yield all tokens, including expired tokens."""
+    for key, row in system_rows_under(view.transaction, system_rows.TOKEN_PREFIX):
+        if is_value(row):
+            yield system_rows.decode_token(key, bytes(row[ROW_HEAD_BYTES:]))
+
+
+def new_token(
+    view: View,
+    parent: Token,
+    name: object,
+    account: AccountId,
+    permissions: frozenset[Permission],
+    namespaces: frozenset[NamespaceId] | None,
+    expires_at: int,
+    requests_per_second: int = 0,
+    bytes_per_second: int = 0,
+    addresses: tuple[str, ...] = (),
+    prefixes: object = None,
+) -> tuple[str, Token]:
+    """Return the secret text of a new token, and the record that the caller must store.
+
+    `system_rows.Token` explains the parameters. Raises RequestError if the name or the prefixes are
+    invalid, or the token would have more than `parent`. The leader checks the number of tokens.
+    """
+    text = f"kv_{secrets.token_urlsafe(32)}"
+    token_hash = system_rows.hash_token(text)
+    created_ms = time.time_ns() // 1_000_000
+    wanted = Token(
+        token_hash,
+        token_hash.hex()[:16],
+        parse_name(name, TOKEN_NAME_CHARS_MAX),
+        account,
+        permissions,
+        namespaces,
+        expires_at,
+        created_ms,
+        requests_per_second,
+        bytes_per_second,
+        addresses,
+        prefixes=_parse_prefixes(prefixes, permissions),
+    )
+    return text, child_of(view.transaction, parent, wanted)
+
+
+def token_creation(token: Token) -> Put:
+    """Return the write that creates a token."""
+    key, value = system_rows.encode_token(token)
+    return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)
+
+
+async def revoke_token(
+    request: Request, replica: Replica, node: NodeClient, caller: Token, token_id: str
+) -> Outcome:
+    """Revoke a token. With the query `with_children=true`, also revoke all its descendants.
+
+    Raises RequestError, and revokes nothing, if there is no such token or no admin would be left.
+    A majority is enough, even if the settings ask for all voters: a lost voter must not keep a
+    stolen token alive.
+    """
+    wanted = request.query_params.get("with_children", "false")
+    if wanted not in {"true", "false"}:
+        raise RequestError("bad_query", "with_children must be true or false")
+    with_children = wanted == "true"
+    with replica.view() as view:
+        tokens, kept = _revocation(view, caller, token_id, with_children=with_children)
+    if not tokens:
+        raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
+    first = _deletes(tokens[:1])
+    outcome = await submit_write(request, node, first, *kept, acknowledge=Acknowledge.MAJORITY)
+    if outcome.ending is not Ending.ACKED or not with_children:
+        return outcome
+    if tokens[0].token_id != token_id:  # that token was revoked earlier
+        guarded(request).revoked_too.append(tokens[0].token_id)
+    if await _revoke_descendants(request, replica, node, caller, token_id):
+        return outcome
+    return unknown(
+        f"the token {token_id} is revoked, but some of its descendants may still work. Repeat "
+        "the revocation under /admin/v1, as `kvp2p token revoke --with-children` does"
+    )
+
+
+async def _revoke_descendants(
+    request: Request, replica: Replica, node: NodeClient, caller: Token, token_id: str
+) -> bool:
+    """Revoke the descendants of a revoked token until none is left. Return whether that worked.
+
+    They may create further tokens meanwhile. But the leader refuses the writes of revoked tokens,
+    so each round ends at least one generation.
+    """
+    for _ in range(TOKEN_ANCESTORS_MAX + 1):
+        if (await node.read_index()).ending is not Ending.ACKED:
+            return False
+        try:
+            with replica.view() as view:
+                tokens, kept = _revocation(view, caller, token_id, with_children=True)
+        except RequestError:  # the other admin tokens were revoked meanwhile
+            return False
+        if not tokens:
+            return True
+        for start in range(0, len(tokens), _REVOKED_PER_WRITE):
+            part = tokens[start : start + _REVOKED_PER_WRITE]
+            # The caller's token may be revoked by now, so authorize this with the remaining admin.
+            outcome = await node.submit(
+                _deletes(part), WRITE_DEADLINE_MS, Acknowledge.MAJORITY, kept
+            )
+            if outcome.ending is not Ending.ACKED:
+                return False
+            guarded(request).revoked_too += [one.token_id for one in part]
+    return False
+
+
+def _deletes(tokens: Iterable[Token]) -> list[Delete]:
+    return [Delete(SYSTEM_NAMESPACE, system_rows.token_key(one.token_hash)) for one in tokens]
+
+
+def _revocation(
+    view: View, caller: Token, token_id: str, *, with_children: bool
+) -> tuple[list[Token], Tokens]:
+    """Return the tokens to revoke, each before its children, and the hash of an admin token that
+    must remain, if one must.
+
+    A caller that descends from the token stays, with its own descendants. Raises RequestError if no
+    valid token would be left that may administer the cluster. The last admin token can still
+    expire.
+    """
+    own_id = caller.token_id if caller.descends_from(token_id) else ""
+
+    def is_revoked(token: Token) -> bool:
+        if with_children and token.descends_from(token_id):
+            return not (token.token_id == own_id or token.descends_from(own_id))
+        return token.token_id == token_id
+
+    tokens = list(all_tokens(view))
+    now, own = time.time(), view.transaction.identity.account
+    admins = [one for one in tokens if _administers(one, own, now)]
+    revoked_admins = sum(map(is_revoked, admins))
+    kept = tuple(one.token_hash for one in admins if revoked_admins and not is_revoked(one))[:1]
+    if revoked_admins and not kept:
+        raise RequestError(
+            "last_admin_token",
+            "all other admin tokens descend from this one; send the request with the one that "
+            "shall stay"
+            if revoked_admins > 1
+            else "this is the last token that may administer the cluster; "
+            "create another admin token before you revoke it",
+        )
+    found = filter(is_revoked, tokens)
+    return sorted(found, key=lambda one: (one.token_id != token_id, len(one.ancestors))), kept
+
+
+def _administers(token: Token, account: AccountId, now: float) -> bool:
+    return token.allows(Permission.ADMIN, None, account) and not 0 < token.expires_at <= now
+
+
+def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
+    namespaces = token.namespaces
+    return TokenInfo(
+        id=token.token_id,
+        name=token.name,
+        account=token.account.hex(),
+        permissions=sorted(token.permissions),
+        namespaces=None if namespaces is None else sorted(one.hex() for one in namespaces),
+        expires_at=token.expires_at or None,
+        created_ms=token.created_ms,
+        requests_per_second=token.requests_per_second,
+        bytes_per_second=token.bytes_per_second,
+        addresses=list(token.addresses),
+        prefixes=[one.decode("utf-8", "replace") for one in token.prefixes],
+        ancestors=[one.token_id for one in token.ancestors],
+        token=text,
+        version=version,
+    )
+
+
+def _parse_token(
+    fields: Mapping[str, object], creator: Token, view: View, access: ClusterPermissions
+) -> tuple[str, Token]:
+    """Create a token from the fields of a request. Raises RequestError if a field is invalid."""
+    unknown = sorted(set(fields) - _FIELDS)
+    if unknown:
+        raise RequestError(
+            "bad_request",
+            f"unknown field {unknown[0][:80]!r}; a token has {', '.join(sorted(_FIELDS))}",
+        )
+    account = _parse_account(fields.get("account"), creator, view)
+    return new_token(
+        view,
+        creator,
+        fields.get("name"),
+        account,
+        _parse_permissions(fields.get("permissions")),
+        _parse_namespaces(fields.get("namespaces"), account, access),
+        _parse_expires_at(fields.get("expires_at")),
+        _parse_rate(fields, "requests_per_second", TOKEN_REQUESTS_PER_SECOND_MAX),
+        _parse_rate(fields, "bytes_per_second", TOKEN_BYTES_PER_SECOND_MAX),
+        parse_addresses(fields.get("addresses")),
+        fields.get("prefixes"),
+    )
+
+
+def _parse_permissions(value: object) -> frozenset[Permission]:
+    known = [one.value for one in Permission]
+    if not isinstance(value, list) or not value or any(one not in known for one in value):
+        raise RequestError(
+            "bad_request", f"permissions must be a list with at least one of {', '.join(known)}"
+        )
+    return frozenset(map(Permission, value))
+
+
+def _parse_prefixes(value: object, permissions: frozenset[Permission]) -> tuple[bytes, ...]:
+    if value is None:
+        return ()
+    if permissions & {Permission.ADMIN, Permission.METRICS}:
+        raise RequestError(
+            "bad_request",
+            "the permissions admin and metrics cannot be limited to prefixes; create two tokens",
+        )
+    if isinstance(value, list) and 1 <= len(value) <= TOKEN_PREFIXES_MAX:
+        with suppress(UnicodeEncodeError):
+            prefixes = {one.encode() if isinstance(one, str) else b"" for one in value}
+            if all(1 <= len(one) <= KEY_BYTES_MAX for one in prefixes):
+                return tuple(sorted(prefixes))
+    raise RequestError(
+        "bad_request",
+        f"prefixes must be null for all keys, or a list of 1 to {TOKEN_PREFIXES_MAX} strings, "
+        f"each with 1 to {KEY_BYTES_MAX} bytes of UTF-8",
+    )
+
+
+def _parse_account(value: object, creator: Token, view: View) -> AccountId:
+    if value is None:
+        return creator.account
+    try:
+        account = AccountId(parse_id(value if isinstance(value, str) else "", "account"))
+    except ValueError as error:
+        raise RequestError("bad_request", str(error)) from error
+    row = view.stored_row(SYSTEM_NAMESPACE, system_rows.account_key(account))
+    if row is None or not is_value(row):
+        raise RequestError("bad_request", f"no account has the id {account.hex()}")
+    return account
+
+
+def _parse_namespaces(
+    value: object, account: AccountId, access: ClusterPermissions
+) -> frozenset[NamespaceId] | None:
+    if value is None:
+        return None
+    if not isinstance(value, list) or not 1 <= len(value) <= NAMESPACES_PER_ACCOUNT_MAX:
+        raise RequestError(
+            "bad_request",
+            f"namespaces must be null for all, or a list of 1 to {NAMESPACES_PER_ACCOUNT_MAX} "
+            "ids or titles",
+        )
+    if any(not isinstance(one, str) for one in value):
+        raise RequestError("bad_request", "every namespace must be a string: its id or title")
+    of_account = [one for one in access.replica.namespaces() if one.account == account]
+    known = {one.title: one.namespace for one in of_account} | {
+        one.namespace.hex(): one.namespace for one in of_account
+    }
+    missing = next((one for one in value if one not in known), None)
+    if missing is not None:
+        raise RequestError(
+            "namespace_not_found", f"the account of the token has no namespace {missing[:80]!r}"
+        )
+    return frozenset(known[one] for one in value)
+
+
+def _parse_rate(fields: Mapping[str, object], name: str, rate_max: int) -> int:
+    rate = fields.get(name)
+    if rate is None:
+        return 0
+    if type(rate) is not int or not 1 <= rate <= rate_max:
+        raise RequestError(
+            "bad_request", f"{name} must be null, or a whole number from 1 to {rate_max}", rate_max
+        )
+    return rate
+
+
+def _parse_expires_at(value: object) -> int:
+    if value is None:
+        return 0
+    if type(value) is not int or not time.time() < value < TOKEN_EXPIRES_AT_MAX:
+        raise RequestError(
+            "bad_request", "expires_at must be a time in the future, in unix seconds"
+        )
+    return value
+
+
+def describe_token(permissions: ClusterPermissions, request: Request) -> dict[str, object]:
+    """Return the token of a request, its account, its rights, and the namespaces that it may list.
+
+    The console uses this to show only pages and buttons that work with the token.
+    """
+    with permissions.view_for_any_token(request) as (view, token):
+        is_admin = Permission.ADMIN in token.permissions
+        may_read = is_admin or Permission.READ in token.permissions
+        namespaces = []
+        for one in permissions.namespaces(view, token) if may_read else ():
+            totals = view.transaction.totals(one.namespace)
+            keys = 0 if totals is None else totals.live
+            storage = {"bucket_threshold": one.bucket_threshold, "is_moving": one.is_moving}
+            shown = {"id": one.namespace.hex(), "title": one.title, "keys": keys}
+            shown |= {"has_flags": True} if one.has_flags else {}
+            namespaces.append(shown | storage if any(storage.values()) else shown)
+        own_account = view.transaction.identity.account
+        uses_keys = may_read or token.has(Permission.WRITE)  # a token for flags may be public
+        account = find_account(view, token.account) if uses_keys else None
+        info = None if account is None else account_info(view, account)
+    return {
+        "token": _info(token),
+        "account": info,
+        "may": {
+            "read": may_read,
+            "write": is_admin or Permission.WRITE in token.permissions,
+            "create_namespaces": token.allows(Permission.ADMIN, None, token.account),
+            "delete_namespaces": is_admin,
+            "administer_cluster": token.allows(Permission.ADMIN, None, own_account),
+        },
+        "namespaces": namespaces,
+    }

@@ -1,0 +1,303 @@
+"""The routes of the api process.
+
+Decides: which handler serves which path, and what each JSON document contains.
+Keeps true: while the node process is down, this process still serves all documents that it can read
+from the store. Requests for other documents get 503.
+In and out: Starlette's requests in, responses out. `NodeClient` connects to the node, and `Replica`
+reads the store.
+`openapi/document.py` describes the routes, and `cloudflare_rest/route_table.py` has those of
+Cloudflare.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
+from kvp2p.http.api import console_files
+from kvp2p.http.api.admin.access import AdminAccess
+from kvp2p.http.api.admin.accounts import AdminAccounts, account_info, all_accounts
+from kvp2p.http.api.admin.archive import AdminArchive, archive_samples, archive_status
+from kvp2p.http.api.admin.authority import AdminAuthority
+from kvp2p.http.api.admin.bucket import AdminBucket, bucket_samples, bucket_status
+from kvp2p.http.api.admin.cluster import AdminCluster
+from kvp2p.http.api.admin.edges import AdminEdges, EdgeSurvey
+from kvp2p.http.api.admin.join_tokens import AdminJoinTokens
+from kvp2p.http.api.admin.journal import JournalRoutes
+from kvp2p.http.api.admin.namespaces import AdminNamespaces
+from kvp2p.http.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.tokens import AdminTokens, describe_token
+from kvp2p.http.api.cloudflare_rest.envelope import internal_error_response
+from kvp2p.http.api.cloudflare_rest.path_matching import is_cloudflare
+from kvp2p.http.api.cloudflare_rest.route_table import cloudflare_routes
+from kvp2p.http.api.endpoints import Endpoints
+from kvp2p.http.api.guard import ApiGuard
+from kvp2p.http.api.json_responses import json_response
+from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, TrafficHistory, exposition
+from kvp2p.http.api.request_arrival import ArrivalMiddleware, IdleClock
+from kvp2p.http.pause_detector import PauseDetector
+from kvp2p.http.port_certificate import PortCertificate
+from kvp2p.net.addresses import CONSOLE_PATH
+from kvp2p.runtime.audit import audit_log
+from kvp2p.runtime.audit.audit_log import SHOW_CLUSTER, AuditLog
+from kvp2p.runtime.cache.reads import CacheReads
+from kvp2p.runtime.config import CA_FILE, NodeConfig
+from kvp2p.runtime.ipc.member_documents import MemberDocuments
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.token_limits import SharedRates
+from kvp2p.store.reads.replica import Replica
+
+T = TypeVar("T")
+# The bucket process may not have started.
+_BUCKET_ZEROS = {one: 0 for one in METRIC_HELP if one.startswith(("kvp2p_cache_", "kvp2p_bucket_"))}
+
+
+class Api:
+    """The handlers of the api process. The gateways of the node use the same `rates`."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        node: NodeClient,
+        config: NodeConfig,
+        certificate: PortCertificate,
+        audit: AuditLog,
+        rates: SharedRates,
+    ) -> None:
+        self._replica = replica
+        self._certificate = certificate
+        self._node = node
+        self._config = config
+        self._permissions = ClusterPermissions(replica, node)
+        guard = ApiGuard(replica, node, audit, rates, config.http.admin_addresses)
+        self.endpoints = Endpoints(guard, node)
+        self.cache = CacheReads(replica.data_directory)
+        self.pauses = PauseDetector(IdleClock())
+        self.traffic = TrafficHistory(
+            self._permissions, lambda: self._query_node("metrics", dict[str, Any])
+        )
+        self.documents = MemberDocuments(node, self._status, self.traffic.document)
+        self.edges = EdgeSurvey(self._permissions, node, self.documents.fetch)
+
+    def application(self) -> Starlette:
+        """Return the ASGI application."""
+        permissions, node, route = self._permissions, self._node, self.endpoints.route
+        edges = AdminEdges(permissions, node, self.edges)
+        accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
+        cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
+        authority, archive = AdminAuthority(permissions, node), AdminArchive(permissions, node)
+        namespaces, bucket = AdminNamespaces(permissions, node), AdminBucket(permissions, node)
+        join_tokens, access = AdminJoinTokens(permissions, node), AdminAccess(permissions, node)
+        nodes = AdminNodes(
+            permissions,
+            self._status,
+            self.documents,
+            self.edges,
+            str(self._config.directory / CA_FILE),
+        )
+        routes = [
+            route("/", GET=(console_files.redirect, SHOW_CLUSTER)),
+            route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, SHOW_CLUSTER)),
+            route(CONSOLE_PATH + "{name:path}", GET=(console_files.console, SHOW_CLUSTER)),
+            route("/kvp2p.js", GET=(console_files.client, None)),
+            route("/openapi.json", GET=(console_files.openapi, None)),
+            route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
+            route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
+            route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),
+            route("/admin/v1/traffic", GET=(self.traffic.show, SHOW_CLUSTER)),
+            route("/admin/v1/self", GET=(self.own_token, SHOW_CLUSTER)),
+            route(
+                "/admin/v1/nodes/{node_id}/{route:path}",
+                GET=(nodes.relay, SHOW_CLUSTER),
+                POST=(nodes.relay, audit_log.RELAY_COMMAND),
+                DELETE=(nodes.relay, audit_log.REMOVE_MEMBER),
+            ),
+            route("/admin/v1/members", GET=(cluster.members, SHOW_CLUSTER)),
+            route(
+                "/admin/v1/members/{node_id}",
+                DELETE=(cluster.remove_member, audit_log.REMOVE_MEMBER),
+            ),
+            route("/admin/v1/edges", GET=(edges.list, SHOW_CLUSTER)),
+            route(
+                "/admin/v1/edges/{edge}",
+                PUT=(edges.change, audit_log.CHANGE_EDGE),
+                DELETE=(edges.remove, audit_log.REMOVE_EDGE),
+            ),
+            route("/admin/v1/rewind-edges", POST=(edges.rewind, audit_log.REWIND_EDGES)),
+            route("/admin/v1/adopt-edges", POST=(edges.adopt, audit_log.ADOPT_EDGES)),
+            route("/admin/v1/leader", GET=(cluster.leader, SHOW_CLUSTER)),
+            route("/admin/v1/leader/move", POST=(cluster.move_leader, audit_log.MOVE_LEADER)),
+            route("/admin/v1/leader/force", POST=(cluster.force_leader, audit_log.FORCE_LEADER)),
+            route("/admin/v1/leader/rejoin", POST=(cluster.rejoin, audit_log.REJOIN)),
+            route("/admin/v1/leader/journal", GET=(journal.show, SHOW_CLUSTER)),
+            route("/admin/v1/leader/journal/merge", POST=(journal.merge, audit_log.MERGE_JOURNAL)),
+            route(
+                "/admin/v1/leader/journal/forget", POST=(journal.forget, audit_log.FORGET_JOURNAL)
+            ),
+            route(
+                "/admin/v1/settings",
+                GET=(cluster.settings, SHOW_CLUSTER),
+                PUT=(cluster.change_settings, audit_log.CHANGE_SETTINGS),
+            ),
+            route(
+                "/admin/v1/accounts",
+                GET=(accounts.list, audit_log.LIST_ACCOUNTS),
+                POST=(accounts.create, audit_log.CREATE_ACCOUNT),
+            ),
+            route(
+                "/admin/v1/accounts/{account_id}/quota",
+                PUT=(accounts.change_quota, audit_log.CHANGE_QUOTA),
+            ),
+            route(
+                "/admin/v1/deleted-namespaces",
+                GET=(namespaces.list_deleted, audit_log.LIST_NAMESPACES),
+            ),
+            route(
+                "/admin/v1/namespaces/{namespace_id}",
+                DELETE=(namespaces.delete_forever, audit_log.DELETE_NAMESPACE_FOREVER),
+            ),
+            route(
+                "/admin/v1/namespaces/{namespace_id}/undelete",
+                POST=(namespaces.undelete, audit_log.UNDELETE_NAMESPACE),
+            ),
+            route(
+                "/admin/v1/namespaces/{namespace_id}/storage",
+                PUT=(bucket.change_storage, audit_log.CHANGE_STORAGE),
+            ),
+            route(
+                "/admin/v1/namespaces/{namespace_id}/flags",
+                PUT=(namespaces.change_flags, audit_log.CHANGE_FLAGS),
+            ),
+            route(
+                "/admin/v1/bucket",
+                GET=(bucket.show, SHOW_CLUSTER),
+                PUT=(bucket.change, audit_log.CHANGE_BUCKET),
+            ),
+            route(
+                "/admin/v1/tokens",
+                GET=(tokens.list, audit_log.LIST_TOKENS),
+                POST=(tokens.create, audit_log.CREATE_TOKEN),
+            ),
+            route("/admin/v1/tokens/{token_id}", DELETE=(tokens.revoke, audit_log.REVOKE_TOKEN)),
+            route(
+                "/admin/v1/join-tokens",
+                GET=(join_tokens.list, audit_log.LIST_JOIN_TOKENS),
+                POST=(join_tokens.create, audit_log.CREATE_JOIN_TOKEN),
+            ),
+            route(
+                "/admin/v1/join-tokens/{token_id}",
+                DELETE=(join_tokens.revoke, audit_log.REVOKE_JOIN_TOKEN),
+            ),
+            route("/admin/v1/access", GET=(access.list, audit_log.LIST_TOKENS)),
+            route("/admin/v1/authority", GET=(authority.show, SHOW_CLUSTER)),
+            route(
+                "/admin/v1/authority/rotate", POST=(authority.rotate, audit_log.ROTATE_AUTHORITY)
+            ),
+            route(
+                "/admin/v1/archive",
+                PUT=(archive.start, audit_log.START_ARCHIVE),
+                DELETE=(archive.stop, audit_log.STOP_ARCHIVE),
+            ),
+            cloudflare_routes(self._replica, node, self.endpoints, self.cache),
+        ]
+        handlers: dict[Any, Any] = {
+            HTTPException: self.endpoints.handle_exception,
+            500: self._handle_internal_error,
+        }
+        noting = Middleware(ArrivalMiddleware, pauses=self.pauses)
+        with self._replica.view() as view:
+            own = Middleware(OwnNodeMiddleware, node_id=view.transaction.identity.node.hex())
+        application = Starlette(
+            routes=routes, exception_handlers=handlers, middleware=[noting, own]
+        )
+        application.router.redirect_slashes = False
+        return application
+
+    async def _handle_internal_error(self, request: Request, error: Exception) -> Response:
+        if is_cloudflare(request.scope):
+            self.endpoints.count("/client/v4/other", 500)
+            return internal_error_response(request)
+        return await self.endpoints.handle_exception(request, error)
+
+    async def metrics(self, request: Request) -> Response:
+        """Return the metrics of this node. Each value is the sum over all processes of the node."""
+        # Import prometheus_client only here, because many nodes never get a request for metrics.
+        from prometheus_client import CONTENT_TYPE_LATEST
+
+        self._permissions.require_for_node(request, Permission.METRICS)
+        samples = await self._query_node("metrics", dict[str, Any])
+        samples |= await self.edges.samples()
+        with self._replica.view() as view:
+            samples |= {} if view.is_edge else archive_samples(view.transaction)
+        if not self._replica.is_edge:
+            samples = _BUCKET_ZEROS | samples | bucket_samples(self._replica)
+        samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
+        headers = {"Cache-Control": "no-store"}
+        try:
+            return Response(exposition(samples), headers=headers, media_type=CONTENT_TYPE_LATEST)
+        except RemoteProtocolError as error:
+            raise NodeUnavailable(f"the node sent invalid metrics: {error}") from error
+
+    async def own_token(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the token of the request, and what it may see and do."""
+        return json_response(describe_token(self._permissions, request))
+
+    async def status(self, request: Request) -> Response:
+        """Return the node's status, and the totals of each namespace."""
+        token = self._permissions.require_for_node(request, Permission.ADMIN)
+        status = await self._status()
+        if self._replica.is_edge:
+            with self._permissions.view_for_any_token(request) as (view, _):
+                seen = {one.namespace.hex() for one in self._permissions.namespaces(view, token)}
+            status.namespaces = [one for one in status.namespaces if one.id in seen]
+        return json_response(status)
+
+    async def _status(self) -> NodeStatus:
+        status = await self._query_node("status", NodeStatus)
+        known, status.bucket = self._replica.namespaces(), bucket_status(self._replica)
+        with self._replica.view() as view:
+            status.archive = archive_status(view.transaction)
+            status.accounts = [account_info(view, one) for one in all_accounts(view)]
+            for one in known:
+                totals = view.transaction.totals(one.namespace)
+                status.namespaces.append(
+                    NamespaceStatus(
+                        id=one.namespace.hex(),
+                        title=one.title,
+                        account=one.account.hex(),
+                        keys=0 if totals is None else totals.live,
+                        rows=0 if totals is None else totals.rows,
+                        state_hash=f"{0 if totals is None else totals.state_hash:032x}",
+                    )
+                )
+        status.certificate_expires_at = self._earliest_expiry(status.certificate_expires_at)
+        status.certificate_problem = self._certificate.problem
+        for port in self._config.namespace_ports:
+            try:
+                self._replica.resolve(port.namespace)
+            except RequestError:
+                what = "this edge lacks" if self._replica.is_edge else "does not exist"
+                status.problems.append(
+                    f"bind_namespaces has the namespace {port.namespace!r}, which {what}"
+                )
+        return status
+
+    def _earliest_expiry(self, own: int | None) -> int | None:
+        """Return when the first certificate of this node expires: its own, or the operator's."""
+        return min(filter(None, (own, self._certificate.expires_at())), default=None)
+
+    async def _query_node(self, what: str, kind: type[T]) -> T:
+        try:
+            return msgspec.json.decode(await self._node.query(what), type=kind)
+        except msgspec.DecodeError as error:
+            raise NodeUnavailable(f"the node sent invalid JSON for its {what}: {error}") from error

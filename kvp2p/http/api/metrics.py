@@ -1,0 +1,472 @@
+"""The metrics of a node: their help texts, the text format of Prometheus, and the console's plots.
+
+Decides: the type of a metric, by its name. A name that ends in `_total` is a counter. A metric with
+samples whose names end in `_bucket` is a histogram. All others are gauges.
+Keeps true: no sample is left out. An invalid sample is an error.
+In and out: a mapping from `name{label="value",…}` to a number in, text as bytes out. Each number is
+already the sum over all processes of the node.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from itertools import pairwise
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import trio
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.json_responses import json_response
+from kvp2p.runtime.log_output import LOGGED_PROBLEMS
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
+
+_SAMPLE: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{(.*)\})?", re.DOTALL)
+_LABEL: Final = re.compile(r'([a-zA-Z_][a-zA-Z0-9_]*)="((?:[^"\\]|\\.)*)"(?:,|$)', re.DOTALL)
+_ESCAPED: Final = {r"\\": "\\", r"\"": '"', r"\n": "\n"}
+_HISTOGRAM_PARTS: Final = ("_bucket", "_count", "_sum")
+
+
+def parse_sample(sample: str) -> tuple[str, dict[str, str]]:
+    """Split a sample into its name and labels. Raises RemoteProtocolError if it is invalid."""
+    found = _SAMPLE.fullmatch(sample)
+    if found is None:
+        raise RemoteProtocolError(f"invalid sample {sample[:200]!r}")
+    labels: dict[str, str] = {}
+    text, at = found[2] or "", 0
+    while at < len(text):
+        label = _LABEL.match(text, at)
+        if label is None:
+            raise RemoteProtocolError(f"invalid labels in the sample {sample[:200]!r}")
+        labels[label[1]] = re.sub(
+            r"\\.", lambda escape: _ESCAPED.get(escape[0], escape[0]), label[2]
+        )
+        at = label.end()
+    return found[1], labels
+
+
+def families(samples: Mapping[str, float]) -> list[Metric]:
+    """Group samples into metrics, ordered by name."""
+    from prometheus_client.core import Metric
+
+    parsed = sorted(
+        ((*parse_sample(sample), value) for sample, value in samples.items()), key=_sort_key
+    )
+    histograms = {name.removesuffix("_bucket") for name, _, _ in parsed if name.endswith("_bucket")}
+    found: dict[str, Metric] = {}
+    for name, labels, value in parsed:
+        base, kind = _family(name, histograms)
+        described = f"{base}_total" if kind == "counter" else base
+        metric = found.setdefault(base, Metric(base, METRIC_HELP.get(described, ""), kind))
+        metric.add_sample(name, labels, value)
+    return [found[base] for base in sorted(found)]
+
+
+def _sort_key(
+    sample: tuple[str, dict[str, str], float],
+) -> tuple[str, list[tuple[str, str]], float]:
+    """Return the key that sorts samples by name, labels and upper bound of the bucket.
+
+    Programs that read histograms expect this order.
+    """
+    name, labels, _ = sample
+    others = sorted((label, text) for label, text in labels.items() if label != "le")
+    try:
+        return name, others, float(labels.get("le", "0"))
+    except ValueError as error:
+        raise RemoteProtocolError(f"invalid bound of a bucket: {labels['le'][:80]!r}") from error
+
+
+def _family(name: str, histograms: set[str]) -> tuple[str, str]:
+    for part in _HISTOGRAM_PARTS:
+        if name.endswith(part) and name.removesuffix(part) in histograms:
+            return name.removesuffix(part), "histogram"
+    if name.endswith("_total"):
+        return name.removesuffix("_total"), "counter"
+    return name, "gauge"
+
+
+def exposition(samples: Mapping[str, float]) -> bytes:
+    """Return samples in the text format of Prometheus."""
+    from prometheus_client import generate_latest
+
+    collector: Any = SimpleNamespace(collect=lambda: families(samples))
+    return generate_latest(collector)
+
+
+CERTIFICATE_EXPIRY: Final = "kvp2p_node_certificate_expiry_timestamp_seconds"
+
+# All metrics of a node. The help says what an operator learns from the metric. Names follow the
+# conventions of Prometheus, and `promtool check metrics` finds no fault. A test compares this table
+# with the metrics of a real node. `scripts/docs_tables metrics` shows it in docs/metrics.md.
+METRIC_HELP: Final = {
+    # --- the node
+    "kvp2p_node_ready": "1 if `/readyz` answers 200: the node has the data that its peers have.",
+    "kvp2p_node_leads": "1 if this node is the leader. Without a leader, no node accepts writes.",
+    "kvp2p_node_takes_writes": (
+        "1 if `/readyz?for=writes` answers 200: this node leads or reaches the leader, and the"
+        " voters have room."
+    ),
+    "kvp2p_node_term": "Number of the leader's term. It rises with each election.",
+    "kvp2p_node_voters": "Nodes that elect the leader and acknowledge its writes.",
+    "kvp2p_node_spare_voters": (
+        "How many more voters may fail before the others are no majority, as this node sees it."
+        " Below 0, it reaches no majority."
+    ),
+    "kvp2p_node_terms_led_total": "How often this node has begun to lead since its start.",
+    "kvp2p_node_lag_seconds": (
+        "For how long the node has been behind the leader, or without a link to it."
+    ),
+    "kvp2p_node_clock_skew_seconds": (
+        "The leader's clock minus this node's, less the time that a message takes. 0 on the leader."
+    ),
+    "kvp2p_node_leader_clock_ahead_seconds": (
+        "On the leader: the clock by which values expire, minus the machine's clock. Above 0,"
+        " values expire too early. `kvp2p status` reports more than 1 s, and says what to do."
+    ),
+    "kvp2p_edge_takes_writes": "1 if this edge is writable, and not cut off from the members.",
+    "kvp2p_edge_has_upstream": "1 while a member or a neighbour sends deltas to this edge.",
+    "kvp2p_edge_neighbours": "Other edges to which this edge has links.",
+    "kvp2p_edge_converting_namespaces": (
+        "Namespaces whose large values move between the store and the cache of this edge."
+    ),
+    "kvp2p_edge_tunnels": "Connections of other edges that this edge passes on to a member.",
+    "kvp2p_edge_deltas_total": "Deltas that this edge has accepted, heartbeats included.",
+    "kvp2p_edge_duplicate_deltas_total": "Deltas that brought this edge nothing new.",
+    "kvp2p_edge_dropped_deltas_total": "Deltas not passed on, because a link was congested.",
+    "kvp2p_edge_parts_total": "Parts of snapshots that this edge has applied.",
+    "kvp2p_edge_part_rows_total": "Rows that these parts have replaced, added or removed.",
+    "kvp2p_edge_snapshots_total": "Snapshots that this edge has finished.",
+    "kvp2p_edge_upstream_changes_total": "How often this edge has taken a new upstream.",
+    "kvp2p_edge_rejected_links_total": "Links closed because the other end broke the protocol.",
+    "kvp2p_edge_congested_links_total": "Links closed because the other end did not read.",
+    "kvp2p_edge_refused_connections_total": "Connections closed because too many were opening.",
+    "kvp2p_edge_sent_bytes_total": "Bytes that this edge has sent on its links, without tunnels.",
+    "kvp2p_edge_received_bytes_total": "The same for received bytes.",
+    "kvp2p_node_diverged": (
+        "1 if a peer has applied the same writes, but has other data: one of the two is damaged."
+    ),
+    "kvp2p_node_repairing": (
+        "1 while this node repairs its store, or waits for peers from which it can repair it."
+    ),
+    "kvp2p_node_repairs_total": "Repairs after which this node had the data of the majority.",
+    "kvp2p_node_repaired_rows_total": "Rows that repairs have replaced, added or removed.",
+    "kvp2p_node_copied_nodes": (
+        "Nodes that run twice now, because someone has copied a node directory."
+    ),
+    "kvp2p_node_other_epoch_peers": (
+        "Linked members that are in another epoch. This node exchanges no data with them."
+    ),
+    LOGGED_PROBLEMS: (
+        "Above 0 for an hour after the node has logged this warning or error, by event. Problems"
+        " with a metric of their own are left out."
+    ),
+    "kvp2p_node_members": "Nodes that belong to the cluster, whether they run or not.",
+    "kvp2p_node_links": "Members to which this node has a link.",
+    "kvp2p_node_missing_links": (
+        "Links that this node needs and lacks: as a voter, to other voters; without a route to the"
+        " leader, to any member."
+    ),
+    CERTIFICATE_EXPIRY: (
+        "When the first certificate of this node expires, in unix seconds. A node renews its own"
+        " certificate when 7 days are left. If you have set certificate_file, replace it in time."
+    ),
+    # --- its disk
+    "kvp2p_node_disk_full": "1 after a write did not fit on the disk, until a later write fits.",
+    "kvp2p_node_disk_free_bytes": (
+        "By how much the store can grow until the disk, its map or the file size limit is full."
+    ),
+    "kvp2p_node_store_bytes": (
+        "Size of the store's file. New data takes the space of removed data. Only `kvp2p compact`"
+        " shrinks the file."
+    ),
+    "kvp2p_node_store_used_bytes": (
+        "Size of the pages in the store's file that have data. `kvp2p compact` gives back the rest"
+        " of the file, and also the unused parts of these pages."
+    ),
+    "kvp2p_node_store_encrypted": "1 if the store is encrypted (`kvp2p encrypt`).",
+    "kvp2p_node_encryption_left_bytes": (
+        "About how much `kvp2p encrypt` has still to encrypt or to overwrite. The number stays if"
+        " the command was interrupted: run it again."
+    ),
+    "kvp2p_node_master_key_lost": (
+        "1 if the master key of an encrypted store is missing or has changed. The node works until"
+        " it stops, but could not start again. `kvp2p status` gives the reason."
+    ),
+    "kvp2p_node_syncs_total": "Syncs to the disk. Writes that arrive together share one sync.",
+    "kvp2p_node_batches_in_flight": (
+        "Sets of changes that are queued for fsync. The number stays high if the disk is too slow."
+    ),
+    # --- what the store keeps
+    "kvp2p_node_deleted_keys": "Deleted keys that still take up space in the store.",
+    "kvp2p_node_tombstones": (
+        "Deleted keys, plus deleted rows of the cluster itself, such as revoked tokens."
+    ),
+    "kvp2p_node_log_positions": "Writes in the log. Nodes that were away use them to catch up.",
+    "kvp2p_node_purges_total": (
+        "How often this node, as the leader, has ordered the removal of deleted and expired keys."
+    ),
+    "kvp2p_node_tail_entries": (
+        "Log entries on this node's disk that it does not know to be committed. The number stays"
+        " above 0 while the leader reaches no majority."
+    ),
+    "kvp2p_node_journal_rows": (
+        "Rows that this node lost when it changed its epoch. `kvp2p leader journal` lists them."
+    ),
+    # --- large values
+    "kvp2p_node_uploads": "Large values that clients are sending to this node.",
+    "kvp2p_node_pending_values": (
+        "Large values that have not arrived completely. Readers see the previous values meanwhile."
+    ),
+    "kvp2p_node_chunks_pulled_total": "Chunks of large values that the node has got from peers.",
+    "kvp2p_node_chunks_refused_total": (
+        "Chunks that a peer has sent with wrong content. That peer or its disk is faulty."
+    ),
+    "kvp2p_node_chunk_received_bytes_total": (
+        "Bytes of large values that have arrived from peers, including repeated ones."
+    ),
+    # --- messages between nodes
+    "kvp2p_node_messages_dropped_total": (
+        "Messages with new writes that were not sent, because the link was full or had ended. The"
+        " peer asks for these writes later."
+    ),
+    "kvp2p_node_mesh_sent_messages_total": (
+        "Messages sent to peers, by lane: control, data or chunks."
+    ),
+    "kvp2p_node_mesh_sent_bytes_total": "Bytes sent to peers, by lane.",
+    "kvp2p_node_mesh_received_messages_total": "Messages received from peers, by lane.",
+    "kvp2p_node_mesh_received_bytes_total": "Bytes received from peers, by lane.",
+    "kvp2p_node_mesh_dropped_messages_total": (
+        "Messages that were not sent because the link to the peer was full, by lane."
+    ),
+    # --- the cache of values, and the bucket
+    "kvp2p_cache_hits_total": "Reads of values that were in the cache.",
+    "kvp2p_cache_misses_total": "Reads of values that had to be fetched first.",
+    "kvp2p_cache_hit_bytes_total": "The size of the values that were in the cache when read.",
+    "kvp2p_cache_miss_bytes_total": "The size of the values that had to be fetched when read.",
+    "kvp2p_cache_failed_reads_total": "Reads that failed because their value was not fetched.",
+    "kvp2p_cache_bytes": "The size of the cache on the disk.",
+    "kvp2p_cache_limit_bytes": "The setting `cache_bytes_max`, while this node has a cache.",
+    "kvp2p_cache_values": "Values in the cache.",
+    "kvp2p_cache_fetches_total": "Fetches of values, after a miss or a change of a cached key.",
+    "kvp2p_cache_failed_fetches_total": "Fetches of values that have failed.",
+    "kvp2p_cache_fetched_bytes_total": "Bytes of values from the bucket, or from other nodes.",
+    "kvp2p_cache_evictions_total": "Values that were removed from the cache to make room.",
+    "kvp2p_cache_disk_errors_total": "Failed attempts to write a file of the cache.",
+    "kvp2p_bucket_uploads_total": "Values that this member has uploaded to the bucket.",
+    "kvp2p_bucket_failed_uploads_total": "Writes that were refused because an upload has failed.",
+    "kvp2p_bucket_uploaded_bytes_total": "The size of the values that this member has uploaded.",
+    "kvp2p_bucket_enabled": "1 if the cluster has a bucket for values.",
+    "kvp2p_bucket_failing": "1 while a sweep, a copy or a move is stuck. `kvp2p status` says why.",
+    "kvp2p_bucket_copying": "1 until a new epoch has copied the objects that it has inherited.",
+    "kvp2p_bucket_moving_namespaces": "Namespaces whose values move to the bucket, or back.",
+    "kvp2p_bucket_last_sweep_timestamp_seconds": "When the last sweep of the bucket has ended.",
+    "kvp2p_bucket_objects": "Objects that the last sweep has found in the folder of this epoch.",
+    "kvp2p_bucket_stored_bytes": "The size of the objects that the last sweep has found.",
+    "kvp2p_bucket_unused_objects": "Objects that no key names. They wait for their removal.",
+    "kvp2p_bucket_unused_bytes": "The size of the objects that wait for their removal.",
+    # --- the edges that a member serves
+    "kvp2p_publisher_links": "Open links of edges to this member. Most edges of a site need none.",
+    "kvp2p_publisher_streams": "Different sets of namespaces that these edges hold.",
+    "kvp2p_publisher_signed_deltas_total": "Deltas and heartbeats that this member has signed.",
+    "kvp2p_publisher_dropped_deltas_total": (
+        "Deltas that were not sent, because the link to an edge was full. The edge asks for them"
+        " later."
+    ),
+    "kvp2p_publisher_sent_bytes_total": "Bytes sent to edges.",
+    "kvp2p_publisher_received_bytes_total": "Bytes received from edges.",
+    "kvp2p_publisher_writes_total": "Writes with a valid token that edges have passed on.",
+    "kvp2p_publisher_congested_links_total": (
+        "Links that were closed, because the edge did not read the answers to its requests."
+    ),
+    "kvp2p_publisher_rejected_links_total": (
+        "Links that were closed, because the other end broke the protocol or flooded it."
+    ),
+    "kvp2p_publisher_refused_connections_total": (
+        "Connections that were closed, because too many edges were in their handshake. The edges"
+        " try again."
+    ),
+    # --- the data port
+    "kvp2p_gateway_requests_total": "Requests to the data port, by method and HTTP status.",
+    "kvp2p_gateway_read_duration_seconds": "Time from the arrival of a read to its response.",
+    "kvp2p_gateway_write_duration_seconds": "Time from the arrival of a write to its response.",
+    "kvp2p_gateway_received_bytes_total": "Bytes received from clients of the data port.",
+    "kvp2p_gateway_sent_bytes_total": "Bytes sent to clients of the data port.",
+    "kvp2p_gateway_connections_open": "Open connections of clients to the data port.",
+    "kvp2p_gateway_connections_accepted_total": "Connections that the data port has accepted.",
+    "kvp2p_gateway_connections_refused_total": (
+        "Connections that got 503, because a gateway already had `connections_max` of them."
+    ),
+    "kvp2p_gateway_tls_failures_total": (
+        "HTTPS connections that failed before the first request: most often, the client does not"
+        " trust the certificate."
+    ),
+    "kvp2p_gateway_connections_timed_out_total": (
+        "Connections that the data port has closed because the client was idle or too slow."
+    ),
+    "kvp2p_gateway_watchers": "Clients that watch keys at this node now.",
+    "kvp2p_gateway_watch_events_total": "Events that were sent to watchers, without heartbeats.",
+    "kvp2p_gateway_watch_resets_total": (
+        "Watchers that had to start over, because this node lacked changes after their position."
+    ),
+    "kvp2p_gateway_watchers_cut_total": "Watchers that were cut off because they did not read.",
+    "kvp2p_gateway_streams_cut_total": (
+        "Downloads of large values that ended early. The client has only a part of the value."
+    ),
+    # --- the api process
+    "kvp2p_api_requests_total": "Requests to the api process, by route and HTTP status.",
+    # --- all edges of the cluster
+    "kvp2p_cluster_edges": (
+        "On the leader: the edges, by their reported state: current, behind, silent or unknown."
+    ),
+    "kvp2p_cluster_sites": "On the leader: the sites that have edges.",
+    "kvp2p_cluster_edge_lag_seconds": (
+        "On the leader: the greatest lag that an edge reports. Silent edges do not count."
+    ),
+    "kvp2p_cluster_copied_edges": (
+        "On the leader: edges that run twice, because someone has copied their directory."
+    ),
+    "kvp2p_cluster_edges_beyond_fork": (
+        "On the leader: edges that claim to have writes which the cluster lacks."
+    ),
+    "kvp2p_cluster_edges_with_wrong_key": (
+        "On the leader: edges that report an unknown signing key, or still run with an old one."
+    ),
+    "kvp2p_api_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
+    # --- the archive
+    "kvp2p_archive_enabled": "1 if the cluster has an archive.",
+    "kvp2p_archive_age_seconds": (
+        "The age of the oldest write that a restore would lack. 0 if the archive has all writes."
+    ),
+    "kvp2p_archive_failing": "1 while requests to the bucket fail. `kvp2p status` says why.",
+    "kvp2p_archive_earliest_timestamp_seconds": "The earliest time that a restore can reach.",
+    "kvp2p_archive_gaps": "Periods within the retention that a restore cannot reach.",
+    "kvp2p_archive_stored_bytes": "About how much this epoch has in the bucket.",
+    "kvp2p_archive_backlog_bytes": (
+        "What this node keeps until it is uploaded. At `backlog_bytes_max`, a gap follows."
+    ),
+    # --- tokens and the audit log
+    "kvp2p_token_refused_requests_total": (
+        "Requests that were refused because their token was over its limit, or used from an address"
+        " that it does not allow."
+    ),
+    "kvp2p_audit_lines_total": "Lines written to the audit log.",
+    "kvp2p_audit_dropped_lines_total": "Lines missing in the audit log, because it was full.",
+    "kvp2p_audit_failing_processes": (
+        "Processes of this node that cannot write the audit log now. The node's own log gives the"
+        " reason."
+    ),
+    # --- leaks
+    "kvp2p_node_tasks": "Tasks in the node process. A number that grows for days means a leak.",
+    "kvp2p_gateway_tasks": "Tasks in all gateways. A number that grows for days means a leak.",
+}
+
+
+# Gateways report once a second. In a shorter interval, one late report would distort the rate.
+INTERVAL_S: Final = 10
+INTERVALS_MAX: Final = 3_600 // INTERVAL_S
+_HISTOGRAMS: Final = {
+    "reads": 'kvp2p_gateway_read_duration_seconds_bucket{le="',
+    "writes": 'kvp2p_gateway_write_duration_seconds_bucket{le="',
+}
+
+
+class _Reading(NamedTuple):
+    """The counts of all buckets of each histogram, at a time in unix seconds."""
+
+    at: int
+    counts: dict[str, list[int]]
+
+
+class TrafficHistory:
+    """Samples the reads and writes of the data port, and serves the last hour at /admin/v1/traffic.
+
+    Intervals end at multiples of their length on the wall clock, so the console can add up those of
+    several nodes. Each has the number of requests in each bucket of the latency histograms, because
+    percentiles cannot be added up.
+    """
+
+    def __init__(
+        self, permissions: ClusterPermissions, metrics: Callable[[], Awaitable[dict[str, Any]]]
+    ) -> None:
+        self._permissions = permissions
+        self._metrics = metrics
+        self.intervals = Intervals()
+
+    async def run(self) -> None:
+        """Take a sample at the end of each interval."""
+        while True:
+            await trio.sleep(INTERVAL_S - time.time() % INTERVAL_S)
+            try:
+                samples = await self._metrics()
+            except NodeUnavailable:
+                continue
+            self.intervals.add(round(time.time() / INTERVAL_S) * INTERVAL_S, samples)
+
+    async def show(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the intervals that end later than the query parameter `after`."""
+        self._permissions.require(request, Permission.ADMIN)
+        after = request.query_params.get("after", "0")
+        if not (after.isascii() and after.isdigit() and len(after) <= 12):
+            raise RequestError("bad_query", "after must be a time in unix seconds")
+        return json_response(self.document(int(after)))
+
+    def document(self, after: int) -> dict[str, object]:
+        """Return the intervals that end later than a time in unix seconds, and their scales."""
+        return {
+            "now": int(time.time()),
+            "interval_s": INTERVAL_S,
+            "bounds_s": self.intervals.bounds_s,
+            "intervals": [one for one in self.intervals.kept if one["end"] > after],
+        }
+
+
+class Intervals:
+    """Turns counters into intervals.
+
+    `bounds_s` are the upper bounds of the buckets. One more bucket counts all slower requests.
+    I9. At most INTERVALS_MAX intervals are kept, in memory only. If the node process does not
+    answer, or its counters have started again, the interval is missing rather than wrong.
+    """
+
+    def __init__(self) -> None:
+        self.kept: deque[dict[str, Any]] = deque(maxlen=INTERVALS_MAX)
+        self.bounds_s: list[float] = []
+        self._last: _Reading | None = None
+
+    def add(self, at: int, samples: Mapping[str, float]) -> None:
+        """Add the interval that ends at `at`, if the previous sample was taken at its start."""
+        counts = {}
+        for kind, prefix in _HISTOGRAMS.items():
+            buckets = sorted(
+                (float(name.removeprefix(prefix).removesuffix('"}')), int(count))
+                for name, count in samples.items()
+                if name.startswith(prefix)
+            )
+            if not buckets:
+                return  # no gateway has reported yet
+            self.bounds_s = [bound for bound, _ in buckets if math.isfinite(bound)]
+            # The buckets of Prometheus are cumulative.
+            counts[kind] = [more - less for (_, less), (_, more) in pairwise([(0, 0), *buckets])]
+        last, self._last = self._last, _Reading(at, counts)
+        if last is None or at != last.at + INTERVAL_S:
+            return
+        grown = {
+            kind: [new - old for new, old in zip(counts[kind], last.counts[kind], strict=True)]
+            for kind in counts
+        }
+        if any(min(one) < 0 for one in grown.values()):
+            # The node process has restarted. This sample may lack gateways that will report soon.
+            self._last = None
+        else:
+            self.kept.append({"end": at, **grown})

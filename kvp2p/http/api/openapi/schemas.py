@@ -1,0 +1,286 @@
+"""The parameters and bodies of the API, as types from which msgspec makes JSON Schemas.
+
+Only JSON that has no type elsewhere is described here. Its handlers build it from bytes for speed,
+or parse it by hand for exact error messages. `tests/system/openapi` compares it with a real node.
+There is no union of objects, because generators of clients cannot tell its members apart. One
+object has the fields of all members instead.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import UNSET, Meta, defstruct
+
+from kvp2p.client import admin_documents as admin
+from kvp2p.core import limits
+from kvp2p.core.data.row import VALUE_HEADERS
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import Applied
+from kvp2p.http.api.admin.accounts import QUOTAS
+from kvp2p.http.api.admin.cluster import SETTINGS_IN_SECONDS
+from kvp2p.http.api.admin.tokens import TOKEN_EXPIRES_AT_MAX
+from kvp2p.http.error_statuses import ERROR_STATUSES
+from kvp2p.store.reads.watch import EventKind
+
+Fields = dict[str, Any]
+
+
+def record(
+    name: str, required: Fields, optional: Fields | None = None, doc: str = "", **options: Any
+) -> Any:
+    """Return the type of a JSON object. `options` are those of `msgspec.Struct`."""
+    others = [(field, kind, UNSET) for field, kind in (optional or {}).items()]
+    return defstruct(
+        name, [*required.items(), *others], kw_only=True, namespace={"__doc__": doc}, **options
+    )
+
+
+def _closed(name: str, required: Fields, optional: Fields, **options: Any) -> Any:
+    """Return the type of a request that has no other fields, and in which null is like no field."""
+    nullable = {field: kind if kind is Any else kind | None for field, kind in optional.items()}
+    return record(name, required, nullable, forbid_unknown_fields=True, **options)
+
+
+def _with(kind: Any, **rules: Any) -> Any:
+    return Annotated[kind, Meta(**rules)]
+
+
+def _number(least: int, most: int) -> Any:
+    return _with(int, ge=least, le=most)
+
+
+def _text(most: int) -> Any:
+    return _with(str, min_length=1, max_length=most)
+
+
+def _list(kind: Any, most: int | None = None) -> Any:
+    return _with(list[kind], min_length=most and 1, max_length=most)
+
+
+_TOKEN_ID: Final = _with(str, pattern="^[0-9a-f]{16}$")
+ID: Final = _with(str, pattern="^[0-9a-f]{32}$")
+VERSION: Final = _with(str, pattern="^[0-9a-f]{40}$")
+_EPOCH: Final = _with(str, pattern="^[0-9a-f]{8}$")
+_KEY, _TITLE = _text(limits.KEY_BYTES_MAX), _text(limits.NAMESPACE_TITLE_CHARS_MAX)
+_EXPIRES_IN: Final = _number(limits.TTL_SECONDS_MIN, limits.EXPIRES_IN_MAX)
+_EXPIRES_AT: Final = _number(1, limits.EXPIRES_AT_MAX)
+_Acknowledge = Literal["majority", "all"]
+
+# The type and the meaning of each parameter. The name of a header begins with a capital letter.
+# Where a name has several meanings, a dot and a word follow it.
+PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
+    "namespace": (_TITLE, "Its title or its id."),
+    "key.path": (_KEY, "It may contain slashes."),
+    **dict.fromkeys(("account_id", "namespace_id", "node_id"), (ID, "")),
+    "at_node": (ID, "The id of the member that shall answer."),
+    "token_id": (_TOKEN_ID, ""),
+    "edge": (_with(str, min_length=1), "Its name."),
+    **dict.fromkeys(("history", "watch", "deleted", "url_token"), (bool, "Selects this form.")),
+    "prefix": (_with(str, max_length=limits.KEY_BYTES_MAX), "Only keys that begin with it."),
+    "limit": (_number(1, limits.LIST_KEYS_MAX), "The most items of a page."),
+    "name": (_with(str, min_length=1), "Only the namespace with this title or id."),
+    "cursor": (str, "That of the previous page."),
+    "delimiter": (str, "Keys that have it after the prefix are listed as `prefixes`."),
+    "version": (VERSION, "An earlier version."),
+    "at": (_with(str, pattern="^([0-9]{1,15}|[0-9a-f]{40})$"), "Unix milliseconds, or a version."),
+    "changed": (bool, "Only keys that differ now."),
+    "values": (bool, "Also send small values."),
+    "preview": (_number(0, 10**9 - 1), "Also send so many bytes of values."),
+    "key": (_list(_KEY, limits.BULK_GET_KEYS_MAX), "Keys that do not exist are left out."),
+    "prefix.token": (_KEY, "The token opens only keys that begin with it."),
+    "key.token": (_KEY, "The only key that the token opens. It excludes `prefix`."),
+    "raw": (bool, "Send the stored headers only in KV-Headers, so that no library acts on them."),
+    "recursive": (bool, "Also if it has keys. Without this, such a namespace gets 409."),
+    "skip_existing": (bool, "Send only changes."),
+    **dict.fromkeys(("after", "lastEventId", "Last-Event-ID"), (str, "The id of the last event.")),
+    "expires_in": (_number(limits.URL_TOKEN_SECONDS_MIN, limits.URL_TOKEN_SECONDS_MAX), "Seconds."),
+    "for": (Literal["writes"], "Ask whether the node accepts writes."),
+    "after.time": (_number(0, 10**12 - 1), "Unix seconds."),
+    "after.version": (VERSION, "`upto` of the previous part."),
+    "site": (str, "Only the edges of this site."),
+    "search": (str, "A part of a name or a site."),
+    "limit.edges": (_number(0, 999_999), "Edges that need attention come first."),
+    "granted_by": (_TOKEN_ID, "Only what this token or its descendants have granted."),
+    "with_children": (bool, "Also revoke all descendants."),
+    "KV-Consistency": (Literal["local", "linearizable"], "The latter shows all earlier writes."),
+    "KV-Min-Version": (VERSION, "Wait until the node has this version."),
+    "KV-Wait": (_number(1, limits.KEY_WAIT_SECONDS_MAX), "Seconds to wait for a change."),
+    "KV-Acknowledge": (_Acknowledge, "Which voters must have the write."),
+    "KV-Metadata": (str, f"JSON of up to {limits.METADATA_BYTES_MAX} bytes."),
+    "KV-Expires-In": (_EXPIRES_IN, "Seconds until the key expires."),
+    "KV-Expires-At": (_EXPIRES_AT, "When the key expires, in unix seconds."),
+    "If-Match": (_with(str, pattern=r'^(\*|"[0-9a-f]{40}")$'), "The key must have this ETag."),
+    "If-None-Match": (str, "304 if the key has this ETag."),
+    "If-None-Match.put": (Literal["*"], "The key must not exist."),
+    **dict.fromkeys(("Content-Encoding", "Cache-Control"), (str, "The value keeps it.")),
+    "Range": (str, "One range, such as `bytes=0-99`."),
+    "If-Range": (str, "Ignore Range unless the key has this ETag."),
+    **dict.fromkeys(("Accept-Ranges", "Content-Range"), (str, "")),
+    "KV-Headers": (str, "With `raw`: the stored headers, as JSON."),
+    "ETag": (str, "The version, in quotes."),
+    "KV-Version": (VERSION, ""),
+    "KV-Visible": (Literal["pending"], "This node does not show the write yet."),
+    "KV-Lag": (int, "For how many seconds the node may have missed writes."),
+    "Retry-After": (int, "Seconds to wait after 429 and 503."),
+}
+
+_CODES: Final = (
+    f"* `{code}` ({one.status}): {one.meaning}" for code, one in ERROR_STATUSES.items()
+)
+_CODE: Final = _with(
+    str, description="\n".join(_CODES), extra_json_schema={"enum": [*ERROR_STATUSES]}
+)
+_ERROR: Final = {"code": _CODE, "message": str, "retryable": bool, "applied": Applied}
+FAILURE: Final = record("Failure", {"error": record("Problem", _ERROR, {"limit": int})})
+READINESS: Final = record("Readiness", {"ready": bool, "reason": str})
+
+# --- keys
+
+
+_HEADERS: Final = record(
+    "ValueHeaders",
+    {},
+    {name.replace("-", "_"): _with(str, pattern="^[ -~]*$") for name in VALUE_HEADERS},
+    rename="kebab",
+    forbid_unknown_fields=True,
+)
+_ROW: Final[Fields] = {"size": int, "headers": _HEADERS, "metadata": Any, "expiration": int}
+_OLD_ROW: Final = _ROW | {"has_value": bool}
+_VALUE: Final[Fields] = {"value": str, "base64": bool}
+_STATE: Final = record("KeyState", {"version": VERSION}, _OLD_ROW)
+_LISTED: Final = record(
+    "ListedKey",
+    {"name": str},
+    _ROW | _VALUE | {"version": VERSION, "deleted_ms": int, "then": _STATE, "now": _STATE},
+    doc="With `at`, a key has `then` or `now`, or both. Otherwise it has a `version`.",
+)
+KEY_PAGE: Final = record(
+    "KeyPage",
+    {"keys": _list(_LISTED)},
+    {"list_complete": bool, "cursor": str, "prefixes": list[str], "version": VERSION},
+    doc="`list_complete` is missing only with `key`. `version` is there only with `at`.",
+)
+_EVENT: Final = record(
+    "KeyVersion",
+    {"version": VERSION, "event": Literal["put", "delete"], "time_ms": int, "current": bool},
+    _OLD_ROW | {"by": record("Author", {"token": str, "token_id": str})},
+)
+HISTORY_PAGE: Final = record(
+    "HistoryPage", {"versions": _list(_EVENT), "list_complete": bool}, {"cursor": str}
+)
+WATCH_DATA: Final = record(
+    "WatchData",
+    {},
+    {"key": str, "version": VERSION, **_ROW, **_VALUE, "more": bool, "lag_seconds": int}
+    | {"code": str, "message": str, "retryable": bool},
+    doc="The JSON in an event. docs/watch.md says which event has which fields.",
+)
+_EVENT_NAME: Final = _with(str, extra_json_schema={"enum": [*EventKind, "heartbeat", "end"]})
+_EVENT_DATA: Final = _with(
+    str,
+    extra_json_schema={
+        "contentMediaType": "application/json",
+        "contentSchema": {"$ref": "#/components/schemas/WatchData"},
+    },
+)
+WATCH_EVENT: Final = record(
+    "WatchEvent",
+    {"event": _EVENT_NAME, "data": _EVENT_DATA},
+    {"id": str, "retry": int},
+    doc="One server-sent event of a watch.",
+)
+WRITTEN: Final = record("Written", {"version": VERSION})
+POSTED: Final = record(
+    "WrittenOrUrlToken",
+    {},
+    {"version": VERSION, "values": dict[str, int], "token": str, "expires_at": int},
+    doc="A write returns `version`, and the `values` of counters. `url_token` returns the others.",
+)
+_OPERATION: Final = _closed(
+    "AtomicOperation",
+    {"op": Literal["put", "increment", "delete"], "key": _KEY},
+    {
+        "if_version": VERSION,
+        "if_exists": bool,
+        **_VALUE,
+        "by": _number(-limits.COUNTER_MAX, limits.COUNTER_MAX),
+        "headers": _HEADERS,
+        "metadata": Any,
+        "expires_in": _EXPIRES_IN,
+        "expires_at": _EXPIRES_AT,
+    },
+    doc="A put needs `value`. Only an increment has `by`. A delete has only conditions.",
+)
+ATOMIC_WRITE: Final = _with(_list(_OPERATION), max_length=limits.ATOMIC_OPERATIONS_MAX)
+NAMESPACE: Final = record(
+    "Namespace",
+    {"id": ID, "title": str},
+    {
+        "version": VERSION,
+        "keys": int,
+        "bucket_threshold": int,
+        "is_moving": bool,
+        "has_flags": bool,
+    },
+)
+NAMESPACES: Final = record("NamespaceList", {"namespaces": _list(NAMESPACE)})
+
+# --- administration
+
+TOKEN_REQUEST: Final = _closed(
+    "TokenRequest",
+    {
+        "name": _text(limits.TOKEN_NAME_CHARS_MAX),
+        "permissions": _with(list[Permission], min_length=1),
+    },
+    {
+        "account": ID,
+        "namespaces": _list(_TITLE, limits.NAMESPACES_PER_ACCOUNT_MAX),
+        "prefixes": _list(_KEY, limits.TOKEN_PREFIXES_MAX),
+        "addresses": _list(str, limits.TOKEN_ADDRESSES_MAX),
+        "expires_at": _number(1, TOKEN_EXPIRES_AT_MAX - 1),
+        "requests_per_second": _number(1, limits.TOKEN_REQUESTS_PER_SECOND_MAX),
+        "bytes_per_second": _number(1, limits.TOKEN_BYTES_PER_SECOND_MAX),
+    },
+)
+ACCOUNT_REQUEST: Final = record("AccountRequest", {"name": _text(limits.ACCOUNT_NAME_CHARS_MAX)})
+QUOTA_REQUEST: Final = _closed(
+    "QuotaRequest", {}, {name: _number(0, most) for name, most in QUOTAS.items()}
+)
+SETTINGS_REQUEST: Final = record(
+    "SettingsRequest",
+    {},
+    {name: _number(*ends) for name, ends in SETTINGS_IN_SECONDS.items()}
+    | {"voters": _number(1, limits.VOTERS_MAX) | _list(ID, limits.VOTERS_MAX)}
+    | {"acknowledge": _Acknowledge},
+    forbid_unknown_fields=True,
+)
+TITLE_REQUEST: Final = record("TitleRequest", {}, {"title": _TITLE}, forbid_unknown_fields=True)
+FLAGS_REQUEST: Final = _closed("FlagsRequest", {"has_flags": bool}, {})
+NODE_REQUEST: Final = record("NodeRequest", {"node_id": ID})
+EPOCH_REQUEST: Final = record("EpochRequest", {"epoch": _EPOCH})
+MERGE_REQUEST: Final = record("MergeRequest", {}, {"include_old": bool, "skip": list[str]})
+FORGET_REQUEST: Final = record("ForgetRequest", {"upto": VERSION, "epoch": _EPOCH})
+
+MEMBERS: Final = record("MemberList", {"members": list[admin.ListedMember]})
+ARCHIVE: Final = record("Archive", {"archive": admin.ArchiveStatus | None})
+BUCKET: Final = record("Bucket", {"bucket": admin.BucketStatus | None})
+REVOKED: Final = record("Revoked", {"revoked": str})
+_OWNER: Final[Fields] = {"token": admin.TokenInfo, "account": admin.AccountInfo | None}
+RIGHTS: Final = record("Rights", _OWNER | {"may": dict[str, bool], "namespaces": _list(NAMESPACE)})
+_INTERVAL: Final = record("Interval", {"end": int, "reads": list[int], "writes": list[int]})
+TRAFFIC: Final = record(
+    "Traffic",
+    {"now": int, "interval_s": int, "bounds_s": list[float], "intervals": _list(_INTERVAL)},
+)
+_MEMBER: Final = record(
+    "ClusterMember",
+    {"cells": dict[str, str], "lacks_needed_link": bool, "losses_if_forced": list[str] | None},
+    bases=(admin.MemberReport,),
+)
+_REMARK: Final = record("Remark", {"text": str, "is_problem": bool})
+CLUSTER: Final = record(
+    "Cluster",
+    {"state": str, "remarks": _list(_REMARK), "members": _list(_MEMBER), "edges": admin.EdgeTotals},
+)

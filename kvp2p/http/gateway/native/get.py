@@ -1,0 +1,219 @@
+"""Answers GET and HEAD requests of the native API, from the store of this machine.
+
+Keeps true: reads work without the node process. A read asks the node only when it must wait for its
+KV-Min-Version, or is linearizable (`read_router.py`).
+[I9] A list reads a limited number of rows (`store/reads/listing.py`).
+The handlers raise RequestError and StoreError.
+"""
+
+from __future__ import annotations
+
+from binascii import hexlify
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import quote
+
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import is_value, row_value_at, row_version
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId
+from kvp2p.core.limits import (
+    LIST_KEYS_MAX,
+    LIST_VALUES_BYTES_MAX,
+    PENDING_VERSIONS_MAX,
+)
+from kvp2p.core.state.chunk_rows import shown_of
+from kvp2p.http.gateway.current_view import READ, CurrentView
+from kvp2p.http.gateway.request.exchange import Exchange, Response, Route, ValueFormat
+from kvp2p.http.gateway.request.query import (
+    flag_of,
+    keys_of,
+    limit_of,
+    parse_query,
+    prefix_of,
+    reject_query,
+)
+from kvp2p.http.gateway.response.responses import (
+    HEADS,
+    error_response,
+    json_response,
+    keys_json,
+    page_json,
+    row_members,
+    value_members,
+)
+from kvp2p.http.gateway.response.values import ValueResponses
+from kvp2p.http.json_text import ascii_json
+from kvp2p.http.value_headers import raw_lines, served_lines
+from kvp2p.runtime.tokens.token_check import KEYS_LATER
+from kvp2p.runtime.url_paths import decode_key
+from kvp2p.store.reads.listing import page_of
+
+_LIST_PARAMETERS: Final = frozenset(
+    {b"prefix", b"limit", b"cursor", b"delimiter", b"values", b"preview"}
+)
+# the response to GET of a missing key, after the status line and the Date header
+_MISSING: Final = error_response("key_not_found", "the key does not exist")[len(HEADS[404]) :]
+NATIVE_FORMAT: Final = ValueFormat(
+    b"KV-Metadata: %b\r\n",
+    b"KV-Expires-At: %d\r\n",
+    b"Accept-Ranges: bytes\r\n",
+    lambda _: HEADS[404] + _MISSING,
+    is_ascii=True,
+    headers=served_lines,
+)
+RAW_FORMAT: Final = NATIVE_FORMAT._replace(headers=raw_lines)
+# The queries that the GET of a key may have, besides a URL token.
+_FORMATS: Final[dict[bytes | None, ValueFormat]] = {
+    **dict.fromkeys((None, b"raw=false", b"raw=False"), NATIVE_FORMAT),
+    **dict.fromkeys((b"raw", b"raw=", b"raw=true", b"raw=True"), RAW_FORMAT),
+}
+
+
+def row_key(view: CurrentView, exchange: Exchange, permission: Permission) -> RowKey:
+    """Return the namespace and the key of a request, after checking its permission."""
+    try:
+        if exchange.query is not None and (exchange.is_write or exchange.query not in _FORMATS):
+            reject_query(exchange.query)
+        key = decode_key(exchange.key)
+    except RequestError:
+        view.token(exchange.authorization)  # an invalid token is reported before other errors
+        raise
+    return view.authorize(exchange.authorization, exchange.namespace, permission, (key,)), key
+
+
+def prefix_query(
+    view: CurrentView, exchange: Exchange, names: frozenset[bytes]
+) -> tuple[NamespaceId, dict[bytes, bytes]]:
+    """Return the namespace and the query of a request, if it may read the keys of its `prefix`."""
+    namespace = view.authorize(exchange.authorization, exchange.namespace, READ, KEYS_LATER)
+    query = parse_query(exchange.query, names)
+    view.require_keys(exchange.authorization, [prefix_of(query)])
+    return namespace, query
+
+
+@dataclass(frozen=True, slots=True)
+class GetHandler:
+    """Answers reads from the current view."""
+
+    view: CurrentView
+    values: ValueResponses
+
+    def value(self, exchange: Exchange) -> Response | None:
+        """Answer GET of a key."""
+        at = row_key(self.view, exchange, READ)
+        return self.values.get(exchange, at, _FORMATS[exchange.query])
+
+    def keys(self, exchange: Exchange) -> Response:
+        """Answer GET of a namespace: a page of its keys in byte order."""
+        namespace, query = prefix_query(self.view, exchange, _LIST_PARAMETERS)
+        replica = self.view.replica
+        prefix, delimiter = prefix_of(query), query.get(b"delimiter", b"")
+        cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
+        limit = limit_of(query, LIST_KEYS_MAX)
+        preview = _preview_of(query)
+        has_values = flag_of(query, b"values") or preview is not None
+        if has_values or exchange.fields.is_linearizable():
+            # `Replica.list` is faster, but opens another transaction than the view has.
+            txn, now_s = self.view.open().transaction, replica.now()
+            size = LIST_VALUES_BYTES_MAX if has_values else None
+            page = page_of(txn, namespace, prefix, limit, cursor, lambda: now_s, delimiter, size)
+        else:
+            page = replica.list(namespace, prefix, limit, cursor, delimiter)
+        end = b""
+        if delimiter:
+            prefixes = [one.decode("utf-8", "replace") for one in page.prefixes]
+            end = b',"prefixes":' + ascii_json(prefixes)
+        if has_values:
+            listed = self._with_values(namespace, (one.key for one in page.keys), preview)
+        else:
+            listed = keys_json(page, has_versions=True)
+        return self.values.document(exchange, json_response(page_json(page, listed, end)))
+
+    def many(self, exchange: Exchange) -> Response:
+        """Answer `?key=a&key=b`: those of the keys that exist, from one transaction."""
+        listed = self._with_values(self._namespace_of_many(exchange), exchange.keys, None)
+        return self.values.document(exchange, json_response(b'{"keys":%b}' % listed))
+
+    def _namespace_of_many(self, exchange: Exchange) -> NamespaceId:
+        self.view.token(exchange.authorization)
+        exchange.keys = keys_of(exchange.query)
+        return self.view.authorize(exchange.authorization, exchange.namespace, READ, exchange.keys)
+
+    def _with_values(
+        self, namespace: NamespaceId, keys: Iterable[bytes], preview: int | None
+    ) -> bytes:
+        """Return a JSON list of keys, with the values that are in their rows and fit [I9]."""
+        view, room, items = self.view.open(), LIST_VALUES_BYTES_MAX, []
+        for key in keys:
+            if (row := view.visible_row(namespace, key)) is None:
+                continue
+            members = row_members(row)
+            if is_value(row) and room > 0:
+                members += value_members(row[row_value_at(row) :], preview)
+                room -= len(row)
+            name, version = ascii_json(key.decode("utf-8", "replace")), hexlify(row_version(row))
+            items.append(b'{"name":%b,"version":"%b"%b}' % (name, version, members))
+        return b"[%b]" % b",".join(items)
+
+    def namespaces(self, exchange: Exchange) -> Response:
+        """Answer GET of /v1: the namespaces that the token may see, in the order of their ids.
+
+        `?name=` selects one by its title or id. A token that may only write can do that, too.
+        """
+        token = self.view.token(exchange.authorization)
+        view, checker = self.view.open(), self.view.token_checker
+        name = parse_query(exchange.query, frozenset({b"name"})).get(b"name")
+        if name is not None:
+            permission = READ if token.has(READ) else Permission.WRITE
+            segment = quote(name, safe="").encode("ascii")
+            seen = [checker.namespace(view, token, segment, permission, keys=())]
+        elif token.has(READ):
+            seen = checker.namespaces(view, token)
+        else:
+            raise RequestError(
+                "forbidden", f"the token {token.name!r} does not have the permission read"
+            )
+        listed = [
+            {"id": one.namespace.hex(), "title": one.title}
+            | ({"bucket_threshold": one.bucket_threshold} if one.bucket_threshold else {})
+            | ({"has_flags": True} if one.has_flags else {})
+            for one in seen
+        ]
+        return self.values.document(exchange, json_response(ascii_json({"namespaces": listed})))
+
+    def why_incomplete(self, exchange: Exchange) -> str:
+        """Return why the view may show a read some writes without the earlier ones, or else ""."""
+        transaction = self.view.open().transaction
+        if not transaction.bootstrapped or transaction.uncovered != VERSION_ZERO:
+            return "it is still catching up with the log"
+        if exchange.route is Route.KEY:
+            # A write may have a key twice. Its first row must not be shown without the second.
+            stored = transaction.row(*row_key(self.view, exchange, READ))
+            is_pending = stored is not None and shown_of(transaction, stored) is not stored
+            return "it is still receiving a large value of this key" if is_pending else ""
+        if exchange.route is Route.KEYS:
+            namespace = self._namespace_of_many(exchange)
+            rows = filter(None, (transaction.row(namespace, key) for key in exchange.keys))
+            is_pending = any(shown_of(transaction, row) is not row for row in rows)
+            return "it is still receiving a large value of these keys" if is_pending else ""
+        if exchange.route is not Route.NAMESPACE:
+            return ""
+        namespace, query = prefix_query(self.view, exchange, _LIST_PARAMETERS)
+        prefix = prefix_of(query)
+        for count, row in enumerate(transaction.pending_rows()):
+            is_listed = row.namespace == namespace and row.key.startswith(prefix)
+            if is_listed or count == PENDING_VERSIONS_MAX:
+                return "it is still receiving a large value that the list may contain"
+        return ""
+
+
+def _preview_of(query: dict[bytes, bytes]) -> int | None:
+    text = query.get(b"preview")
+    if text is None:
+        return None
+    if not (text.isdigit() and len(text) <= 9):
+        raise RequestError("bad_query", "preview must be a number of bytes, of up to 9 digits")
+    return int(text)

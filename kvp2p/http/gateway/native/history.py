@@ -1,0 +1,259 @@
+"""Answers requests for a history, an earlier version, keys at a time, and deleted keys.
+
+Decides: who learns the author of a version: only tokens that may write the key themselves.
+Keeps true: all pages of the keys at a time show the same state, because the cursor has its stamp.
+The handlers raise RequestError and StoreError.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from binascii import hexlify
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import is_tombstone, row_version
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import (
+    LAST_POSITION,
+    NamespaceId,
+    Stamp,
+    Version,
+    first_stamp_at,
+    stamp_wall_ms,
+    version_ms,
+    version_stamp,
+)
+from kvp2p.core.limits import (
+    AUDIT_SEARCHES_MAX,
+    HISTORY_PAGE_DEFAULT,
+    LEADER_SKEW_MS_MAX,
+    LIST_KEYS_MAX,
+    LIST_ROWS_SCANNED_MAX,
+)
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.http.gateway.current_view import READ, CurrentView
+from kvp2p.http.gateway.native.get import NATIVE_FORMAT, RAW_FORMAT, prefix_query
+from kvp2p.http.gateway.request.exchange import Exchange, Response
+from kvp2p.http.gateway.request.headers import parse_version
+from kvp2p.http.gateway.request.query import (
+    flag_of,
+    limit_of,
+    parse_query,
+    prefix_of,
+)
+from kvp2p.http.gateway.response.responses import error_response, json_response, row_members
+from kvp2p.http.gateway.response.values import ValueResponses
+from kvp2p.http.json_text import ascii_json
+from kvp2p.runtime.audit.authors import LoggedAuthor, find_authors
+from kvp2p.runtime.tokens.shares import Shares
+from kvp2p.runtime.url_paths import decode_key
+from kvp2p.store.reads.key_history import (
+    KeyVersion,
+    PastKey,
+    deleted_keys,
+    has_value,
+    keys_at,
+    versions_of,
+)
+from kvp2p.store.reads.listing import decode_cursor, encode_cursor
+
+_PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
+_PAST_PARAMETERS: Final = frozenset({b"at", b"changed", b"prefix", b"limit", b"cursor"})
+_DELETED_PARAMETERS: Final = frozenset({b"deleted", b"prefix", b"limit", b"cursor"})
+_ROWS_PER_VERSION: Final = 5  # guess: a lookup in the history costs as much as so many listed rows
+_PAST_CURSOR: Final = re.compile(rb"([0-9a-f]{16})([\w-]+)")  # a stamp, and the cursor of a list
+_BAD_CURSOR: Final = "the cursor is damaged; pass the cursor of the previous page unchanged"
+
+
+class _Page(NamedTuple):
+    """Each version with its JSON members, and the first version of the next page."""
+
+    members: dict[Version, bytes]
+    cursor: Version | None
+    may_write: bool
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryHandler:
+    """Answers from the current view. `audit_file` is the audit log, if it has writes of keys."""
+
+    view: CurrentView
+    values: ValueResponses
+    audit_file: Path | None
+    _one_search: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
+    _searches: Shares = field(default_factory=Shares)
+
+    def check(self, exchange: Exchange) -> tuple[RowKey, bool]:
+        """Return the key of a request, and whether its token may also write the key."""
+        token, key = self.view.token(exchange.authorization), decode_key(exchange.key)
+        found = self.view.token_checker.namespace(
+            self.view.open(), token, exchange.namespace, READ, [key]
+        )
+        may_write = token.allows(Permission.WRITE, found.namespace, found.account, [key])
+        return (found.namespace, key), may_write
+
+    async def versions(self, exchange: Exchange) -> Response:
+        """Answer `?history`: a page of the versions of a key, the newest first."""
+        page, holder = self._page(exchange), self.view.holder(exchange.authorization)
+        self.view.close()
+        authors: dict[Version, LoggedAuthor] = {}
+        if self.audit_file is not None and page.may_write and page.members:
+            self._searches.require(holder, AUDIT_SEARCHES_MAX, "searches of the audit log")
+            self._searches.add(holder)
+            try:
+                authors = await trio.to_thread.run_sync(
+                    find_authors, self.audit_file, page.members, limiter=self._one_search
+                )
+            finally:
+                self._searches.release(holder)
+        by = {version: b',"by":' + ascii_json(one._asdict()) for version, one in authors.items()}
+        listed = b",".join(
+            b"{%b%b}" % (members, by.get(version, b"")) for version, members in page.members.items()
+        )
+        end = b"true" if page.cursor is None else b'false,"cursor":"%b"' % hexlify(page.cursor)
+        body = b'{"versions":[%b],"list_complete":%b}' % (listed, end)
+        return self.values.document(exchange, json_response(body))
+
+    def _page(self, exchange: Exchange) -> _Page:
+        row_key, may_write = self.check(exchange)
+        query = parse_query(exchange.query, _PARAMETERS)
+        flag_of(query, b"history")  # rejects an invalid value
+        limit = limit_of(query, HISTORY_PAGE_DEFAULT)
+        newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else LAST_POSITION
+        if newest is None:
+            raise RequestError("bad_cursor", _BAD_CURSOR)
+        found = versions_of(self.view.open().transaction, row_key, self.view.replica.now(), newest)
+        members = {row_version(one.row): _members(one) for one in islice(found, limit)}
+        following = next(found, None)
+        return _Page(members, None if following is None else row_version(following.row), may_write)
+
+    def value(self, exchange: Exchange) -> Response | None:
+        """Answer `?version=`: the value that a key had with this version."""
+        row_key, _ = self.check(exchange)
+        query = parse_query(exchange.query, frozenset({b"version", b"raw"}))
+        version = parse_version(query[b"version"])
+        value_format = RAW_FORMAT if flag_of(query, b"raw") else NATIVE_FORMAT
+        if version is None:
+            raise RequestError("bad_version", "version must be 40 lower-case hex digits")
+        view = self.view.open()
+        found = next(versions_of(view.transaction, row_key, self.view.replica.now(), version), None)
+        if found is None or row_version(found.row) != version:
+            why = "the key never had it, or the history does not reach back that far"
+        elif is_tombstone(found.row):
+            why = "it is a delete"
+        elif not found.has_value:
+            why = "it has expired, or it was replaced before this node had received all of it"
+        else:
+            return self.values.respond(exchange, row_key, found.row, value_format)
+        # Not raised: the version may still arrive while the read waits for its KV-Min-Version.
+        return error_response("version_not_found", f"this node has no value of this version: {why}")
+
+    def keys_at(self, exchange: Exchange) -> Response:
+        """Answer `?at=`: a page of the keys as they were at a time, and as they are now."""
+        namespace, query = prefix_query(self.view, exchange, _PAST_PARAMETERS)
+        txn = self.view.open().transaction
+        limit, only_changed = limit_of(query, LIST_KEYS_MAX), flag_of(query, b"changed")
+        now_s = self.view.replica.now()
+        stamp, after = _stamp_of(txn, query[b"at"], int(now_s * 1_000)), None
+        if query.get(b"cursor"):
+            stamp, after = _continued(namespace, query[b"cursor"], stamp)
+        listed: list[bytes] = []
+        end = b"true"
+        for count, one in enumerate(keys_at(txn, namespace, prefix_of(query), after, stamp, now_s)):
+            if one.is_changed or (one.then and not only_changed):
+                listed.append(_past_key(txn, namespace, one))
+            if len(listed) == limit or count == LIST_ROWS_SCANNED_MAX:
+                cursor = encode_cursor(namespace, one.key).encode()
+                end = b'false,"cursor":"%016x%b"' % (stamp, cursor)
+                break
+        parts = (b",".join(listed), hexlify(txn.position), end)
+        body = b'{"keys":[%b],"version":"%b","list_complete":%b}' % parts
+        return self.values.document(exchange, json_response(body))
+
+    def deleted_keys(self, exchange: Exchange) -> Response:
+        """Answer `?deleted`: a page of the deleted keys whose last value can still be read."""
+        namespace, query = prefix_query(self.view, exchange, _DELETED_PARAMETERS)
+        view, txn = self.view, self.view.open().transaction
+        prefix, limit = prefix_of(query), limit_of(query, LIST_KEYS_MAX)
+        flag_of(query, b"deleted")  # rejects an invalid value
+        exchange.fields.require_local("a list of deleted keys")
+        cursor = query.get(b"cursor", b"").decode("utf-8", "replace")
+        after = decode_cursor(namespace, cursor) if cursor else None
+        listed: list[bytes] = []
+        rows, end = 0, b"true"
+        for key, versions in deleted_keys(txn, namespace, prefix, after, view.replica.now()):
+            if versions and versions[-1].has_value:
+                name, then = ascii_json(key.decode("utf-8", "replace")), versions[-1].row
+                parts = (name, version_ms(row_version(versions[-2].row)), _value_members(then))
+                listed.append(b'{"name":%b,"deleted_ms":%d,%b}' % parts)
+            rows += 1 + _ROWS_PER_VERSION * len(versions)
+            if len(listed) == limit or rows >= LIST_ROWS_SCANNED_MAX:
+                end = b'false,"cursor":"%b"' % encode_cursor(namespace, key).encode()
+                break
+        body = b'{"keys":[%b],"list_complete":%b}' % (b",".join(listed), end)
+        return self.values.document(exchange, json_response(body))
+
+
+def _stamp_of(txn: ReadTransaction, at: bytes, now_ms: int) -> Stamp:
+    """Return the stamp for the parameter `at`. It is not beyond the position of the store."""
+    last = version_stamp(txn.position)
+    if (version := parse_version(at)) is not None:
+        if version > txn.position or version_stamp(version) > last or txn.epoch.excludes(version):
+            raise RequestError("version_not_found", "the log of this cluster lacks this version")
+        return version_stamp(version)
+    if not (at.isdigit() and len(at) < 16):
+        raise RequestError("bad_query", "at must be a unix time in milliseconds, or a version")
+    if int(at) > now_ms + LEADER_SKEW_MS_MAX:
+        raise RequestError("bad_query", "the time is in the future, by the clock of the cluster")
+    # The cluster's clock stays ahead after the clocks of its machines were corrected.
+    if max(stamp_wall_ms(last), now_ms) > min(now_ms, time.time() * 1_000) + LEADER_SKEW_MS_MAX:
+        raise RequestError(
+            "bad_query",
+            "the times of the latest writes are unknown, because the clock of a leader was ahead, "
+            "or that of this node is behind; use a version instead of a time. The latest one is "
+            + txn.position.hex(),
+        )
+    return Stamp(min(first_stamp_at(int(at) + 1) - 1, last))
+
+
+def _continued(namespace: NamespaceId, cursor: bytes, stamp_max: Stamp) -> tuple[Stamp, bytes]:
+    """Return the stamp of the first page, and the key after which the list continues."""
+    found = _PAST_CURSOR.fullmatch(cursor)
+    if found is None or int(found[1], 16) > stamp_max:
+        raise RequestError("bad_cursor", _BAD_CURSOR)
+    return Stamp(int(found[1], 16)), decode_cursor(namespace, found[2].decode())
+
+
+def _past_key(txn: ReadTransaction, namespace: NamespaceId, one: PastKey) -> bytes:
+    members = b'"name":' + ascii_json(one.key.decode("utf-8", "replace"))
+    if one.then is not None:
+        is_readable = ascii_json(has_value(txn, namespace, one.then))
+        members += b',"then":{%b,"has_value":%b}' % (_value_members(one.then), is_readable)
+    if one.now is not None:
+        members += b',"now":{%b}' % _value_members(one.now)
+    return b"{%b}" % members
+
+
+def _value_members(row: bytes) -> bytes:
+    return b'"version":"%b"%b' % (hexlify(row_version(row)), row_members(row))
+
+
+def _members(one: KeyVersion) -> bytes:
+    version = row_version(one.row)
+    members = b'"version":"%b","event":"%b","time_ms":%d,"current":%b' % (
+        hexlify(version),
+        b"delete" if is_tombstone(one.row) else b"put",
+        version_ms(version),
+        ascii_json(one.is_current),
+    )
+    if is_tombstone(one.row):
+        return members
+    return b'%b%b,"has_value":%b' % (members, row_members(one.row), ascii_json(one.has_value))

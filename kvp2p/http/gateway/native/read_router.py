@@ -1,0 +1,323 @@
+"""Routes the reads of the native API, and lets them wait for a version, a change or the leader.
+
+Decides: which handler answers a read, and when.
+Keeps true:
+* A read waits only after its token was checked. The token is checked again afterwards.
+* A linearizable read looks up its namespace and its keys only after the node has reached the
+  leader's position. It uses one view, which shows a state that the log has had.
+* A version that can never arrive gets `version_lost`, and not an error that asks for a retry.
+In and out: an exchange in. Its response is returned, or set later. Raises RequestError and
+StoreError.
+Source: ReadIndex; Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.row import row_version
+from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.ids import Version, version_term
+from kvp2p.core.limits import WATCH_POLL_SECONDS, WRITE_DEADLINE_MS
+from kvp2p.http.consistency import not_linearizable
+from kvp2p.http.gateway.current_view import READ, CurrentView
+from kvp2p.http.gateway.native import get
+from kvp2p.http.gateway.native.get import GetHandler
+from kvp2p.http.gateway.native.history import HistoryHandler
+from kvp2p.http.gateway.request.exchange import Exchange, Response, Route
+from kvp2p.http.gateway.response.delayed import DelayedResponses
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.store.reads.listing import is_missing_namespace
+from kvp2p.store.reads.replica import View
+from kvp2p.store.reads.watch import is_left_behind
+
+_ASK_AGAIN_SECONDS: Final = 0.02  # guess: time for the node to store some chunks or rows
+
+
+@dataclass(frozen=True, slots=True)
+class ReadRouter:
+    """Answers reads. A read waits up to `min_version_wait_ms` for its KV-Min-Version."""
+
+    view: CurrentView
+    get_handler: GetHandler
+    history: HistoryHandler
+    key_waits: KeyWaits
+    node: NodeClient
+    delayed: DelayedResponses
+    min_version_wait_ms: int
+
+    def read(
+        self, answer: Callable[[Exchange], Response | None], exchange: Exchange
+    ) -> Response | None:
+        """Return what `answer` returns, or None if the read must wait first."""
+        fields = exchange.fields
+        if fields.has_options and (
+            fields.wait() or fields.is_linearizable() or not self._has_version(fields.min_version())
+        ):
+
+            async def answer_later() -> Response | None:  # async is required by `_wait`
+                return answer(exchange)
+
+            # A HEAD finds the errors of the request, and opens no stream.
+            check = copy.copy(exchange)
+            check.method = b"HEAD"
+            self._wait(exchange, partial(answer, check), answer_later)
+            return None
+        return answer(exchange)
+
+    def read_history(self, exchange: Exchange) -> None:
+        """Answer `?history`, which may have to wait for a search of the audit log."""
+        history = self.history
+
+        async def answer() -> Response:
+            if not exchange.fields.is_linearizable():  # such a read must keep its view
+                await self.delayed.wait_for_step(exchange)
+            return await history.versions(exchange)
+
+        self._wait(exchange, partial(history.check, exchange), answer)
+
+    def read_past(self, exchange: Exchange) -> None:
+        """Answer `?at=`. It is always linearizable: a node that lags would miss changes."""
+        if self.view.replica.is_edge:
+            self.view.token(exchange.authorization)
+            raise RequestError("member_required", "an edge has no earlier states; ask a member")
+
+        async def answer() -> Response:  # async is required by `_wait`
+            return self.delayed.timed(self.history.keys_at, exchange)
+
+        self._wait(exchange, partial(self.history.keys_at, exchange), answer)
+
+    def _has_version(self, version: Version | None) -> bool:
+        """Return whether readers see the write with this version, and all earlier writes [I3]."""
+        return version is None or self.view.open().has_all_chunks(version)
+
+    def _wait(
+        self,
+        exchange: Exchange,
+        check: Callable[[], object],
+        answer: Callable[[], Awaitable[Response | None]],
+    ) -> None:
+        """Answer when the headers allow it. `check` raises if the request is invalid."""
+        fields = exchange.fields
+        version, wait = fields.min_version(), fields.wait()
+        if wait is not None and exchange.route is not Route.KEY:
+            raise RequestError("bad_request", "KV-Wait is for one key; for many keys, use ?watch")
+        if wait is not None:
+            fields.require_local("a read with KV-Wait")
+        is_linearizable = fields.is_linearizable() or exchange.route is Route.PAST
+        has_version = self._has_version(version)
+        try:
+            if is_linearizable:
+                self.view.token(exchange.authorization)
+            else:
+                check()
+        except RequestError as error:
+            # A new namespace may arrive with the version.
+            if has_version or not is_missing_namespace(error):
+                raise
+        done = trio.Event()
+        exchange.stop_waiting = done.set
+
+        async def read_later() -> Response | None:
+            if version is not None and not has_version:
+                await self._wait_for_version(version)
+            if wait is not None:
+                await self._wait_for_change(exchange, *wait, done)
+            if is_linearizable:
+                await self._wait_for_leader(exchange)
+            return await answer()
+
+        self.delayed.wait_for(exchange, read_later)
+
+    async def _wait_for_version(self, version: Version) -> None:
+        if self.view.open().transaction.epoch.has_dropped(version):
+            raise _version_lost(version)
+        self.view.close()
+        outcome = await self.node.await_version(version, self.min_version_wait_ms)
+        # The node and this process use the same store, so a new view covers the version.
+        if outcome.ending != Ending.ACKED and not self._has_version(version):
+            if await self._is_lost(version):
+                raise _version_lost(version)
+            raise RequestError(
+                "not_caught_up",
+                f"this node did not reach KV-Min-Version within {self.min_version_wait_ms} ms: "
+                f"{outcome.message}",
+            )
+
+    async def _is_lost(self, version: Version) -> bool:
+        """Return whether the cluster goes on without a version that a read has waited for.
+
+        An unknown epoch or term may be one that this node is about to reach. Only a node that has
+        all that its leader has can rule this out.
+        """
+        if not _is_foreign(self.view.open(), version):
+            return False
+        self.view.close()
+        outcome = await self.node.read_index(self.min_version_wait_ms)
+        self.view.close()  # a view that is open now may be older than the node's answer
+        return outcome.ending is Ending.ACKED and _is_foreign(self.view.open(), version)
+
+    async def _wait_for_leader(self, exchange: Exchange) -> None:
+        """Return with an open view that shows every write that had ended before this call."""
+        deadline = monotonic() + WRITE_DEADLINE_MS / 1_000
+        why = ""  # why the last view could not be used
+        while (left_ms := int((deadline - monotonic()) * 1_000)) > 0:
+            self.view.close()
+            outcome = await self.node.read_index(left_ms)
+            if outcome.ending is not Ending.ACKED:
+                if why and monotonic() >= deadline - _ASK_AGAIN_SECONDS:
+                    break
+                raise not_linearizable(outcome.code, outcome.message)
+            if exchange.route is not Route.KEY:
+                await self.delayed.wait_for_step(exchange)
+            self.view.close()  # a view that is open now may be older than the node's answer
+            # The node may have stored more since its answer, such as a part of a snapshot.
+            why = self.get_handler.why_incomplete(exchange)
+            if not why:
+                return
+            self.view.close()
+            await trio.sleep(_ASK_AGAIN_SECONDS)
+        raise not_linearizable("not_caught_up", why)
+
+    async def _wait_for_change(
+        self, exchange: Exchange, seconds: int, known: Version | None, done: trio.Event
+    ) -> None:
+        row_key = get.row_key(self.view, exchange, READ)
+
+        def has_title_moved() -> bool:
+            try:
+                return get.row_key(self.view, exchange, READ) != row_key
+            except RequestError:  # during a swap, no namespace has the title
+                return False
+
+        if not self.key_waits.is_changed(row_key, known):
+            self.view.close()
+            await self.key_waits.wait(row_key, known, seconds, done, has_title_moved)
+            exchange.arrived_at = monotonic()  # the wait does not count as latency
+            if (
+                known
+                and self.key_waits.is_behind(row_key, known)
+                and not await self._is_lost(known)
+            ):
+                raise RequestError(
+                    "not_caught_up", "this node has not received the version in If-None-Match"
+                )
+
+
+def _is_foreign(view: View, version: Version) -> bool:
+    """Return whether a version is from another branch of the log, or from a later term."""
+    is_later = version_term(version) > version_term(view.position)
+    return is_later or view.transaction.epoch.excludes(version)
+
+
+def _version_lost(version: Version) -> RequestError:
+    return RequestError(
+        "version_lost",
+        f"the version {version.hex()} will never reach this node: a restore or a forced leader has "
+        "dropped it, or it is from another cluster. Read without KV-Min-Version",
+    )
+
+
+class KeyWaits:
+    """The reads of one gateway that wait until their key changes: the header KV-Wait.
+
+    [I9] Each connection has at most one waiting read, for at most KEY_WAIT_SECONDS_MAX. It ends
+    early when its client leaves or the gateway stops.
+    """
+
+    def __init__(self, view: CurrentView) -> None:
+        self._view = view
+        # For each key, the events of its reads, and the version that each client has.
+        self._waits: dict[RowKey, dict[trio.Event, Version | None]] = {}
+        self._title_checks: dict[trio.Event, Callable[[], bool]] = {}
+        self._titles_checked_at = b""  # the system rows of the last check
+        self._idle = trio.lowlevel.ParkingLot()
+        self._checked_at = (0, 0)  # the commit and the second of the last check
+
+    def is_changed(self, row_key: RowKey, known: Version | None) -> bool:
+        """Return whether a key has changed. `known` is the client's version, or None."""
+        view = self._view.open()
+        return _differs(view, _version_of(view, row_key), known)
+
+    def is_behind(self, row_key: RowKey, known: Version | None) -> bool:
+        """Return whether this node has an older state of a key than the client."""
+        view = self._view.open()
+        version = _version_of(view, row_key)
+        return version != known and not _differs(view, version, known)
+
+    async def wait(
+        self,
+        row_key: RowKey,
+        known: Version | None,
+        seconds: int,
+        done: trio.Event,
+        has_title_moved: Callable[[], bool],
+    ) -> None:
+        """Wait until the key or its namespace has changed, the time is over, or `done` is set."""
+        waits = self._waits.setdefault(row_key, {})
+        waits[done] = known
+        self._title_checks[done] = has_title_moved
+        self._checked_at = (0, 0)
+        self._idle.unpark()
+        try:
+            with trio.move_on_after(seconds):
+                await done.wait()
+        finally:
+            del waits[done], self._title_checks[done]
+            if not waits:
+                del self._waits[row_key]
+
+    async def run(self) -> None:
+        """Poll the store until cancelled."""
+        while True:
+            if not self._waits:
+                await self._idle.park()
+            began_at = monotonic()
+            try:
+                self._check()
+            except StoreError:  # each read finds the error again, and reports it
+                for done in [one for waits in self._waits.values() for one in waits]:
+                    done.set()
+            finally:
+                self._view.close()
+            await trio.sleep(max(WATCH_POLL_SECONDS, 4 * (monotonic() - began_at)))
+
+    def _check(self) -> None:
+        view = self._view.open()
+        moment = (view.commit, int(self._view.replica.now()))
+        if moment == self._checked_at:
+            return
+        self._checked_at = moment
+        if self._titles_checked_at != view.system_generation:
+            self._titles_checked_at = view.system_generation
+            for done, has_title_moved in self._title_checks.items():
+                if has_title_moved():
+                    done.set()
+        for row_key, waits in self._waits.items():
+            version = _version_of(view, row_key)
+            for done, known in waits.items():
+                if version != known and _differs(view, version, known):
+                    done.set()
+
+
+def _version_of(view: View, row_key: RowKey) -> Version | None:
+    row = view.visible_row(*row_key)
+    return None if row is None else row_version(row)
+
+
+def _differs(view: View, version: Version | None, known: Version | None) -> bool:
+    if version == known or known is None:
+        return version != known
+    # The client may have its version from a node that is ahead of this one.
+    if (version is not None and version > known) or view.has_all_chunks(known):
+        return True
+    return is_left_behind(view.transaction, known)

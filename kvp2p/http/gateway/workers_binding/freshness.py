@@ -1,0 +1,88 @@
+"""Asks the leader for data if this node's own data is older than the `cacheTtl` of a read.
+
+Decides: a node that lags by less than `cacheTtl` answers from its own store. A node that lags more
+asks the leader once. If that fails, it answers from its own store with `CF-Cache-Status: STALE`.
+Keeps true: [I9] a response of the leader is held in memory, so it is limited to RESPONSE_BYTES_MAX.
+Reads work without the leader: after a failure, no read asks the leader again within REST_SECONDS.
+In and out: the lag comes from the node process. The request goes to the leader's data port, in the
+same protocol.
+
+Lags below LAG_SHOWN_MS_MIN count as 0. That is enough here: every valid `cacheTtl` is longer.
+"""
+
+from __future__ import annotations
+
+import math
+from time import monotonic
+from typing import Final
+
+import structlog
+import trio
+
+from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, ResponseInvalid
+from kvp2p.client.steps import ConnectionLost, Response
+from kvp2p.core.data.row import row_value_at
+from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
+from kvp2p.core.errors import ConfigError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
+from kvp2p.http.gateway.current_view import CurrentView
+from kvp2p.runtime.config import CA_FILE
+
+ASK_SECONDS_MAX: Final = 2.0  # guess: most readers prefer an old value to a longer wait
+REST_SECONDS: Final = 5.0
+ASKED_MAX: Final = 8  # open requests to the leader; guess
+RESPONSE_BYTES_MAX: Final = HTTP_RESPONSE_BUFFER_BYTES_MAX
+_LOG: Final = structlog.get_logger("kvp2p.gateway")
+# The process runs in the data directory, where the node stores the certificates of the cluster.
+_CONFIG: Final = PipelineConfig(response_bytes_max=RESPONSE_BYTES_MAX, ca_file=CA_FILE)
+
+
+class Freshness:
+    """Sends requests to the leader."""
+
+    def __init__(self, view: CurrentView) -> None:
+        self._current_view = view
+        self._asked = 0
+        self._rests_until = -math.inf
+
+    @property
+    def may_ask(self) -> bool:
+        """Return whether a request to the leader is allowed now."""
+        return self._asked < ASKED_MAX and monotonic() >= self._rests_until
+
+    async def ask_leader(
+        self, method: bytes, target: bytes, headers: tuple[tuple[bytes, bytes], ...], body: bytes
+    ) -> Response | None:
+        """Return the leader's response, or None if the leader sent no usable one in time."""
+        url = self._leader_url()
+        self._current_view.close()  # other requests must not read from an old view after the wait
+        if url is None:
+            return None
+        self._asked += 1
+        is_reachable = False
+        try:
+            with trio.move_on_after(ASK_SECONDS_MAX):
+                async with trio.open_nursery() as nursery:
+                    connection = await PipelinedConnection.open(nursery, url, config=_CONFIG)
+                    try:
+                        return await connection.request(method, target, headers, body)
+                    finally:
+                        connection.close()
+        except* ResponseInvalid:
+            is_reachable = True  # the leader answered, but its response is too large
+        except* (ConnectionLost, ConfigError) as errors:  # ConfigError: there is no CA_FILE
+            _LOG.info("leader_not_reached", url=url, reason=str(errors.exceptions[0]))
+        finally:
+            self._asked -= 1
+        if not is_reachable:
+            self._rests_until = monotonic() + REST_SECONDS
+        return None
+
+    def _leader_url(self) -> str | None:
+        transaction = self._current_view.open().transaction
+        row = transaction.row(SYSTEM_NAMESPACE, LEADER_KEY)
+        leader = None if row is None else decode_leader(row[row_value_at(row) :])
+        if leader == transaction.identity.node:
+            return None
+        return next((one.data_url for one in transaction.members if one.node == leader), None)

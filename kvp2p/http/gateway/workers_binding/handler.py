@@ -1,0 +1,219 @@
+"""Handles all requests of the Workers binding protocol.
+
+Decides: which reads are answered from this node's store, which by the leader (`freshness.py`), and
+which are streamed.
+Keeps true:
+* A read needs no other process, unless `cacheTtl` requires newer data than this node has.
+* The metadata of a value is sent as raw UTF-8 JSON, which workerd parses. In a list it is a string
+  that contains JSON, as workerd expects.
+* Each put replaces the whole entry. So a put without metadata or expiry removes those of the old
+  entry.
+* Clients write one key in several ways: `a+b` in a GET is `a%2Bb` in a DELETE. With the parameter
+  `urlencoded=true`, both are decoded once, which gives the same key.
+Source: the behaviour of workerd (`kv.c++`) and Miniflare (`kv/validator`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+from urllib.parse import quote
+
+from kvp2p.client.steps import Response as LeaderResponse
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import LIST_KEYS_MAX
+from kvp2p.http.cloudflare.bulk_get import BulkGet, BulkValues, parse_bulk_get
+from kvp2p.http.cloudflare.rules import (
+    cache_ttl_of,
+    expiry_of,
+    list_page,
+    metadata_of_field,
+    number_of,
+    read_query,
+)
+from kvp2p.http.gateway.current_view import READ, WRITE, CurrentView, node_lag_s
+from kvp2p.http.gateway.request.exchange import Exchange, Response, ValueFormat
+from kvp2p.http.gateway.response.delayed import DelayedResponses
+from kvp2p.http.gateway.response.responses import (
+    HEADS,
+    VALUE,
+    json_response,
+    json_stream_head,
+    keys_json,
+    page_json,
+    text_response,
+)
+from kvp2p.http.gateway.response.values import CACHE_HIT, CACHE_MISS, ValueResponses
+from kvp2p.http.gateway.workers_binding.freshness import Freshness
+from kvp2p.http.value_headers import DEFAULT_LINES
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.token_check import KEYS_LATER
+from kvp2p.runtime.url_paths import decode_key, require_key
+
+_DEFAULT_CACHE_TTL_S: Final = 60  # the default of Cloudflare
+CACHE_STALE: Final = b"CF-Cache-Status: STALE\r\n"
+_METADATA, _EXPIRY = b"CF-KV-Metadata: %b\r\n", b"CF-Expiration: %d\r\n"
+
+
+@dataclass(frozen=True, slots=True)
+class BindingHandler:
+    """Handles the requests. RequestError has Cloudflare's texts."""
+
+    view: CurrentView
+    values: ValueResponses
+    node: NodeClient
+    freshness: Freshness
+    delayed: DelayedResponses
+
+    def _row_key(self, exchange: Exchange, permission: Permission) -> RowKey:
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, permission, KEYS_LATER
+        )
+        key = (decode_key if is_encoded(exchange.query) else require_key)(exchange.key)
+        self.view.require_keys(exchange.authorization, (key,))
+        return namespace, key
+
+    def put(self, exchange: Exchange) -> Put:
+        """The order of the checks is Miniflare's: key, TTL or expiration, metadata, value."""
+        namespace, key = self._row_key(exchange, WRITE)
+        expires_at, expires_in = expiry_of(read_query(exchange.query), self.view.replica.now)
+        metadata = metadata_of_field(exchange.fields.values.get(b"cf-kv-metadata"))
+        return Put(namespace, key, exchange.value(), metadata, expires_at, expires_in=expires_in)
+
+    def delete(self, exchange: Exchange) -> Delete:
+        return Delete(*self._row_key(exchange, WRITE))
+
+    def get(self, exchange: Exchange) -> Response | None:
+        ttl = cache_ttl_of(read_query(exchange.query))
+        status, at = self._cache_status(exchange, ttl), self._row_key(exchange, READ)
+        if ttl is None or not self._must_ask_leader(exchange, status):
+            # The status stays the same until the node lags.
+            is_stable = is_encoded(exchange.query) and status is CACHE_HIT
+            is_outdated = partial(node_lag_s, self.node) if is_stable else lambda: True
+            return self.values.get(exchange, at, _format(status, is_outdated))
+        self.delayed.wait_for(exchange, partial(self._get_from_leader, exchange, at))
+        return None
+
+    async def _get_from_leader(self, exchange: Exchange, at: RowKey) -> Response | None:
+        target = b"/%b?urlencoded=true" % quote(at[1], safe="").encode("ascii")
+        answer = await self._ask_leader(exchange, at[0], target, b"")
+        if answer is None or answer.status not in {200, 404}:
+            at = self._row_key(exchange, READ)  # the token may have been revoked
+            return self.values.get(exchange, at, _format(CACHE_STALE, lambda: True))
+        if answer.status == 404:
+            return text_response(404, "Not Found", CACHE_MISS)
+        headers, lines = answer.headers, CACHE_MISS
+        if metadata := headers.get(b"cf-kv-metadata"):
+            lines += _METADATA % metadata
+        if expires_at := headers.get(b"cf-expiration"):
+            lines += _EXPIRY % int(expires_at)
+        version, value = headers[b"kv-version"], answer.body
+        return VALUE % (HEADS[200], DEFAULT_LINES, len(value), version, version, lines, value)
+
+    def keys(self, exchange: Exchange) -> Response:
+        status, query = self._cache_status(exchange, None), read_query(exchange.query)
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, READ, KEYS_LATER
+        )
+        self.view.require_keys(exchange.authorization, [query.get(b"prefix", b"")])
+        limit = _limit(query.get(b"key_count_limit"))
+        page = list_page(self.view.replica, namespace, query, limit)
+        body = page_json(page, keys_json(page, quotes_metadata=True))
+        return self.values.document(exchange, json_response(body, lines=status))
+
+    def bulk(self, exchange: Exchange) -> Response | None:
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, READ, KEYS_LATER
+        )
+        request = parse_bulk_get(exchange.body or b"")
+        exchange.keys = request.raw_keys
+        self.view.require_keys(exchange.authorization, request.raw_keys)
+        status = self._cache_status(exchange, request.cache_ttl)
+        asks_leader = request.cache_ttl is not None and self._must_ask_leader(exchange, status)
+        if not asks_leader:
+            values = BulkValues(self.view.open(), namespace, request, is_framed=not exchange.closes)
+            if values.is_small and not self.delayed.must_wait:
+                return self.delayed.timed(_small_response, values)
+        self.delayed.wait_for(
+            exchange, lambda: self._find_bulk(exchange, namespace, request, asks_leader=asks_leader)
+        )
+        return None
+
+    async def _find_bulk(
+        self, exchange: Exchange, namespace: NamespaceId, request: BulkGet, *, asks_leader: bool
+    ) -> Response:
+        if asks_leader:
+            response = await self._ask_leader(exchange, namespace, b"/bulk/get", request.encode())
+            if response is not None and response.status == 200:
+                return json_response(response.body)
+        await self.delayed.wait_for_step(exchange)
+        is_framed = not exchange.closes  # read it once: it may change during the waits below
+        values = BulkValues(self.view.open(), namespace, request, is_framed=is_framed)
+        if values.is_small:
+            return _small_response(values)
+        holder = self.view.holder(exchange.authorization)
+        streams = self.view.cache.streams if values.is_cached else self.values.streams
+        stream = streams.open(holder, (namespace, b"many keys"), lambda: values)
+        self.view.hand_over()
+        await values.fetch(stream, self.view.cache, holder)
+        await stream.check(values.require_json())
+        stream.head = json_stream_head(is_framed=is_framed)
+        stream.body_bytes = values.value_bytes
+        stream.read_ahead()
+        return stream
+
+    def _cache_status(self, exchange: Exchange, ttl_s: int | None) -> bytes:
+        if exchange.fields.has_options:
+            exchange.fields.require_local("a read of a Workers binding")
+        return (
+            CACHE_HIT if node_lag_s(self.node) <= (ttl_s or _DEFAULT_CACHE_TTL_S) else CACHE_STALE
+        )
+
+    def _must_ask_leader(self, exchange: Exchange, status: bytes) -> bool:
+        """Return whether to ask the leader. A request without a token cannot be sent there."""
+        return status is CACHE_STALE and bool(exchange.authorization) and self.freshness.may_ask
+
+    async def _ask_leader(
+        self, exchange: Exchange, namespace: NamespaceId, target: bytes, body: bytes
+    ) -> LeaderResponse | None:
+        headers = (
+            (b"Authorization", exchange.authorization or b""),
+            (b"X-KV-Namespace", namespace.hex().encode("ascii")),
+        )
+        return await self.freshness.ask_leader(exchange.method, target, headers, body)
+
+
+def _small_response(values: BulkValues) -> bytes:
+    for _ in values.require_json():
+        pass
+    return json_response(values.whole())
+
+
+def _format(status: bytes, is_outdated: Callable[[], object]) -> ValueFormat:
+    def missing(_: Exchange) -> bytes:
+        return text_response(404, "Not Found", status)
+
+    return ValueFormat(_METADATA, _EXPIRY, status, missing, False, is_outdated)
+
+
+def is_encoded(query: bytes | None) -> bool:
+    """Return whether the key of a request with this query is percent-encoded."""
+    return read_query(query).get(b"urlencoded", b"").lower() == b"true"
+
+
+def _limit(raw: bytes | None) -> int:
+    if raw is None:
+        return LIST_KEYS_MAX
+    limit, shown = number_of(raw)
+    if 1 <= limit <= LIST_KEYS_MAX:
+        return limit
+    what = f"less than {LIST_KEYS_MAX}" if limit > 0 else "greater than 0"
+    raise RequestError(
+        "bad_limit", f"Invalid key_count_limit of {shown}. Please specify an integer {what}."
+    )

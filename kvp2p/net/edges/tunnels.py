@@ -1,0 +1,247 @@
+"""Tunnels: how a machine that can reach only an edge gets a connection to a member.
+
+    dialler                                   relay (an edge)                member
+    CONNECT member, Max-Forwards: 8   --->    dials one of its own ways --->
+                                      <---    200
+    TLS                               <--->   copies the bytes          <--->
+
+Decides: these two messages, and which of its ways a relay takes.
+Keeps true
+* The dialler cannot name a target. So a relay is no proxy to other hosts.
+* E4: a relay only sees encrypted bytes.
+* I9: the number of tunnels, their idle time and the relays in a row are limited. When all places
+  are taken, the address with the most tunnels loses one.
+* One address cannot take all places for handshakes at the member.
+In and out: `open_way` returns a TCP connection that is used as if it led to a member's mesh port.
+Source: CONNECT and Max-Forwards of RFC 9110, sections 9.3.6 and 7.6.2.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from kvp2p.core.errors import LinkClosed
+from kvp2p.core.limits import NEW_TUNNELS_MAX, TUNNEL_HOPS_MAX, TUNNELS_MAX
+from kvp2p.core.places import Places
+from kvp2p.net.addresses import connection_failure, parse_mesh_url
+from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
+from kvp2p.net.link_security import place_in
+from kvp2p.net.tcp import TcpSockets, TcpStream
+
+Ways = Callable[[], Sequence[tuple[str, bool]]]  # mesh URLs, each with `is_tunnel`
+
+TUNNEL_FIRST_BYTE: Final = b"C"
+# A link with deltas has a heartbeat every 2 s. An edge closes an unused link after 60 s.
+IDLE_SECONDS: Final = 90.0
+_OPENING_SECONDS: Final = 8.0  # less than the dialler waits, so that it gets the reason
+_NEXT_WAY_SECONDS: Final = 0.5  # after this time, a relay also tries its next way; guess
+_NEW_SECONDS: Final = 10.0  # by default, a member waits 5 s for a hello, and 5 s for the rest
+_CLOSING_SECONDS: Final = 5.0  # for the dialler's last message, after the member has closed
+_HEAD_BYTES_MAX: Final = 512
+_REQUEST: Final = b"CONNECT member HTTP/1.1\r\nMax-Forwards: %d\r\n\r\n"
+_REQUEST_FORM: Final = re.compile(_REQUEST.replace(b".", rb"\.").replace(b"%d", rb"(\d{1,3})"))
+_OPENED: Final = b"HTTP/1.1 200 OK\r\n\r\n"
+_REFUSED: Final = b"HTTP/1.1 503 "
+_BUSY: Final = b"HTTP/1.1 429 "
+_BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
+
+
+class RelayBusy(LinkClosed):
+    """A relay has no place for a tunnel now."""
+
+
+async def open_way(
+    url: str,
+    *,
+    is_tunnel: bool,
+    dial_from: str | None = None,
+    hops: int = TUNNEL_HOPS_MAX,
+    claims: ClaimedAddresses | None = None,
+) -> trio.SocketStream:
+    """Connect to a mesh port. With `is_tunnel`, go on through this edge to some member.
+
+    Raises LinkClosed. The caller limits the time.
+    """
+    try:
+        stream = await _connect(url, dial_from, claims)
+    except (OSError, ValueError) as error:
+        raise LinkClosed(connection_failure(error)) from error
+    if is_tunnel:
+        try:
+            await _ask(stream, hops)
+        except BaseException:
+            await trio.aclose_forcefully(stream)
+            raise
+    return stream
+
+
+async def _connect(
+    url: str, dial_from: str | None, claims: ClaimedAddresses | None
+) -> trio.SocketStream:
+    host, port = parse_mesh_url(url)
+    if claims is not None:
+        await claims.check(url, host)
+    stream = await TcpSockets().dial(host, port, dial_from)
+    assert isinstance(stream, trio.SocketStream), "real sockets were dialled"
+    if claims is not None:
+        try:  # the name server may have given the dial another answer
+            await claims.check(url, stream.socket.getpeername()[0])
+        except BaseException:
+            await trio.aclose_forcefully(stream)
+            raise
+    return stream
+
+
+async def _ask(stream: trio.SocketStream, hops: int) -> None:
+    with suppress(*_BROKEN):  # the next call reports it
+        await stream.send_all(_REQUEST % hops)
+    answer = await _read_head(stream)
+    for status, error in ((_REFUSED, LinkClosed), (_BUSY, RelayBusy)):
+        if answer.startswith(status):
+            reason = re.sub(rb"[^ -~]", b"", answer.removeprefix(status)).decode()
+            raise error(f"the relay opens no tunnel: {reason}")
+    if answer != _OPENED:
+        raise LinkClosed("it opens no tunnel; only the mesh port of an edge does")
+
+
+async def _read_head(stream: trio.SocketStream) -> bytes:
+    """Read up to an empty line, and no byte more."""
+    head = b""
+    try:
+        while b"\r\n\r\n" not in head and len(head) < _HEAD_BYTES_MAX:
+            waiting = await stream.socket.recv(_HEAD_BYTES_MAX, socket.MSG_PEEK)
+            if not waiting:
+                raise LinkClosed("it closed the connection before the tunnel was open")
+            before, end, _ = (head + waiting).partition(b"\r\n\r\n")
+            head += await stream.socket.recv(len(before + end) - len(head))
+    except OSError as error:
+        raise LinkClosed(connection_failure(error)) from error
+    return head
+
+
+class Tunnels:
+    """The tunnels that an edge keeps open for others. `count` is their number."""
+
+    def __init__(
+        self, ways: Ways, dial_from: str | None, claims: ClaimedAddresses | None = None
+    ) -> None:
+        self._open = Places[trio.CancelScope](TUNNELS_MAX, patience_seconds=math.inf)
+        self._ways = ways
+        self._dial_from = dial_from
+        self._claims = claims
+
+    @property
+    def count(self) -> int:
+        return len(self._open)
+
+    @staticmethod
+    async def read_request(stream: trio.SocketStream) -> int:
+        """Return how many relays the dialler allows. Raises LinkClosed if it asks for more."""
+        request = _REQUEST_FORM.fullmatch(await _read_head(stream))
+        if request is None:
+            raise LinkClosed("the request for a tunnel is invalid")
+        return min(int(request[1]), TUNNEL_HOPS_MAX)
+
+    async def serve(self, stream: trio.SocketStream, hops: int, address: str) -> None:
+        """Answer a request, and copy bytes until one end closes. The caller closes `stream`."""
+        if self._open.count_since(address, trio.current_time() - _NEW_SECONDS) >= NEW_TUNNELS_MAX:
+            await _refuse(stream, _BUSY, f"this address has {NEW_TUNNELS_MAX} new tunnels already")
+            return
+        with place_in(self._open, address) as place:
+            if not place.cancel_called:
+                await self._relay(stream, hops)
+                return
+        if not place.cancelled_caught:  # it has never had a place
+            await _refuse(stream, _BUSY, f"it has {TUNNELS_MAX} tunnels already")
+
+    async def _relay(self, stream: trio.SocketStream, hops: int) -> None:
+        try:
+            onward = await self._open_onward(hops - 1)
+        except LinkClosed as error:
+            await _refuse(stream, _BUSY if isinstance(error, RelayBusy) else _REFUSED, str(error))
+            return
+        async with TcpStream(stream) as near, TcpStream(onward) as far:
+            near.send_nowait(_OPENED)  # a new socket has room for it
+            await _copy_both(near, far)
+
+    async def _open_onward(self, hops: int) -> trio.SocketStream:
+        """Take the first way that opens. Only the first may be a tunnel, so none branches.
+
+        Raises LinkClosed.
+        """
+        ways = [
+            (url, is_tunnel)
+            for index, (url, is_tunnel) in enumerate(self._ways())
+            if not is_tunnel or (index == 0 and hops > 0)
+        ]
+        opened: list[trio.SocketStream] = []
+        errors: list[LinkClosed] = []
+
+        async def attempt(url: str, is_tunnel: bool, failed: trio.Event) -> None:
+            try:
+                opened.append(
+                    await open_way(
+                        url,
+                        is_tunnel=is_tunnel,
+                        dial_from=self._dial_from,
+                        hops=hops,
+                        claims=self._claims,
+                    )
+                )
+                nursery.cancel_scope.cancel()
+            except LinkClosed as error:
+                errors.append(error)
+            failed.set()
+
+        try:
+            with trio.move_on_after(_OPENING_SECONDS):
+                async with trio.open_nursery() as nursery:
+                    for url, is_tunnel in ways:
+                        failed = trio.Event()
+                        nursery.start_soon(attempt, url, is_tunnel, failed)
+                        with trio.move_on_after(_NEXT_WAY_SECONDS):
+                            await failed.wait()
+            if opened:
+                return opened.pop(0)
+            if any(isinstance(error, RelayBusy) for error in errors):
+                raise RelayBusy("the next relay has too many tunnels")
+            raise LinkClosed("it cannot reach a member")
+        finally:
+            for unused in opened:
+                unused.socket.close()
+
+
+async def _refuse(stream: trio.SocketStream, status: bytes, reason: str) -> None:
+    with suppress(*_BROKEN):
+        await stream.send_all(status + reason.encode() + b"\r\n\r\n")
+
+
+async def _copy_both(near: TcpStream, far: TcpStream) -> None:
+    async def copy(source: TcpStream, sink: TcpStream) -> None:
+        with suppress(*_BROKEN):
+            while data := await source.receive_some():
+                nursery.cancel_scope.relative_deadline = IDLE_SECONDS
+                await sink.send_all(data)
+        # The other direction may still have the last message of a link.
+        await sink.send_eof()
+
+    async def copy_from_dialler() -> None:
+        await copy(near, far)
+        dialler_closed.set()
+
+    dialler_closed = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.cancel_scope.relative_deadline = IDLE_SECONDS
+        nursery.start_soon(copy_from_dialler)
+        await copy(far, near)
+        # The member has closed. Limit the wait, or a refused dialler could keep the tunnel open.
+        with trio.move_on_after(_CLOSING_SECONDS):
+            await dialler_closed.wait()
+        nursery.cancel_scope.cancel()

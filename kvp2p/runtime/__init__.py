@@ -1,0 +1,1 @@
+"""What every process of a node uses: settings, logs, IPC, tokens, audit, cache and objects."""

@@ -1,0 +1,425 @@
+"""The audit log: who did what, with which outcome. Each process of a node has an `AuditLog`.
+
+Decides: the operations, the fields of a line, and what happens while the log cannot be written.
+Keeps true:
+* A line contains no tokens, values or metadata.
+* A line is one JSON object in ASCII, with at most LINE_BYTES_MAX bytes. So no client can forge a
+  line with a newline in a key.
+* I9. Lines that are not written yet take up at most AUDIT_BUFFER_BYTES_MAX.
+* Clients without permission cannot fill the log. Each process logs at most
+  AUDIT_REFUSALS_PER_MINUTE_MAX refused attempts a minute, whatever their status, and none in the
+  second half of the file. It counts the others.
+* A revocation is never refused. So its line also goes to the node's own log.
+In and out: operations that have ended in, lines out. `require_room` rejects further operations
+while the log cannot be written, if the settings say so.
+
+A thread writes the lines. So a full disk, a slow disk or a blocked pipe delays no request. A line
+is written a moment after its operation has ended. If the process is killed in this moment, the line
+is lost.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+from pathlib import Path
+from time import monotonic
+from typing import Final, NamedTuple
+
+import structlog
+
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import Version
+from kvp2p.core.limits import AUDIT_BUFFER_BYTES_MAX, AUDIT_REFUSALS_PER_MINUTE_MAX, KEY_BYTES_MAX
+from kvp2p.runtime.audit.outputs import Output, output_of
+from kvp2p.runtime.audit.settings import AuditSettings, parse_destination
+from kvp2p.runtime.secret_hiding import hide_secrets_in_bytes, hide_secrets_in_name
+
+_LOG = structlog.get_logger("kvp2p.audit")
+
+# The longest line that a pipe accepts in one piece (PIPE_BUF on Linux).
+LINE_BYTES_MAX: Final = 4_096
+# How long the thread collects lines before it writes them. Without this, it competes with the
+# requests for Python's global lock: a logged read took 245 µs instead of 190 µs (measured).
+COLLECT_SECONDS: Final = 0.02
+RETRY_SECONDS: Final = 1.0
+WARNING_SECONDS: Final = 60.0  # between two warnings that the log cannot be written
+CLOSE_SECONDS: Final = 0.5  # how long the end of a process may wait for the last lines
+_LINES_PER_WRITE: Final = 1_000  # guess
+_NAME_CHARS_MAX: Final = 40  # of a name that a client made up; guess
+_SUBJECT_CHARS_MAX: Final = 512  # of a change: the longest title, or settings with nine voters
+
+# The client had no permission, or was over its limit.
+_DENIED_STATUSES: Final = frozenset({401, 403, 429})
+
+_JSON = json.JSONEncoder(separators=(",", ":"))
+
+
+class _RefusalLine(bytes):
+    """A line about a refusal. `attempts` includes the omitted ones that it reports."""
+
+    attempts = 1
+
+
+class AuditLog:
+    """The audit log of one process. `node` is the name of the node.
+
+    `logged` contains the permissions whose use on keys is logged. `file_with_writes` is the path of
+    the log, if it is a file that has the writes of keys.
+    """
+
+    def __init__(
+        self,
+        settings: AuditSettings,
+        directory: Path,
+        node: str,
+        clock: Callable[[], float] = monotonic,
+    ) -> None:
+        self.logged = {
+            "none": frozenset[Permission](),
+            "writes": frozenset({Permission.WRITE}),
+            "all": frozenset({Permission.READ, Permission.WRITE}),
+        }[settings.keys]
+        destination = parse_destination(settings.to)
+        has_writes = destination.kind == "file" and Permission.WRITE in self.logged
+        self.file_with_writes = directory / destination.path if has_writes else None
+        self._stops_writes = settings.when_full == "stop_writes"
+        self._node = node
+        self._output: Output = output_of(settings, directory)
+        self._clock = clock
+        self._second = 0  # `_second_text` is its text
+        self._second_text = ""
+        self._minute_ends = 0.0
+        self._refusals = 0  # in this minute
+        self._thread: threading.Thread | None = None
+        # The thread and the other methods share the fields below.
+        self._changed = threading.Condition()
+        self._lines: deque[bytes] = deque()
+        self._buffered_bytes = 0
+        self._omitted = 0  # refused attempts without a line, since the last line
+        self._is_closing = False
+        self._failure = ""  # why the last write failed
+        self._written = 0
+        self._dropped = 0
+        self._is_failure_reported = False
+        self._warn_at = 0.0
+        if self._stops_writes:
+            # Find out whether the log can be written before the first change is applied.
+            self.record(BEGIN_LOG, "done", subject=f"process {os.getpid()}")
+
+    def record(
+        self,
+        operation: Operation,
+        outcome: str,
+        *,
+        address: str = "",
+        token: Token | None = None,
+        namespace: str = "",
+        key: bytes | None = None,
+        subject: str = "",
+        status: int = 0,
+        version: Version | None = None,
+    ) -> None:
+        """Log an operation that has ended. This never waits, and never raises.
+
+        `outcome` is `done`, `unchanged`, `not_found`, `refused` or `unknown`. `namespace` is an id,
+        or the name that the client used. `subject` is what was changed, such as the id of a token
+        or the name of a member. `status` is the HTTP status, or 0 if there was no request.
+        `version` is that of a key that was written.
+        """
+        is_refusal = _is_refusal(operation, outcome)
+        omitted = 0
+        if is_refusal or self._omitted:
+            with self._changed:
+                if is_refusal and not self._may_log_refusal():
+                    self._omitted += 1
+                    return
+                omitted, self._omitted = self._omitted, 0
+        now = self._time()
+        fields: dict[str, object] = {
+            "time": now,
+            "node": self._node,
+            "address": address,
+            "token_id": "" if token is None else token.token_id,
+            "token_name": "" if token is None else hide_secrets_in_name(token.name),
+            "operation": operation.name,
+            "namespace": shorten(namespace),
+            "key": "" if key is None else _shown_key(key),
+            "version": "" if version is None else version.hex(),
+            "subject": shorten(subject, _SUBJECT_CHARS_MAX),
+            "outcome": outcome,
+            "status": status,
+            "omitted_refusals": omitted,
+        }
+        fields = {name: value for name, value in fields.items() if value}
+        document = _encode(fields)
+        if subject and (is_refusal or len(document) >= LINE_BYTES_MAX):
+            fields["subject"] = shorten(subject, 2 * _NAME_CHARS_MAX)
+            document = _encode(fields)
+        for optional in ("token_name", "subject"):
+            # A key of control characters leaves too little room for long names in other scripts.
+            if len(document) >= LINE_BYTES_MAX:
+                fields.pop(optional, None)
+                document = _encode(fields)
+        line = self._output.encode(now, operation.name, document, is_refused=outcome == "refused")
+        if is_refusal:
+            line = _RefusalLine(line)
+            line.attempts += omitted
+        elif operation.revokes:
+            (_LOG.warning if self._is_full else _LOG.info)("access_revoked", **fields)
+        self._add(line)
+
+    def _time(self) -> str:
+        """Return the current time with microseconds. The rest is formatted once a second."""
+        second, rest_ns = divmod(time.time_ns(), 1_000_000_000)
+        if second != self._second:
+            self._second = second
+            self._second_text = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+        return f"{self._second_text}.{rest_ns // 1_000:06}Z"
+
+    def may_log(self, operation: Operation, status: int | None = None) -> bool:
+        """Return whether an operation is logged if it ends with this status, or with any status."""
+        if operation.permission is None:
+            return not operation.only_reads or status is None or status in _DENIED_STATUSES
+        return operation.permission in self.logged
+
+    def _may_log_refusal(self) -> bool:
+        now = self._clock()
+        if now >= self._minute_ends:
+            self._minute_ends = now + 60
+            self._refusals = 0
+        self._refusals += 1
+        # While the log cannot be written, keep the buffer for operations that were carried out.
+        return self._refusals <= AUDIT_REFUSALS_PER_MINUTE_MAX and not self._failure
+
+    def _add(self, line: bytes) -> None:
+        with self._changed:
+            if self._buffered_bytes + len(line) > AUDIT_BUFFER_BYTES_MAX:
+                self._dropped += 1
+                return
+            if not self._lines:
+                self._changed.notify()
+            self._lines.append(line)
+            self._buffered_bytes += len(line)
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="audit-log", daemon=True)
+            self._thread.start()
+
+    @property
+    def _is_full(self) -> bool:
+        return bool(self._failure) or self._buffered_bytes > AUDIT_BUFFER_BYTES_MAX // 2
+
+    def require_room(self) -> None:
+        """Raise RequestError if the next operation must not begin, because it cannot be logged.
+
+        Do not call this for an operation that `revokes`.
+        """
+        if self._stops_writes and self._is_full:
+            raise RequestError(
+                "audit_log_unavailable",
+                "nothing was written, because this node cannot write its audit log; "
+                "see the log of the node",
+            )
+
+    def samples(self) -> dict[str, int]:
+        return {
+            "kvp2p_audit_lines_total": self._written,
+            "kvp2p_audit_dropped_lines_total": self._dropped,
+            "kvp2p_audit_failing_processes": int(bool(self._failure)),
+        }
+
+    def close(self) -> None:
+        """Write the last lines, but wait no longer than CLOSE_SECONDS."""
+        with self._changed:
+            self._is_closing = True
+            self._changed.notify()
+        if self._thread is not None:
+            self._thread.join(CLOSE_SECONDS)
+        if self._lines:
+            _LOG.error("audit_lines_lost", lines=len(self._lines), reason=self._failure)
+
+    # --- the thread
+
+    def _run(self) -> None:
+        while self._wait_for_lines():
+            with self._changed:
+                lines = tuple(islice(self._lines, _LINES_PER_WRITE))
+            lines = self._without_surplus_refusals(lines)
+            if not lines:
+                continue
+            try:
+                count, failure = self._output.write(lines), ""
+            except OSError as error:
+                count, failure = 0, error.strerror or str(error)
+            with self._changed:
+                for _ in range(count):
+                    self._buffered_bytes -= len(self._lines.popleft())
+                self._written += count
+                self._failure = failure
+            self._report_failure()  # without the lock, because writing to stderr may block
+            if failure:
+                with self._changed:
+                    if self._changed.wait_for(lambda: self._is_closing, RETRY_SECONDS):
+                        break
+        self._output.close()
+
+    def _without_surplus_refusals(self, lines: tuple[bytes, ...]) -> tuple[bytes, ...]:
+        """Drop the refusals that the output has no room for. `lines` are the first of `_lines`."""
+        if not any(isinstance(line, _RefusalLine) for line in lines):
+            return lines
+        room, kept, omitted = self._output.room_for_refusals(), [], 0
+        for line in lines:
+            if isinstance(line, _RefusalLine) and len(line) > room:
+                omitted += line.attempts
+            else:
+                kept.append(line)
+                room -= len(line)
+        with self._changed:
+            self._omitted += omitted
+            for _ in lines:
+                self._buffered_bytes -= len(self._lines.popleft())
+            self._lines.extendleft(reversed(kept))
+            self._buffered_bytes += sum(map(len, kept))
+            if not self._lines:
+                self._failure = ""  # no later write would clear it
+        return tuple(kept)
+
+    def _wait_for_lines(self) -> bool:
+        """Wait until there are lines to write. Return False when the log is closed."""
+        with self._changed:
+            while not self._lines:
+                if self._is_closing:
+                    return False
+                self._changed.wait()
+            is_urgent = self._is_closing or len(self._lines) >= _LINES_PER_WRITE
+        if not is_urgent:
+            time.sleep(COLLECT_SECONDS)
+        return True
+
+    def _report_failure(self) -> None:
+        """Warn when the log cannot be written, and say when it can be written again."""
+        now = self._clock()
+        if self._failure and now >= self._warn_at:
+            self._warn_at = now + WARNING_SECONDS
+            self._is_failure_reported = True
+            _LOG.error(
+                "audit_log_failed",
+                reason=self._failure,
+                effect="operations that must be logged are refused"
+                if self._stops_writes
+                else "lines are dropped when the buffer in memory is full",
+            )
+        elif self._is_failure_reported and not self._failure:
+            self._is_failure_reported = False
+            _LOG.warning("audit_log_works_again", lines_dropped=self._dropped)
+
+
+def _is_refusal(operation: Operation, outcome: str) -> bool:
+    """Return whether an attempt has done nothing. The read of a missing key is still a read."""
+    if operation is JOIN_MEMBER:
+        return outcome != "done"  # even an unknown outcome needs no valid join token
+    return outcome in {"refused", "unchanged"} or (
+        outcome == "not_found" and operation is not GET_KEY
+    )
+
+
+def shorten(text: str, chars_max: int = _NAME_CHARS_MAX) -> str:
+    """Return a text without secrets, cut after `chars_max` characters."""
+    shown = hide_secrets_in_name(text)
+    return shown if len(shown) <= chars_max else shown[:chars_max] + "..."
+
+
+def _shown_key(key: bytes) -> str:
+    """Return a key without secrets, cut after KEY_BYTES_MAX bytes."""
+    return hide_secrets_in_bytes(key)[:KEY_BYTES_MAX].decode("utf-8", "backslashreplace")
+
+
+def _encode(fields: dict[str, object]) -> bytes:
+    return _JSON.encode(fields).encode("ascii")
+
+
+# The outcome of an operation whose write ended in this way.
+OUTCOMES: Final = {Ending.ACKED: "done", Ending.REFUSED: "refused", Ending.UNKNOWN: "unknown"}
+
+
+class Operation(NamedTuple):
+    """An operation. `permission` is the one that it needs on keys, or None for administration.
+
+    Changes of namespaces, tokens, accounts, members, settings and the leadership are always logged.
+    Reading about them is logged only if it was refused. For keys, the settings decide.
+    An operation that `revokes` takes access away. It works even while the log is full.
+    """
+
+    name: str
+    permission: Permission | None = None
+    only_reads: bool = False
+    revokes: bool = False
+
+
+GET_KEY: Final = Operation("key.get", Permission.READ, only_reads=True)
+LIST_KEYS: Final = Operation("key.list", Permission.READ, only_reads=True)
+KEY_HISTORY: Final = Operation("key.history", Permission.READ, only_reads=True)
+WATCH_KEYS: Final = Operation("key.watch", Permission.READ, only_reads=True)
+CREATE_URL_TOKEN: Final = Operation("url_token.create", Permission.READ, only_reads=True)
+EVALUATE_FLAG: Final = Operation("flag.evaluate", Permission.READ, only_reads=True)
+PUT_KEY: Final = Operation("key.put", Permission.WRITE)
+DELETE_KEY: Final = Operation("key.delete", Permission.WRITE)
+
+CREATE_NAMESPACE: Final = Operation("namespace.create")
+RENAME_NAMESPACE: Final = Operation("namespace.rename")
+DELETE_NAMESPACE: Final = Operation("namespace.delete")
+UNDELETE_NAMESPACE: Final = Operation("namespace.undelete")
+DELETE_NAMESPACE_FOREVER: Final = Operation("namespace.delete_forever")
+LIST_NAMESPACES: Final = Operation("namespace.list", only_reads=True)
+
+CREATE_TOKEN: Final = Operation("token.create")
+REVOKE_TOKEN: Final = Operation("token.revoke", revokes=True)
+RECOVER_TOKEN: Final = Operation("token.recover")
+LIST_TOKENS: Final = Operation("token.list", only_reads=True)
+
+CREATE_ACCOUNT: Final = Operation("account.create")
+CHANGE_QUOTA: Final = Operation("quota.change")
+LIST_ACCOUNTS: Final = Operation("account.list", only_reads=True)
+
+CREATE_JOIN_TOKEN: Final = Operation("join_token.create")
+REVOKE_JOIN_TOKEN: Final = Operation("join_token.revoke", revokes=True)
+LIST_JOIN_TOKENS: Final = Operation("join_token.list", only_reads=True)
+JOIN_EDGE: Final = Operation("edge.join")
+ROTATE_AUTHORITY: Final = Operation("authority.rotate", revokes=True)
+START_ARCHIVE: Final = Operation("archive.start")
+STOP_ARCHIVE: Final = Operation("archive.stop")
+CHANGE_BUCKET: Final = Operation("bucket.set")
+CHANGE_STORAGE: Final = Operation("namespace.storage")
+CHANGE_FLAGS: Final = Operation("namespace.flags")
+JOIN_MEMBER: Final = Operation("member.join")
+REMOVE_MEMBER: Final = Operation("member.remove", revokes=True)
+CHANGE_EDGE: Final = Operation("edge.change")
+REMOVE_EDGE: Final = Operation("edge.remove", revokes=True)
+FORGET_EDGE: Final = Operation("edge.forget")
+REWIND_EDGES: Final = Operation("edge.rewind")
+ADOPT_EDGES: Final = Operation("edge.adopt")
+CHANGE_SETTINGS: Final = Operation("settings.change")
+MOVE_LEADER: Final = Operation("leader.move")
+FORCE_LEADER: Final = Operation("leader.force")
+REJOIN: Final = Operation("leader.rejoin")
+RELAY_COMMAND: Final = Operation("leader.relay")
+MERGE_JOURNAL: Final = Operation("journal.merge")
+FORGET_JOURNAL: Final = Operation("journal.forget")
+BEGIN_TO_LEAD: Final = Operation("leader.begin")
+STOP_LEADING: Final = Operation("leader.end")
+BEGIN_LOG: Final = Operation("log.begin")
+SHOW_CLUSTER: Final = Operation("cluster.show", only_reads=True)
+
+
+def outcome_of(status: int) -> str:
+    """Return the outcome of an operation that got this HTTP status."""
+    if status < 400:
+        return "done"
+    return {404: "not_found", 500: "unknown", 504: "unknown"}.get(status, "refused")

@@ -1,0 +1,63 @@
+"""The client of a process that takes the writes of users. On a member, it has two connections.
+
+Decides: which process gets a write. One with a value for the bucket goes to the bucket process, and
+all others go to the node process. An edge passes all writes to its node process.
+Keeps true: I10 holds on both connections in the same way. A write on one may overtake an earlier
+write on the other, so a caller that needs an order waits for the first outcome.
+In and out: as for `NodeClient`.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.operations import goes_to_bucket
+from kvp2p.runtime.config import BUCKET_SOCKET_FILE
+from kvp2p.runtime.ipc.messages import SubmitWrite
+from kvp2p.runtime.ipc.node_client import NodeClient, PendingRequest
+
+_START_MS_MAX: Final = 15_000  # guess: for a machine that is very busy
+
+
+def client_for_writes(path: str, role: str, *, is_edge: bool) -> NodeClient:
+    """Return the client for the node process at `path`."""
+    return NodeClient(path, role) if is_edge else MemberClient(path, role)
+
+
+class _BucketClient(NodeClient):
+    """Connects only for a request, because most members have no bucket process."""
+
+    async def _wait_to_connect(self, seconds: float = 0) -> None:
+        await self.wait_connected()
+
+
+class MemberClient(NodeClient):
+    """The connections to the node process and to the bucket process of a member."""
+
+    def __init__(self, path: str, role: str) -> None:
+        super().__init__(path, role)
+        self._bucket = _BucketClient(str(Path(path).with_name(BUCKET_SOCKET_FILE)), role)
+        self._bucket.on_ended = lambda: self.on_ended()  # noqa: PLW0108  the owner sets it later
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._bucket.run)
+            await super().run(task_status)
+
+    async def wait_for_bucket_process(self) -> None:
+        """Wait until the bucket process answers, for a limited time. It may be starting."""
+        await self._bucket.read_index(_START_MS_MAX)
+
+    def _enqueue(self, request: PendingRequest) -> None:
+        message = request.message
+        if type(message) is SubmitWrite and goes_to_bucket(message.operations):
+            self._bucket._enqueue(request)  # noqa: SLF001
+        else:
+            super()._enqueue(request)
+
+    def _abandon(self, request: PendingRequest) -> None:
+        super()._abandon(request)
+        self._bucket._abandon(request)  # noqa: SLF001  both use the numbers of this client

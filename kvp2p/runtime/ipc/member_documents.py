@@ -1,0 +1,114 @@
+"""The documents that members send each other over the links: status, traffic, contacts of edges.
+
+Decides: the names and the encoding of these documents: JSON, compressed with zlib.
+Keeps true:
+* Only members have links, and they hold all data anyway. So a question has no token. The node that
+  asks has checked the token of its caller.
+* I9. A document is limited before and after it is unpacked. A status that is too long keeps its
+  totals, and leaves out its lists.
+* Documents are made here, and not in the node process, where a long status would delay writes.
+In and out: queries of the node process in, documents out. `core/member/membership/questions.py`
+finds the way to a member.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import msgspec
+import trio
+from msgspec import structs
+
+from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
+from kvp2p.core.edges.contacts import ContactPage
+from kvp2p.core.errors import KvError
+from kvp2p.core.ids import NodeId
+from kvp2p.core.limits import DOCUMENT_BYTES_MAX, MEMBERS_MAX
+from kvp2p.runtime.ipc.messages import Query
+from kvp2p.runtime.ipc.node_client import NodeClient
+
+_NAME: Final = re.compile(r"status|traffic(?:\?after=(\d{1,12}))?", re.ASCII)
+# The node process asks for this instead of `contacts` while no publisher runs, for so many ms.
+_NO_CONTACTS: Final = re.compile(r"no-contacts\?(\d{1,15})", re.ASCII)
+_UNPACKED_BYTES_MAX: Final = 32 * DOCUMENT_BYTES_MAX  # zlib shrinks a status to about a sixth
+T = TypeVar("T")
+
+
+def travels_over_links(path: str) -> bool:
+    """Return whether a path below /admin/v1/, with its query, is the name of such a document."""
+    return _NAME.fullmatch(path) is not None
+
+
+class MemberDocuments:
+    """Fetches the documents of other members, and makes those of this one."""
+
+    def __init__(
+        self,
+        node: NodeClient,
+        status: Callable[[], Awaitable[NodeStatus]],
+        traffic: Callable[[int], object],
+    ) -> None:
+        self._node = node
+        self._status = status
+        self._traffic = traffic
+        self._sender, self._queries = trio.open_memory_channel[Query](MEMBERS_MAX)
+        node.on_query = self._on_query
+
+    async def fetch(self, member: NodeId, name: str, kind: type[T]) -> T | None:
+        """Return a document of a member, or None if the links bring no valid one."""
+        try:
+            unpacker = zlib.decompressobj()
+            text = unpacker.decompress(await self._node.query(name, member), _UNPACKED_BYTES_MAX)
+            return msgspec.json.decode(text, type=kind) if unpacker.eof else None
+        except (KvError, zlib.error, ValueError, RecursionError, msgspec.DecodeError):
+            return None
+
+    def _on_query(self, query: Query) -> None:
+        try:
+            self._sender.send_nowait(query)
+        except trio.WouldBlock:
+            self._node.answer(query, b"")
+
+    async def run(self) -> None:
+        """Answer the questions of other members, one at a time, until cancelled."""
+        async for query in self._queries:
+            document = b""
+            with suppress(KvError):  # the asking node reports that this one does not answer
+                document = await self._make(query.what)
+            self._node.answer(query, document)
+
+    async def _make(self, name: str) -> bytes:
+        if found := _NO_CONTACTS.fullmatch(name):
+            return first_that_fits([ContactPage(int(found[1]), [])])
+        found = _NAME.fullmatch(name)
+        if found is None:
+            return b""
+        if name == "status":
+            return first_that_fits(_ever_shorter(await self._status()))
+        return first_that_fits([self._traffic(int(found[1] or 0))])
+
+
+def first_that_fits(documents: Iterable[object]) -> bytes:
+    """Return the first document that fits into a message, packed, or else b""."""
+    for text in map(msgspec.json.encode, documents):
+        if len(text) <= _UNPACKED_BYTES_MAX:
+            packed = zlib.compress(text)
+            if len(packed) <= DOCUMENT_BYTES_MAX:
+                return packed
+    return b""
+
+
+def _ever_shorter(status: NodeStatus) -> Iterator[NodeStatus]:
+    """Yield a status, then the same with one sum for all namespaces, then also without accounts."""
+    yield status
+    total = NamespaceStatus(
+        title=f"all {len(status.namespaces)} namespaces",
+        keys=sum(one.keys for one in status.namespaces),
+        rows=sum(one.rows for one in status.namespaces),
+    )
+    yield structs.replace(status, namespaces=[total])
+    yield structs.replace(status, namespaces=[total], accounts=[])

@@ -1,0 +1,384 @@
+"""Reads an archive: its epochs, and the state at a time.
+
+Decides: which epoch is restored, and what is tried when an object is damaged.
+Keeps true
+* A7: a restore ends with the state at one position of the log, or raises ArchiveError.
+* A store that an interrupted restore has left is continued.
+* I9: few objects are in memory at a time, however large the archive is.
+In and out: a `Bucket` and its key in. The caller provides the store. All calls block.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, closing, contextmanager
+from functools import partial
+from typing import Final, NamedTuple, Protocol
+
+from kvp2p.client.status.wording import shown_time
+from kvp2p.client.steps import OnProgress
+from kvp2p.core.archive.objects import (
+    LOG,
+    SNAPSHOTS,
+    FolderListing,
+    RowPart,
+    Segment,
+    SnapshotManifest,
+    StoredObject,
+    StoreOrigin,
+    data_hash,
+    epoch_folders,
+    hour_folder,
+    hour_folders,
+    objects_in,
+)
+from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePlan, plan_restore
+from kvp2p.core.errors import ArchiveError, ObjectDamaged, StoreCorrupt
+from kvp2p.core.ids import LAST_POSITION, Version, version_ms
+from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
+from kvp2p.core.state.system_state import uses_bucket
+from kvp2p.runtime.objects.object_store import (
+    Bucket,
+    has_other_key,
+    key_fingerprint,
+    repeated,
+    unseal,
+)
+from kvp2p.store.tables.layout import META
+from kvp2p.store.write_transaction import StoreWriteTransaction
+
+_PARTS_DONE: Final = b"restored_parts"  # in the table `meta`, until the snapshot is complete
+_DOWNLOADS_MAX: Final = 16
+_DOWNLOAD_BYTES_MAX: Final = 4 * ARCHIVE_OBJECT_BYTES
+_DAMAGED_OBJECTS_MAX: Final = 8  # that a restore tries to do without; guess
+
+
+class WritableStore(Protocol):
+    """The part of a store that a restore uses."""
+
+    def write(self) -> AbstractContextManager[StoreWriteTransaction]: ...
+
+
+# Opens the store for the snapshot with this name: a new one, or the one of an earlier attempt.
+OpenStore = Callable[[StoreOrigin, str], AbstractContextManager[WritableStore]]
+
+
+class RestoredState(NamedTuple):
+    """The state that a store has got. `detours` describes damaged objects that were avoided."""
+
+    origin: StoreOrigin
+    position: Version
+    data_hash: str
+    keys: int
+    detours: tuple[str, ...]
+    uses_bucket: bool = False  # the archive lacks the values that are there
+
+
+class _Damage(Exception):
+    """The object `name` cannot be used."""
+
+    def __init__(self, name: str, message: str) -> None:
+        super().__init__(message)
+        self.name = name
+
+
+class ArchiveReader:
+    """The archive in a bucket. A request is repeated after each of `pauses_s` if it fails.
+
+    A version after `present_ms` comes from a wrong clock, and does not show the time of its write.
+    """
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        key: bytes,
+        *,
+        pauses_s: tuple[float, ...] = (0.1, 0.4, 1.5, 3.0),
+        downloads_max: int = _DOWNLOADS_MAX,
+        present_ms: int = NEWEST_MS,
+    ) -> None:
+        self.bucket = bucket
+        self.key = key
+        self._pauses_s = pauses_s
+        self._downloads_max = downloads_max
+        self._present_ms = present_ms
+
+    # --- epochs
+
+    def epochs(self) -> dict[str, tuple[str, str]]:
+        """Return the folder of each epoch, with the ids of its cluster and of itself in hex."""
+        return epoch_folders(self._list(""))
+
+    def check_key(self, folder: str) -> None:
+        """Raise ArchiveError if the snapshots of an epoch were encrypted with another key."""
+        # One changed byte can name another key, so look at two snapshots.
+        heads = [self._get(one.name, one.size) or b"" for one in self._snapshots(folder)[-2:]]
+        if heads and all(has_other_key(self.key, head) for head in heads):
+            raise ArchiveError(
+                f"the archive in {self.bucket.url} has the key with the fingerprint "
+                f"{heads[-1][1:9].hex()}, not {key_fingerprint(self.key).hex()}. Name the key "
+                "that `kvp2p archive start` was given"
+            )
+
+    def choose_epoch(self, epoch: str | None, at_ms: int) -> str:
+        """Return the folder of an epoch. Without `epoch`, only one may have a state at this time.
+
+        Raises ArchiveError.
+        """
+        # The whole name of a folder needs no listing of the prefix, whatever else is stored there.
+        named = epoch_folders(FolderListing([f"{epoch}/"], {}))
+        url, found = self.bucket.url, named or self.epochs()
+        begun = {
+            folder: version_ms(snapshots[0].position)
+            for folder in found
+            if (snapshots := self._snapshots(folder))
+        }
+        if not begun:
+            raise ArchiveError(
+                f"{url} has no {'complete snapshot' if found else 'archive'}. Use the URL that "
+                "`kvp2p archive start` was given"
+            )
+        ordered = sorted(begun, key=begun.__getitem__)
+        if epoch is None:
+            fitting = [one for one in ordered if begun[one] <= at_ms] or ordered[:1]
+        else:
+            fitting = [one for one in ordered if epoch in (found[one][1], one.rstrip("/"))]
+        # An epoch without a snapshot may have replaced the others. The operator must know that.
+        unfinished = sorted(found.keys() - begun.keys())
+        if len(fitting) == 1 and not (unfinished and epoch is None):
+            return fitting[0]
+        is_one_cluster = len({cluster for cluster, _ in found.values()}) == 1
+        lines = "".join(
+            f"\n  --epoch {found[one][1] if is_one_cluster else one.rstrip('/')}  from "
+            f"{shown_time(begun[one])} to {shown_time(self._newest_ms(one))}"
+            for one in ordered
+        )
+        lines += "".join(f"\n  {found[one][1]} has no complete snapshot" for one in unfinished)
+        problem = "several epochs" if fitting else f"no epoch {epoch!r}"
+        raise ArchiveError(
+            f"{url} has {problem}. A restored cluster and a forced leader each begin one. "
+            f"Choose the one whose data you want:{lines}"
+        )
+
+    def _newest_ms(self, folder: str) -> int:
+        hours = hour_folders(self._list(folder + LOG))
+        segments = objects_in(self._list(hours[-1])) if hours else []
+        return max(version_ms(one.position) for one in (*segments, *self._snapshots(folder)))
+
+    # --- restoring
+
+    def restore(
+        self,
+        folder: str,
+        at_ms: int,
+        open_store: OpenStore,
+        on_progress: OnProgress | None = None,
+        upto: Version = LAST_POSITION,
+    ) -> RestoredState:
+        """Fill a store with the state of an epoch at a time. NEWEST_MS means its last state.
+
+        Objects that end after `upto` are ignored. If an object is damaged, try other ones that lead
+        to the same state. Raises ArchiveError, BucketError and the errors of the store.
+        """
+        self.check_key(folder)
+        snapshots = [one for one in self._snapshots(folder) if one.position <= upto]
+        damaged: dict[str, str] = {}
+        reach: Version | None = None  # the end of the first plan
+        while True:
+            plan = plan_restore(snapshots, partial(self._segments, folder, upto), at_ms, damaged)
+            if isinstance(plan, MissingTimes):
+                raise self._missing(plan, at_ms, list(damaged.values()))
+            end = max(one.position for one in (plan.snapshot, *plan.segments))
+            if at_ms < self._present_ms < version_ms(end):
+                raise ArchiveError(
+                    f"{self.bucket.url} cannot give the state at {shown_time(at_ms)}: the next "
+                    f"writes have the time {shown_time(version_ms(end))}, because a leader's clock "
+                    "was ahead, or this one is behind. Leave out --at, or name a time by that "
+                    "clock, as `kvp2p history` shows them"
+                )
+            try:
+                state = self._follow(plan, at_ms, open_store, on_progress)
+            except _Damage as damage:
+                damaged[damage.name] = str(damage)
+                if len(damaged) > _DAMAGED_OBJECTS_MAX:
+                    raise self._missing(MissingTimes(0, 0), at_ms, [str(damage)]) from damage
+                reach = reach or end
+                continue
+            if reach is not None and version_ms(reach) <= at_ms and state.position < reach:
+                # The damaged object has been removed since, so the plan took it for the end.
+                missing = MissingTimes(version_ms(state.position), 0)
+                raise self._missing(missing, at_ms, list(damaged.values()))
+            return state._replace(detours=tuple(damaged.values()))
+
+    def _missing(self, missing: MissingTimes, at_ms: int, damage: list[str]) -> ArchiveError:
+        wanted = "its last state" if at_ms == NEWEST_MS else f"the state at {shown_time(at_ms)}"
+        if damage:
+            is_gone = damage[0].endswith("is missing")
+            cause = damage[0] + (". Retention may have removed it just now" if is_gone else "")
+        elif not missing.after_ms and self._present_ms < at_ms < NEWEST_MS:
+            cause = "this time is in the future. A time without a zone is UTC"
+        elif missing.before_ms and not missing.after_ms and at_ms != NEWEST_MS:
+            cause = (
+                f"it ends at {shown_time(missing.before_ms)}, and cannot show whether the cluster "
+                "has written since"
+            )
+        elif missing.before_ms:
+            cause = (
+                f"the log breaks off at {shown_time(missing.before_ms)}. The archive has a gap "
+                "there, or objects were removed"
+            )
+        else:
+            cause = "the archive begins later"
+        times = " or ".join(f"--at {shown_time(one)}" for one in missing if one)
+        advice = f"The nearest times are: {times}" if times else "Use a copy of the bucket"
+        return ArchiveError(f"{self.bucket.url} cannot give {wanted}: {cause}. {advice}")
+
+    def _follow(
+        self, plan: RestorePlan, at_ms: int, open_store: OpenStore, on_progress: OnProgress | None
+    ) -> RestoredState:
+        snapshot, manifest = plan.snapshot, self._manifest(plan.snapshot)
+        parts, replay = manifest.parts, Replay(snapshot, manifest, at_ms)
+        total = sum(size for _, size in parts) + sum(one.size for one in plan.segments)
+
+        def apply(txn: StoreWriteTransaction, name: str, sealed: bytes | None) -> int:
+            """Apply an object. Return the size of its content."""
+            if not txn.bootstrapped:
+                with _blaming(name, snapshot.name):
+                    replay.apply_part(txn, unseal(self.key, name, sealed, RowPart))
+                txn.tables.put(META, _PARTS_DONE, b"%d" % (_parts_done(txn) + 1))
+                return ARCHIVE_OBJECT_BYTES
+            with _blaming(name, name):
+                replay.apply_segment(txn, segment := unseal(self.key, name, sealed, Segment))
+            return segment.size()
+
+        with open_store(manifest.origin, snapshot.name) as store:
+            with store.write() as txn:
+                left = [] if txn.bootstrapped else parts[_parts_done(txn) :]
+                # The last segment is applied again, so that its hash is compared.
+                left += [one[2:] for one in plan.segments if one.position >= txn.position]
+            done = total - sum(size for _, size in left)
+            with closing(self._downloads(left)) as downloads:
+                while True:
+                    with _blaming_rows_of(snapshot.name), store.write() as txn:
+                        size = 0  # small segments share a transaction
+                        while size < ARCHIVE_OBJECT_BYTES and (one := next(downloads, None)):
+                            size, done = size + apply(txn, *one), done + len(one[1] or b"")
+                        if not size and replay.finish(txn):
+                            txn.tables.delete(META, _PARTS_DONE)
+                            keys = sum(one.live for name, one in txn.all_totals() if any(name))
+                            state = (txn.position, data_hash(txn), keys)
+                            return RestoredState(manifest.origin, *state, (), uses_bucket(txn))
+                    if on_progress is not None:
+                        on_progress(min(done, total), total)
+
+    # --- checking
+
+    def check_times(
+        self,
+        folder: str,
+        spans_ms: Iterable[tuple[int, int]],
+        *,
+        reads_all: bool = False,
+        advance: Callable[[], object] = lambda: None,
+    ) -> None:
+        """Raise ArchiveError unless a restore would find its objects for each time in some spans.
+
+        With `reads_all`, also download and decrypt these objects.
+        """
+        snapshots = self._snapshots(folder)
+        # The time just before a snapshot needs the whole log since the previous one.
+        lasts = [version_ms(one.position) - 1 for one in snapshots]
+        times = sorted(
+            {at for span in spans_ms for at in (*span, *lasts) if span[0] <= at <= span[1]}
+        )
+        segments, checked = partial(self._segments, folder, LAST_POSITION), None
+        for at_ms in times:
+            plan = plan_restore(snapshots, segments, at_ms)
+            if isinstance(plan, MissingTimes):
+                raise self._missing(plan, at_ms, [])
+            try:
+                if reads_all:
+                    self._decrypt([one[2:] for one in plan.segments], Segment)
+                if reads_all and plan.snapshot != checked:
+                    checked = plan.snapshot
+                    self._decrypt(self._manifest(checked).parts, RowPart)
+            except _Damage as damage:
+                raise ArchiveError(f"in {self.bucket.url}, {damage}") from damage
+            advance()
+
+    def _decrypt(self, wanted: Iterable[tuple[str, int]], kind: type[Segment | RowPart]) -> None:
+        with closing(self._downloads(wanted)) as downloads:
+            for name, sealed in downloads:
+                with _blaming(name, name):
+                    unseal(self.key, name, sealed, kind)
+
+    # --- requests
+
+    def _manifest(self, snapshot: StoredObject) -> SnapshotManifest:
+        with _blaming(snapshot.name, snapshot.name):
+            sealed = self._get(snapshot.name, snapshot.size)
+            return unseal(self.key, snapshot.name, sealed, SnapshotManifest)
+
+    def _snapshots(self, folder: str) -> list[StoredObject]:
+        return objects_in(self._list(folder + SNAPSHOTS))
+
+    def _segments(self, folder: str, upto: Version, after: Version) -> Iterator[StoredObject]:
+        hours = hour_folders(self._list(folder + LOG))
+        for hour in hours:
+            if hour < folder + hour_folder(LOG, after):
+                continue
+            found = objects_in(self._list(hour))
+            if found and hour == hours[-1]:
+                # While objects are added, a listing may have a new one and lack an older one. A
+                # second listing has all objects up to the end of the first.
+                upto = min(upto, found[-1].position)
+                found = objects_in(self._list(hour))
+            yield from (one for one in found if one.position <= upto)
+
+    def _downloads(
+        self, wanted: Iterable[tuple[str, int]]
+    ) -> Generator[tuple[str, bytes | None], None, None]:
+        """Yield the name and the bytes of each object, in order. Later ones load meanwhile."""
+        loading: deque[tuple[str, int, Future[bytes | None]]] = deque()
+        pool = ThreadPoolExecutor(self._downloads_max)
+        try:
+            for name, size in wanted:
+                while loading and (
+                    len(loading) == self._downloads_max
+                    or sum(one[1] for one in loading) > _DOWNLOAD_BYTES_MAX
+                ):
+                    yield loading[0][0], loading.popleft()[2].result()
+                loading.append((name, size, pool.submit(self._get, name, size)))
+            while loading:
+                yield loading[0][0], loading.popleft()[2].result()
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+
+    def _list(self, folder: str) -> FolderListing:
+        return repeated(lambda: self.bucket.list(folder), self._pauses_s)
+
+    def _get(self, name: str, size: int) -> bytes | None:
+        return repeated(lambda: self.bucket.get(name, size), self._pauses_s)
+
+
+def _parts_done(txn: StoreWriteTransaction) -> int:
+    return int(txn.tables.get(META, _PARTS_DONE) or 0)
+
+
+@contextmanager
+def _blaming(name: str, unusable: str) -> Iterator[None]:
+    """Turn ObjectDamaged into the damage of the object `name`, which makes `unusable` useless."""
+    try:
+        yield
+    except ObjectDamaged as error:
+        raise _Damage(unusable, f"the object {name} {error}") from error
+
+
+@contextmanager
+def _blaming_rows_of(snapshot: str) -> Iterator[None]:
+    try:
+        yield
+    except StoreCorrupt as error:
+        raise _Damage(snapshot, f"{error} ({snapshot})") from error

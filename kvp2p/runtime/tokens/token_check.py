@@ -1,0 +1,428 @@
+"""Checks tokens, and finds the namespaces that requests name.
+
+Decides: which token a request has, which namespace it means, and whether the token permits it.
+Keeps true:
+* A revoked token and a deleted namespace stop working at once. The caches are cleared when the
+  state hash of the system namespace changes, which each request checks in its own transaction.
+* A token with prefixes is refused, unless the caller names the `keys` of the request. So a new
+  route is closed for such tokens. Their permissions are not cached.
+* I9. The caches are limited.
+* Until this node has received the tokens of the cluster, every request gets 503 and not 401.
+
+A token sees all namespaces of its account, or only those that it is restricted to. For any other
+namespace the error is `namespace_not_found`. If the token sees the namespace but lacks the
+permission for the request, the error is `forbidden`. An edge says `namespace_not_held` instead of
+`namespace_not_found`, because it cannot know which namespaces exist.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Hashable, Iterable
+from typing import Final
+from urllib.parse import unquote
+
+import structlog
+
+from kvp2p.core.data.operations import Tokens
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.system_rows import (
+    ALL_KEYS,
+    NAMESPACE_PREFIX,
+    TOKEN_PREFIX,
+    Permission,
+    StoredNamespace,
+    Token,
+    account_key,
+    decode_namespace,
+    decode_quota,
+    decode_token,
+    hash_token,
+    shows_namespace,
+    token_key,
+)
+from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.limits import ACCESS_CACHED_MAX
+from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.runtime.tokens.shares import NO_TOKEN, Holder
+from kvp2p.runtime.tokens.url_tokens import IN_URL, StreamTokenClaims, parse_url_token
+from kvp2p.runtime.url_paths import LOOKS_LIKE_ID, decode_name, title_in
+from kvp2p.store.reads.listing import missing_namespace, still_loading
+from kvp2p.store.reads.replica import View
+
+_LOG = structlog.get_logger("kvp2p.gateway")
+
+# In place of the keys of a request: the caller passes them to `require_keys` before it uses them.
+KEYS_LATER: Final = ()
+_NONE_LEFT = "all tokens of this cluster are revoked, so no client can use it or create a token"
+_UNKNOWN: Final = "unknown or revoked token"
+_UNKNOWN_AT_EDGE: Final = f"{_UNKNOWN}. This edge knows only the tokens for its own namespaces"
+_PORT_OF_EDGE: Final = "a write through an edge needs a token; send it to the data port"
+
+
+class TokenChecker:
+    """Checks tokens against the system rows, and caches the results.
+
+    `why_not_ready` returns why the node is not ready.
+    """
+
+    def __init__(
+        self, why_not_ready: Callable[[], str], wall_s: Callable[[], float] = time.time
+    ) -> None:
+        self._why_not_ready = why_not_ready
+        self._now_s = wall_s()  # of the last `refresh`: all checks of one request must agree
+        self._wall_s = wall_s
+        self._system_generation = b""
+        self.generation = 0  # grows whenever a granted permission may have ended
+        self._is_bootstrapped = self.is_edge = False
+        self._tokens: dict[bytes, Token] = {}
+        self._holders: dict[bytes, Holder] = {}  # of some of `_tokens`
+        self._only_flags: dict[bytes, NamespaceId | None] = {}  # likewise
+        self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
+        self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
+        self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
+        self.with_flags: set[NamespaceId] = set()  # valid after a namespace was authorized
+        self._unreadable_rows = 0  # how many rows of namespaces are invalid
+        self._decoded: dict[bytes, StoredNamespace] = {}
+        # The namespaces for which a permission was granted, by the Authorization header, the raw
+        # namespace in the URL, the permission, and for the REST API the account. Requests to a port
+        # that was started with --bind-namespace need no header; they have None in its place.
+        self.permitted: dict[Hashable, NamespaceId] = {}
+        # The Authorization headers of cached tokens that have no limits, ranges or prefixes.
+        self.unlimited: set[bytes | None] = {None}
+
+    def refresh(self, view: View) -> None:
+        """Clear the caches if a system row changed or a token expired. Call this for each view."""
+        self._now_s = self._wall_s()
+        if 0 < self._first_expiry <= self._now_s:
+            self._clear()
+        generation = view.system_generation
+        if generation != self._system_generation:
+            self._system_generation = generation
+            self._clear()
+            self._namespaces, self.is_edge = None, view.is_edge
+            self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
+        if not self._is_bootstrapped:
+            self._is_bootstrapped = view.transaction.bootstrapped
+
+    def _clear(self) -> None:
+        self.generation += 1
+        self.permitted.clear()
+        self._tokens.clear()
+        self._holders.clear()
+        self._only_flags.clear()
+        self.unlimited.intersection_update({None})
+        self._first_expiry = 0
+
+    def token(self, view: View, authorization: bytes) -> Token:
+        """Return the token of an Authorization header.
+
+        Raises RequestError `unauthorized`, or `not_ready` if this node has no tokens yet.
+        """
+        if not self._is_bootstrapped:
+            raise self._not_arrived()
+        known = self._tokens.get(authorization)
+        token = self._look_up(view, authorization) if known is None else known
+        if token.expires_at and token.expires_at <= self._now_s:
+            # Do not cache the expired token. If a client kept sending it, `refresh` would clear all
+            # caches each time.
+            raise RequestError("unauthorized", "the token has expired")
+        if known is None:
+            if len(self._tokens) >= ACCESS_CACHED_MAX:
+                self._clear()
+            self._tokens[authorization] = token
+            if not (token.is_restricted or token.prefixes or authorization.startswith(IN_URL)):
+                self.unlimited.add(authorization)
+            if token.expires_at:
+                self._first_expiry = min(self._first_expiry or token.expires_at, token.expires_at)
+        return token
+
+    def tokens_of_write(self, view: View, authorization: bytes) -> Tokens:
+        """Return what a write carries: the hash of its token, or on an edge its text [E6]."""
+        token = self.token(view, authorization)
+        return (authorization.partition(b" ")[2].strip() if self.is_edge else token.token_hash,)
+
+    def find(self, view: View, authorization: bytes) -> Token | None:
+        """Return the token of an Authorization header, or None if it has no valid one."""
+        try:
+            return self.token(view, authorization)
+        except RequestError:
+            return None
+
+    def needs_verifying(self, authorization: bytes) -> bool:
+        """Return whether this is a URL token that is not cached. Its signature takes long."""
+        return authorization.startswith(IN_URL) and authorization not in self._tokens
+
+    def holder(self, view: View, authorization: bytes) -> Holder:
+        """Return whose share the requests with this Authorization header use."""
+        holder = self._holders.get(authorization)
+        if holder is None:
+            token = self.find(view, authorization)
+            if token is None:
+                return NO_TOKEN
+            holder = Holder(token.token_hash)
+            if token.account != view.transaction.identity.account:
+                row = view.transaction.row(SYSTEM_NAMESPACE, account_key(token.account)) or b""
+                quota = decode_quota(row[ROW_HEAD_BYTES:])
+                holder = Holder(token.token_hash, token.account, quota.bytes)
+            self._holders[authorization] = holder
+        return holder
+
+    def _not_arrived(self) -> RequestError:
+        return RequestError(
+            "not_ready",
+            "this node has not received the namespaces and tokens of the cluster yet; use another "
+            f"node. The reason: {self._why_not_ready()}",
+        )
+
+    def _look_up(self, view: View, authorization: bytes) -> Token:
+        if authorization.startswith(IN_URL):
+            return self._look_up_url_token(view, authorization.removeprefix(IN_URL))
+        scheme, _, text = authorization.partition(b" ")
+        text = text.strip()
+        if scheme.lower() == b"bearer" and text:
+            key = token_key(hash_token(text.decode("utf-8", "surrogateescape")))
+            row = view.stored_row(SYSTEM_NAMESPACE, key)
+            if row is not None and is_value(row):
+                return _decoded_token(key, row)
+        has_tokens = self.is_edge or self._has_tokens(view)
+        if has_tokens is None:
+            raise self._not_arrived()
+        if not has_tokens:
+            raise RequestError("unauthorized", _NONE_LEFT)
+        if not authorization:
+            raise RequestError(
+                "unauthorized",
+                "the token is missing; send the header Authorization: Bearer <token>",
+            )
+        if scheme.lower() != b"bearer" or not text:
+            raise RequestError("unauthorized", "the Authorization header must be: Bearer <token>")
+        raise RequestError("unauthorized", _UNKNOWN_AT_EDGE if self.is_edge else _UNKNOWN)
+
+    def _look_up_url_token(self, view: View, text: bytes) -> Token:
+        claims = parse_url_token(text)
+        # The id of a token is the start of its hash.
+        for key, row in system_rows_under(view.transaction, token_key(claims.parent_id)):
+            if not is_value(row):
+                continue
+            parent = _decoded_token(key, row)
+            if isinstance(claims, StreamTokenClaims):
+                token = claims.token_of(parent, self._table(view).values())
+            else:
+                token = claims.token_of(view, parent)
+            if token is not None:
+                return token
+        raise RequestError(
+            "unauthorized", "the URL token is invalid, or its parent token was revoked"
+        )
+
+    def _has_tokens(self, view: View) -> bool | None:
+        """Return whether the cluster has tokens that are not revoked.
+
+        Return None if this node has no tokens, not even revoked ones: it has not received them yet.
+        """
+        found = None
+        for _, row in system_rows_under(view.transaction, TOKEN_PREFIX):
+            if is_value(row):
+                return True
+            found = False
+        return found
+
+    def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
+        """Return the namespaces that a token may see, in the order of their ids.
+
+        Raises StoreCorrupt if the row of a namespace is invalid.
+        """
+        table = self._table(view)
+        self._require_readable()
+        return [one for one in table.values() if _sees(token, one)]
+
+    def only_namespace_of_flags(self, view: View, authorization: bytes) -> NamespaceId | None:
+        """Return the namespace of flags that a valid token sees, unless it sees none or several."""
+        if authorization not in self._only_flags and (token := self.find(view, authorization)):
+            found = [seen.namespace for seen in self.namespaces(view, token) if seen.has_flags]
+            self._only_flags[authorization] = found[0] if len(found) == 1 else None
+        return self._only_flags.get(authorization)
+
+    def namespace(
+        self,
+        view: View,
+        token: Token,
+        segment: bytes,
+        permission: Permission,
+        keys: Iterable[bytes] = ALL_KEYS,
+    ) -> StoredNamespace:
+        """Return the namespace that a raw path segment names by its id, or else by its title.
+
+        Raises RequestError `bad_namespace`, `namespace_not_found` or `forbidden`. Raises
+        StoreCorrupt if the namespace is not found and the row of some namespace is invalid: it may
+        be the requested one.
+        """
+        text = decode_name(segment)
+        found = self._find_namespace(view, token.account, text)
+        if found is None:
+            self._require_readable()
+        if found is None or not _sees(token, found):
+            if self.is_edge:
+                error = missing_namespace(text, is_edge=True)
+                if token.namespaces is not None:
+                    raise RequestError(error.code, f"{error.message}, or use another token")
+                raise error
+            raise RequestError(
+                "namespace_not_found", f"there is no namespace with the id or title {text[:80]!r}"
+            )
+        if not token.allows(permission, found.namespace, found.account, KEYS_LATER):
+            raise RequestError(
+                "forbidden",
+                f"the token {token.name!r} does not have the permission {permission} "
+                "on this namespace",
+            )
+        require_keys(token, keys)
+        if permission is Permission.EVALUATE and not found.has_flags:
+            raise RequestError(
+                "bad_namespace",
+                f"{text[:80]!r} is not a namespace of flags; see `kvp2p namespace set-flags`",
+            )
+        if self.is_edge and found.namespace in view.transaction.edge_progress.loading:
+            raise still_loading(text)
+        return found
+
+    def _find_namespace(self, view: View, account: AccountId, text: str) -> StoredNamespace | None:
+        table = self._table(view)
+        found = (
+            table.get(NamespaceId(bytes.fromhex(text))) if LOOKS_LIKE_ID.fullmatch(text) else None
+        )
+        if found is None:
+            by_title = self._titles.get((account, text))
+            found = None if by_title is None else table[by_title]
+        return found
+
+    def is_free_title(self, view: View, account: AccountId, segment: bytes) -> bool:
+        """Return whether a raw path segment is a title that no namespace of an account has."""
+        title = title_in(segment)
+        return bool(title) and self._find_namespace(view, account, title) is None
+
+    def namespace_id(self, view: View, account: AccountId, segment: bytes) -> str:
+        """Return the id of the namespace that a raw path segment names, for the audit log.
+
+        For an unknown namespace, return the decoded segment.
+        """
+        text = unquote(segment, errors="backslashreplace")
+        found = self._find_namespace(view, account, text)
+        return text if found is None else found.namespace.hex()
+
+    def authorize(
+        self,
+        view: View,
+        authorization: bytes | None,
+        segment: bytes,
+        permission: Permission,
+        keys: Iterable[bytes] = ALL_KEYS,
+    ) -> NamespaceId:
+        """Return the namespace of a request after checking the permission, and cache the result.
+
+        A port that was started with --bind-namespace passes no `authorization`, because requests
+        need no token there. Raises as `token` and `namespace` do.
+        """
+        found = self.permitted.get((authorization, segment, permission))
+        if found is None:
+            if self.is_edge and authorization is None and permission is not Permission.READ:
+                raise RequestError("unauthorized", _PORT_OF_EDGE)
+            token = (
+                self._token_of_port(view, segment)
+                if authorization is None
+                else self.token(view, authorization)
+            )
+            found = self.namespace(view, token, segment, permission, keys).namespace
+            self.remember(token, (authorization, segment, permission), found)
+        return found
+
+    def remember(self, token: Token, access: Hashable, namespace: NamespaceId) -> None:
+        """Cache a granted permission. Its token must have passed `token` in this view."""
+        if token.prefixes:
+            return
+        if len(self.permitted) >= ACCESS_CACHED_MAX:
+            self.permitted.clear()
+        self.permitted[access] = namespace
+
+    def _token_of_port(self, view: View, segment: bytes) -> Token:
+        """Return a token for requests on a port that was started with --bind-namespace.
+
+        These requests have no token themselves. The returned token may read and write. If the port
+        names its namespace by id, the namespace may be in any account. A title is looked up in the
+        first account of the cluster.
+        """
+        if not self._is_bootstrapped:
+            raise self._not_arrived()
+        first = view.transaction.identity.account
+        named = self._find_namespace(view, first, decode_name(segment))
+        account = first if named is None else named.account
+        return Token(
+            b"", "", "port", account, frozenset({Permission.READ, Permission.WRITE}), None, 0, 0
+        )
+
+    def _require_readable(self) -> None:
+        if self._unreadable_rows:
+            raise StoreCorrupt(f"the rows of {self._unreadable_rows} namespaces are damaged")
+
+    def _table(self, view: View) -> dict[NamespaceId, StoredNamespace]:
+        """Return all namespaces. Decode only the rows that have changed."""
+        if self._namespaces is None:
+            known, self._decoded = self._decoded, {}
+            table: dict[NamespaceId, StoredNamespace] = {}
+            self._titles.clear()
+            self._unreadable_rows = 0
+            for key, row in system_rows_under(view.transaction, NAMESPACE_PREFIX):
+                if not shows_namespace(row):
+                    continue
+                try:
+                    namespace = known.get(key + row) or decode_namespace(key, row[ROW_HEAD_BYTES:])
+                except RemoteProtocolError as error:
+                    # Skip the invalid row, so that the other namespaces can still be served.
+                    _LOG.error("namespace_row_unreadable", reason=str(error))
+                    self._unreadable_rows += 1
+                    continue
+                self._decoded[key + row] = namespace
+                table[namespace.namespace] = namespace
+                self._titles[namespace.account, namespace.title] = namespace.namespace
+            self._namespaces = table
+            self.with_flags = {one.namespace for one in table.values() if one.has_flags}
+        return self._namespaces
+
+
+def require_keys(token: Token, keys: Iterable[bytes]) -> None:
+    """Raise RequestError `forbidden` unless a token may use all these keys or prefixes."""
+    if token.prefixes and not all(map(token.allows_key, keys)):
+        shown = " or ".join(repr(one.decode("utf-8", "replace")) for one in token.prefixes)
+        raise RequestError(
+            "forbidden",
+            f"this token is only for keys that begin with {shown[:400]}; "
+            "name such a key or prefix, or use another token",
+        )
+
+
+def member_required(view: View) -> RequestError:
+    """Return the error for administration on an edge."""
+    enrolment = view.transaction.enrolment
+    names = sorted(one.name or one.url for one in enrolment.members) if enrolment else []
+    return RequestError(
+        "member_required",
+        f"{view.transaction.identity.name} is an edge, and only members administer the cluster; "
+        f"send this request to a member{f', such as {names[0]}' if names else ''}",
+    )
+
+
+def _decoded_token(key: bytes, row: bytes) -> Token:
+    try:
+        return decode_token(key, row[ROW_HEAD_BYTES:])
+    except RemoteProtocolError as error:
+        raise RequestError(
+            "unauthorized", "the row of this token is damaged; create another token"
+        ) from error
+
+
+def _sees(token: Token, namespace: StoredNamespace) -> bool:
+    return namespace.account == token.account and (
+        token.namespaces is None or namespace.namespace in token.namespaces
+    )

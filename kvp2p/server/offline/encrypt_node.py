@@ -1,0 +1,264 @@
+"""Encrypts the store of a node, changes its keys, and writes the setting `master_key`.
+
+Decides: what must be true before anything changes, the order of the steps, and the speed.
+Keeps true:
+* After a crash at any moment, the node starts with the master key that `kvp2p.toml` names. So while
+  the master key changes, the store accepts both the old one and the new one.
+* The node may run meanwhile. Between two slices, its writes get at least as much time as a slice
+  took. A running node never has to run the command of a master key, because its requests would
+  wait for it.
+* In `kvp2p.toml`, only the setting `master_key` changes.
+`store/encryption/whole_store.py` does the work in the store.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import pwd
+import re
+import time
+import tomllib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvp2p.client.steps import OnProgress
+from kvp2p.core.errors import ConfigError, MasterKeyError, StoreFull, StoreLocked
+from kvp2p.runtime.config import (
+    CONFIG_FILE,
+    LOCK_FILE,
+    STORE_DIRECTORY,
+    NodeConfig,
+    load_config,
+    toml_value,
+)
+from kvp2p.server.supervisor.startup_checks import running_supervisor
+from kvp2p.store.atomic_file import replace_atomically, sync_directory
+from kvp2p.store.encryption.master_key import SETTING, MasterKey, read_master_key
+from kvp2p.store.encryption.whole_store import (
+    DONE,
+    EncryptionProgress,
+    advance,
+    begin,
+    keep_master_key,
+    key_ring,
+    needs_fresh_memory,
+)
+from kvp2p.store.file_locks import DATA_FILE
+from kvp2p.store.lmdb_store import LmdbStore
+
+_SETTING_LINE: Final = re.compile(rf"(?m)^{SETTING}\s*=.*$")
+_FIRST_TABLE: Final = re.compile(r"(?m)^\s*\[")
+_CREATE_KEY: Final = "`(umask 077; openssl rand -hex 32 > master.key)` creates a key"
+
+
+@dataclass(frozen=True, slots=True)
+class Encrypted:
+    """The result.
+
+    `was_encrypted` is False if the store had values in clear text before. `has_remains` is True if
+    the disk had too little space to overwrite the old values in unused parts of the file.
+    """
+
+    was_encrypted: bool
+    has_remains: bool
+
+
+def encrypt_node(
+    directory: Path,
+    setting: str | None = None,
+    *,
+    on_progress: OnProgress | None = None,
+    sleep: Callable[[float], object] = time.sleep,
+) -> Encrypted:
+    """Encrypt the store in a data directory with a new data key, or continue earlier work.
+
+    `setting` is the new value of `master_key`; by default it does not change. Before any value has
+    changed, this can raise ConfigError, MasterKeyError, or StoreLocked if another call is at work.
+    It raises StoreFull when the disk is full. After that, and after an interruption, the same call
+    continues the work.
+    """
+    directory = directory.absolute()
+    config = load_config(directory / CONFIG_FILE)
+    chosen = setting or config.master_key
+    if chosen is None:
+        raise ConfigError(
+            f"{directory} has no master key yet; pass --master-key file:PATH. {_CREATE_KEY}"
+        )
+    _require_owner(directory)
+    with _lock(directory):
+        return _encrypt(directory, config, chosen, on_progress, sleep)
+
+
+@contextmanager
+def _lock(directory: Path) -> Iterator[None]:
+    """Raise StoreLocked if the same command is already running for this directory."""
+    # The lock is on the directory of the store, because the node holds the lock file.
+    descriptor = os.open(directory / STORE_DIRECTORY, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    except BlockingIOError as error:
+        raise StoreLocked(
+            f"another `kvp2p encrypt` is working on {directory}; wait until it has ended"
+        ) from error
+    finally:
+        os.close(descriptor)
+
+
+def _encrypt(
+    directory: Path,
+    config: NodeConfig,
+    chosen: str,
+    on_progress: OnProgress | None,
+    sleep: Callable[[float], object],
+) -> Encrypted:
+    master = read_master_key(chosen, directory)
+    path, present = directory / CONFIG_FILE, config.master_key
+    process = running_supervisor(directory / LOCK_FILE)
+    if process is not None:
+        _require_able_node(process, directory / LOCK_FILE, chosen)
+    with LmdbStore.open(directory / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
+        ring = key_ring(store)
+        accepted = [] if ring is None else ring.fingerprints()
+        if process is not None and master.fingerprint not in accepted:
+            _refuse_command(chosen)
+        masters = _masters(directory, present, master, accepted)
+        if chosen != present:
+            # This also finds out whether the file can be changed, before the store changes. The
+            # store must accept the key that the file names. So if it accepts only the old one yet,
+            # the file keeps the old setting for now.
+            write_setting(path, present if present and len(masters) == 2 else chosen)
+        progress = begin(store, masters)
+        if chosen != present:
+            write_setting(path, chosen)
+        keep_master_key(store, master)
+    try:
+        while progress.stage != DONE:
+            with LmdbStore.open(
+                directory / STORE_DIRECTORY, map_bytes=config.store.map_bytes
+            ) as store:
+                progress = _work(store, progress, on_progress, sleep)
+    except StoreFull as error:
+        raise StoreFull(
+            f"{error}. The node works, and a part of its values is encrypted. When there is space,"
+            " run the command again: it continues"
+        ) from error
+    return Encrypted(ring is not None, progress.has_remains)
+
+
+def _work(
+    store: LmdbStore,
+    progress: EncryptionProgress,
+    on_progress: OnProgress | None,
+    sleep: Callable[[float], object],
+) -> EncryptionProgress:
+    """Work until the end, or until the store must be opened again."""
+    while progress.stage != DONE:
+        before, started = progress, time.monotonic()
+        progress = advance(store)
+        if on_progress is not None:
+            on_progress(progress.bytes_done, progress.bytes_total)
+        if needs_fresh_memory(before, progress):
+            break
+        if running_supervisor(store.directory.parent / LOCK_FILE) is not None:
+            sleep(time.monotonic() - started)
+    return progress
+
+
+def _masters(
+    directory: Path, present: str | None, chosen: MasterKey, fingerprints: list[str]
+) -> list[MasterKey]:
+    """Return the master keys that the store must accept until `kvp2p.toml` has the new setting.
+
+    `fingerprints` are those that it accepts now. A plain store has none.
+    """
+    if not fingerprints:
+        return [chosen]
+    try:
+        old = None if present is None else read_master_key(present, directory)
+    except MasterKeyError:
+        old = None  # lost, or changed: the node could not start with it anyway
+    if old is None or old.fingerprint not in fingerprints or old == chosen:
+        if chosen.fingerprint in fingerprints:
+            return [chosen]
+        raise MasterKeyError(
+            f"the store in {directory} is encrypted with another master key, which is missing:"
+            f" {' or '.join(fingerprints)}. Put it back to the place that {CONFIG_FILE} names"
+        )
+    return [old, chosen]
+
+
+def _require_owner(directory: Path) -> None:
+    """Raise ConfigError if another user runs the node. It could not read files of this user."""
+    owner = (directory / STORE_DIRECTORY / DATA_FILE).stat().st_uid
+    if owner != os.geteuid():
+        try:
+            name = pwd.getpwuid(owner).pw_name
+        except KeyError:
+            name = str(owner)
+        raise ConfigError(f"{directory} belongs to the user {name}; run the command as this user")
+
+
+def _require_able_node(process: int, lock: Path, setting: str) -> None:
+    """Raise ConfigError if the running node could not read the encrypted store."""
+    kind, _, name = setting.partition(":")
+    if kind != "environment":
+        return
+    variables = []
+    with suppress(OSError):
+        # If the node runs in another PID namespace, its id means another process here.
+        files = {os.path.realpath(one) for one in Path(f"/proc/{process}/fd").iterdir()}
+        if os.path.realpath(lock) in files:
+            variables = Path(f"/proc/{process}/environ").read_bytes().split(b"\0")
+    if f"{name}={os.environ[name]}".encode() not in variables:
+        raise ConfigError(
+            f"the running node does not have the environment variable {name} with this master key,"
+            " or it runs in another container. Stop the node, run this command again, and start the"
+            f" node with {name}"
+        )
+
+
+def _refuse_command(setting: str) -> None:
+    """Raise ConfigError if a running node would have to run a command to get a new master key."""
+    if setting.startswith("command:"):
+        raise ConfigError(
+            "the running node does not have this master key yet. It would have to run the command"
+            " while requests wait. Stop the node, run this command again, and start the node"
+        )
+
+
+def write_setting(path: Path, setting: str) -> None:
+    """Set `master_key` in `kvp2p.toml` durably, and keep everything else in the file.
+
+    Raises ConfigError if the file cannot be changed.
+    """
+    before = path.read_text(encoding="utf-8")
+    line = f"{SETTING} = {toml_value(setting)}"
+    table = _FIRST_TABLE.search(before)
+    end = len(before) if table is None else table.start()
+    top, rest = before[:end], before[end:]
+    if _SETTING_LINE.search(top):
+        top = _SETTING_LINE.sub(lambda _: line, top)
+    else:
+        lines = top.splitlines()
+        # Insert the line behind the last setting. Comments behind it may belong to the next table.
+        settings = [at for at, one in enumerate(lines, 1) if one.strip() and one[0] != "#"]
+        place = settings[-1] if settings else len(lines)
+        top = "\n".join([*lines[:place], line, *lines[place:], ""])
+    after = top + rest
+    try:
+        is_right = tomllib.loads(after) == {**tomllib.loads(before), SETTING: setting}
+    except tomllib.TOMLDecodeError:
+        is_right = False
+    if not is_right:
+        raise ConfigError(f"{path} cannot be changed by this command; add this line to it: {line}")
+    try:
+        with replace_atomically(path) as file:
+            file.write(after.encode())
+        sync_directory(path.resolve().parent)
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be written: {error.strerror}") from error

@@ -1,0 +1,259 @@
+"""Who can use the console: tokens of each kind, a keyboard, a screen reader, a phone."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Error, Page, expect
+
+from kvp2p.server.offline.data_directory import create_edge
+from scripts.programs.screenshots.browser import button, link, sign_in
+from scripts.programs.screenshots.sample_data import USUAL, Node
+from tests.console.person import (
+    accessibility_faults,
+    confirm,
+    dialog,
+    row_with,
+    shown_value,
+    tab_to,
+)
+
+pytestmark = pytest.mark.long
+
+
+def test_token_is_kept_only_in_the_tab_until_the_person_signs_out(page: Page, node: Node) -> None:
+    page.goto(node.data_url)
+    page.get_by_label("Token").fill("kv_wrong")
+    button(page, "Sign in").click()
+    expect(page.get_by_role("alert")).to_have_text("Unknown or revoked token.")
+    sign_in(page, node.data_url, node.token)
+    page.reload()
+    expect(page.get_by_role("heading", name="Namespaces")).to_be_visible()
+    assert page.context.storage_state() == {"cookies": [], "origins": []}
+    assert node.token not in page.url
+    button(page, "Sign out").click()
+    expect(page.get_by_label("Token")).to_be_focused()
+    assert page.evaluate("sessionStorage.length") == 0
+    with pytest.raises(Error, match="TrustedHTML"):
+        page.evaluate("document.body.innerHTML = '<b>markup</b>'")
+
+
+def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.create_namespace("secret")
+    for value in ("old", "new"):
+        node.put(namespace, "theme", value)
+    sign_in(page, node.data_url, node.create_token("web", "read", namespaces=[namespace]), "tokens")
+    expect(page.get_by_role("link")).to_have_text(["Keys", "Flags", namespace])
+    expect(page.get_by_role("button")).to_have_text(["Sign out"])
+    link(page, namespace).click()
+    page.get_by_label("Select theme").check()
+    link(page, "theme").click()
+    expect(page.get_by_role("button")).to_have_text(
+        ["Sign out", "Export all", "Export", "Download", "Show", "Show"]
+    )
+    page.get_by_role("button", name="Show the version").last.click()
+    expect(dialog(page).get_by_role("button")).to_have_text(["Close"])
+
+    (web,) = (one["id"] for one in node.admin("GET", "tokens")["tokens"] if one["name"] == "web")
+    node.admin("DELETE", f"tokens/{web}")
+    expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+    expect(page.get_by_role("alert")).to_contain_text("revoked")
+
+
+def test_token_that_cannot_read_can_still_write_a_key(
+    page: Page, node: Node, namespace: str
+) -> None:
+    sign_in(page, node.data_url, node.create_token("feed", "write"))
+    button(page, "New key").click()
+    page.get_by_label("Namespace").fill(namespace)
+    page.get_by_label("Key", exact=True).fill("price")
+    page.get_by_label("Value", exact=True).fill("4.20")
+    confirm(page, "Save")
+    assert node.get(namespace, "price").text == "4.20"
+
+
+def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: Node) -> None:
+    sign_in(page, node.data_url, node.token, "accounts")
+    button(page, "Create account").click()
+    page.get_by_label("Name").fill("shop")
+    confirm(page, "Create")
+    button(page, "Quota shop").click()
+    dialog(page).get_by_label("Bytes").fill("2048")
+    dialog(page).get_by_label("Tokens").fill("")
+    confirm(page, "Save")
+    expect(row_with(page, "shop")).to_contain_text(re.compile(r"0 bytes of 2.0 KiB.*0 of 500"))
+    link(page, "Tokens").click()
+    expect(page.get_by_role("row", name=re.compile("^first admin token"))).to_contain_text(
+        "last admin token"
+    )
+    button(page, "Create token").click()
+    page.get_by_label("Name", exact=True).fill("ops")
+    page.get_by_role("checkbox", name=re.compile(r"^admin")).check()
+    page.get_by_label("Account").select_option(label="shop")
+    page.get_by_label("Expires", exact=True).select_option("in")
+    dialog(page).get_by_text("Limits").click()
+    page.get_by_label("Requests per second").fill("500")
+    page.get_by_label("Addresses").fill("nowhere")
+    button(dialog(page), "Create").click()
+    expect(dialog(page).get_by_role("alert")).to_contain_text("Invalid address range 'nowhere'")
+    page.get_by_label("Addresses").fill("127.0.0.0/8, !127.0.0.9")
+    button(dialog(page), "Create").click()
+    secret = dialog(page).get_by_label("Token", exact=True).input_value()
+    confirm(page, "Close")
+    expect(row_with(page, "ops")).to_contain_text(
+        re.compile(r"shop.*admin, read.*all.*\d\d:\d\d.*500 requests/s, 127.0.0.0/8, !127.0.0.9")
+    )
+    other = page.context.new_page()
+    sign_in(other, node.data_url, secret)
+    expect(other.get_by_text("This token sees no namespaces")).to_be_visible()
+    expect(other.get_by_role("link")).to_have_text(["Keys", "Flags"])
+    button(page, "Revoke ops").click()
+    confirm(page, "Revoke")
+    expect(row_with(page, "ops")).to_have_count(0)
+    assert node.http.get("/v1", headers={"Authorization": f"Bearer {secret}"}).status_code == 401
+
+
+def test_token_for_prefixes_is_created_and_opens_its_keys(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "app/theme", "dark")
+    sign_in(page, node.data_url, node.token, "tokens")
+    button(page, "Create token").click()
+    page.get_by_label("Name", exact=True).fill("app")
+    page.get_by_label("Prefixes").fill("app/\nshared/\n")
+    button(dialog(page), "Create").click()
+    secret = dialog(page).get_by_label("Token", exact=True).input_value()
+    confirm(page, "Close")
+    expect(row_with(page, "app")).to_contain_text("app/, shared/")
+    other = page.context.new_page()
+    sign_in(other, node.data_url, secret)
+    link(other, namespace).click()
+    other.get_by_role("link", name="theme").click()
+    expect(shown_value(other)).to_have_text("dark")
+
+
+def test_revocation_names_the_children_and_takes_them_along(page: Page, node: Node) -> None:
+    headers = {"Authorization": f"Bearer {node.create_token('deployer', 'admin')}"}
+    fields = {"name": "offspring", "permissions": ["read"]}
+    assert node.http.post("/admin/v1/tokens", json=fields, headers=headers).status_code == 201
+    sign_in(page, node.data_url, node.token, "tokens")
+    expect(row_with(page, "offspring")).to_contain_text("deployer")
+    button(page, "Revoke deployer").click()
+    dialog(page).get_by_label("Also revoke 1 descendant: offspring").check()
+    confirm(page, "Revoke")
+    expect(row_with(page, "offspring")).to_have_count(0)
+
+
+def test_revocation_shows_the_edge_that_goes_on(page: Page, node: Node, tmp_path: Path) -> None:
+    headers = {"Authorization": f"Bearer {node.create_token('installer', 'admin')}"}
+    fields = {"edge": True, "namespaces": ["*"]}
+    created = node.http.post("/admin/v1/join-tokens", json=fields, headers=headers).json()
+    create_edge(tmp_path / "edge", "planted", created["join_token"])
+    sign_in(page, node.data_url, node.token, "tokens")
+    button(page, "Revoke installer").click()
+    dialog(page).get_by_role("button", name="Revoke").click()
+    expect(row_with(page, "planted")).to_contain_text("kvp2p edge remove planted")
+    assert node.http.delete("/admin/v1/edges/planted").status_code == 204
+
+
+def test_unreachable_node_is_reported_until_it_answers(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "theme", "dark")
+    url = node.data_url.replace("http:", "https:")
+    page.route(f"{url}/v1/**", lambda route: route.abort())
+    sign_in(page, url, node.token, f"keys/{namespace}")
+    problem = page.get_by_role("alert").filter(has_text="does not answer")
+    expect(problem).to_be_visible()
+    page.unroute(f"{url}/v1/**")
+    expect(link(page, "theme")).to_be_visible()
+    expect(problem).to_have_count(0)
+
+
+def test_keyboard_alone_finds_and_edits_a_key(page: Page, node: Node, namespace: str) -> None:
+    node.put_many(namespace, USUAL.items())
+    keyboard = page.keyboard
+    page.goto(node.data_url)
+    expect(page.get_by_label("Token")).to_be_focused()
+    keyboard.type(f"{node.token}\n")
+    tab_to(page, link(page, namespace))
+    keyboard.press("Enter")
+    expect(link(page, "theme")).to_be_visible()
+    keyboard.type("/fl")
+    expect(link(page, "theme")).to_have_count(0)
+    tab_to(page, button(page, "flags/"))
+    keyboard.press("ArrowRight")
+    expect(link(page, "dark-mode")).to_be_visible()
+    for key in ("ArrowDown", "ArrowDown", "Enter"):
+        keyboard.press(key)
+    expect(page.get_by_role("heading", name="flags/dark-mode")).to_be_focused()
+    tab_to(page, button(page, "Edit"))
+    keyboard.press("Enter")
+    keyboard.press("Control+a")
+    keyboard.type("false")
+    keyboard.press("Control+Enter")
+    expect(shown_value(page)).to_have_text("false")
+    expect(button(page, "Edit")).to_be_focused()
+    keyboard.press("Escape")
+    expect(link(page, "dark-mode")).to_be_focused()
+
+
+def test_phone_shows_the_keys_or_one_key_without_scrolling_sideways(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.put(namespace, "W" * 512, "w" * 2_000)
+    page.set_viewport_size({"width": 320, "height": 640})
+    sign_in(page, node.data_url, node.token, f"keys/{namespace}")
+    link(page, "W" * 512).click()
+    expect(shown_value(page)).to_be_visible()
+    expect(page.get_by_role("searchbox")).to_be_hidden()
+    assert page.evaluate("document.documentElement.scrollWidth") == 320
+    page.get_by_role("button", name="Back to the keys").click()
+    expect(link(page, "W" * 512)).to_be_visible()
+    assert page.evaluate("document.documentElement.scrollWidth") == 320
+
+
+def test_axe_finds_no_fault_in_the_pages_and_their_dialogs(
+    page: Page, node: Node, namespace: str
+) -> None:
+    faults: list[str] = []
+
+    def check(text: str) -> None:
+        expect(page.get_by_text(text).first).to_be_visible()
+        faults.extend(f"{text}: {fault}" for fault in accessibility_faults(page))
+
+    def check_dialog(opener: str, text: str) -> None:
+        button(page, opener).click()
+        check(text)
+        page.keyboard.press("Escape")
+
+    node.put(namespace, "flags/checkout", "old")
+    node.put_many(namespace, USUAL.items())
+    page.goto(node.data_url)
+    check("Sign in to kvp2p")
+    sign_in(page, node.data_url, node.token)
+    check(namespace)
+    page.goto(f"{node.data_url}/console/#/keys/{namespace}?key=flags/checkout")
+    page.get_by_label("Select theme").check()
+    check("History")
+    check_dialog("Edit", "Valid JSON")
+    check_dialog("Copy", "New prefix")
+    check_dialog("Export", "The file is")
+    link(page, "Cluster").click()
+    check("Reads and writes of keys")
+    link(page, "Members").click()
+    check("Fingerprint")
+    check_dialog("Change settings", "Replace after")
+    link(page, "Tokens").click()
+    check("last admin token")
+    check_dialog("Create token", "Choose none for all")
+    link(page, "Accounts").click()
+    check("yours")
+    check_dialog(f"Quota cluster of {node.admin('GET', 'status')['name']}", "An empty field")
+    assert faults == []
+    page.evaluate("document.querySelector('main').append(document.createElement('button'))")
+    assert [fault.partition(":")[0] for fault in accessibility_faults(page)] == ["button-name"]

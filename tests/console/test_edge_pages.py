@@ -1,0 +1,102 @@
+"""The pages of the edges in Chromium: three real members, and 10 000 edges in 500 sites."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Locator, Page, expect
+
+from scripts.programs.screenshots.browser import button, link, sign_in
+from scripts.programs.screenshots.sample_data import ATTACK, Node
+from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
+from tests.console.person import accessibility_faults, confirm, row_with
+from tests.system.cluster.rig import Cluster, running_cluster
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
+EDGES = sample_mesh(("n1", "n2", "n3"), 500, 20)
+# A page with 10 000 rows has over 100 000 elements, and a refresh of it takes seconds.
+ELEMENTS_MAX = 3_000
+ANSWER_BYTES_MAX = 150_000
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with running_cluster(3) as running:
+        admit(running.node("n1"), EDGES)
+        yield running
+
+
+def item_of(within: Locator, page: Page, name: str) -> Locator:
+    """Return the item of a tree that has this edge, with the edges that it feeds."""
+    return within.get_by_role("listitem").filter(has=page.get_by_text(name, exact=True)).last
+
+
+def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
+    page: Page, node: Node, cluster: Cluster
+) -> None:
+    report(cluster.state.nodes, EDGES)
+    wait_until(lambda: all(one["version"] for one in node.admin("GET", "edges")["edges"]))
+    # On a busy machine, the first reports are too old by now.
+    paris = [one for one in EDGES if one.site == "paris-1"]
+    report(cluster.state.nodes, [*EDGES[::20], *paris])
+    with page.expect_response("**/admin/v1/edges?*") as answer:
+        sign_in(page, node.data_url, node.token, "edges")
+    expect(page.get_by_role("heading", name="10,000 edges in 500 sites")).to_be_visible()
+    mesh = page.get_by_role("region", name="Members and their sites")
+    expect(mesh.get_by_role("heading")).to_have_text(
+        ["n1 163 sites", "n2 163 sites", "n3 161 sites", "No link to a member 13 sites"]
+    )
+    expect(mesh.get_by_role("link")).to_have_count(500)
+    expect(mesh.get_by_role("link", name=re.compile(r"^paris-1 lag 9 min"))).to_be_visible()
+    assert page.locator("*").count() < ELEMENTS_MAX
+    assert len(answer.value.body()) < ANSWER_BYTES_MAX
+    assert accessibility_faults(page) == []
+
+    report(cluster.state.nodes, paris)
+    page.get_by_role("searchbox").fill("PARIS-1-till-3")
+    expect(page.get_by_role("row")).to_have_count(2)
+    expect(row_with(page, "paris-1-till-3")).to_contain_text("It reports 'the disk is too full")
+    link(page, "paris-1").click()
+    tree = page.get_by_role("region", name="Tree of edges")
+    branch = item_of(tree, page, "paris-1-till-3").locator("strong")
+    expect(branch).to_have_text([f"paris-1-till-{one}" for one in (3, 6, 12, 13, 7, 14, 15)])
+    expect(item_of(tree, page, "paris-1-till-20")).to_contain_text("lag ? seen 5 h ago")
+    assert accessibility_faults(page) == []
+    button(page, "Remove paris-1-till-3").click()
+    confirm(page, "Remove")
+    expect(tree.locator("ul strong")).to_have_count(19)
+    expect(tree.get_by_text("paris-1-till-3", exact=True)).to_have_count(0)
+
+
+def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(
+    page: Page, node: Node, cluster: Cluster
+) -> None:
+    attack = f'<img src=x onerror="{ATTACK}">' + "W" * 900
+    liars = [
+        SampleEdge("a", "liars", "n1", "b", problem=attack),
+        SampleEdge("b", "liars", "n1", "a"),
+        SampleEdge("c", "liars", "n1", "c"),
+        SampleEdge("n2", "liars", "n1", "n2"),
+        SampleEdge("d", "liars", "n1", "__proto__"),
+    ]
+    admit(cluster.node("n1"), liars)
+    report(cluster.state.nodes, liars)
+    page.set_viewport_size({"width": 320, "height": 640})
+    sign_in(page, node.data_url, node.token, "edges/liars")
+    expect(page.get_by_text(attack)).to_be_visible()
+    expect(page.locator(".tree ul strong")).to_have_text(["n2", "d", "a", "b", "c"])
+    assert page.evaluate("[document.documentElement.scrollWidth, window.hacked]") == [320, None]
+
+
+def test_edge_with_an_unknown_signing_key_is_not_shown_as_current(
+    page: Page, node: Node, cluster: Cluster
+) -> None:
+    deceived = [SampleEdge("deceived", "rome", "n1", "n1", key=(1, bytes(32)))]
+    admit(cluster.node("n1"), deceived)
+    report(cluster.state.nodes, deceived)
+    sign_in(page, node.data_url, node.token, "edges")
+    expect(page.get_by_text("An unknown signing key is reported by 1 edge.")).to_be_visible()
+    expect(row_with(page, "deceived")).to_contain_text(re.compile(r"behind.*join again"))

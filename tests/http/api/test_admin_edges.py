@@ -1,0 +1,387 @@
+"""The routes of edges, and forgetting. The store is real, and the contacts are made up."""
+
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from msgspec import structs
+
+from kvp2p.client.status.edges import describe_edges
+from kvp2p.core.data.edges import (
+    REVOKED_PREFIX,
+    REWIND_KEY,
+    SIGNING_KEY,
+    EdgeRow,
+    KeyId,
+    SigningRow,
+    decode_row_value,
+    edge_key,
+    edge_put,
+)
+from kvp2p.core.data.messages import Member
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value, hash_token
+from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport, page_of
+from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.edges.signatures import next_signing_row
+from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, NodeId, Stamp, make_version
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import NodeStateBatch
+from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.audit.settings import AuditSettings
+from tests.core.edges.test_false_keys import Deception
+from tests.http.api.cloudflare_rest.rig import Rest, serving_rest
+from tests.http.api.test_audit import logged
+from tests.runtime.audit.logs import lines_of
+
+N2 = NodeId(b"2" * 16)
+HOUR_MS = 3_600_000
+SIGNING = next_signing_row(ClusterId(bytes(16)), bytes(32), bytes(32), None)
+ELSEWHERE = make_version(9, Stamp(1), EpochId(b"else"))
+EDGES = "/admin/v1/edges"
+
+
+@dataclass
+class Mesh:
+    """The members n1 and n2. One that is not in `reports` does not answer."""
+
+    rest: Rest
+    n1: NodeId
+    reports: dict[NodeId, list[LastReport]]
+    listened_ms: int = HOUR_MS
+    key: KeyId | None = None
+    questions: list[str] = field(default_factory=list)
+
+    async def fetch(self, member: NodeId, name: str, _: object) -> ContactPage | None:
+        await trio.lowlevel.checkpoint()
+        self.questions.append(name)
+        if member not in self.reports:
+            return None
+        after = name.removeprefix("contacts?")
+        rest = sorted((one for one in self.reports[member] if one.name > after), key=repr)
+        return ContactPage(self.listened_ms, rest[:2], len(rest) > 2, self.key)
+
+    def add(self, name: str, site: str | None = None, forget_after_s: int = 0) -> None:
+        row = EdgeRow(bytes(32), ("menu-*",), site, forget_after_s=forget_after_s)
+        assert self.rest.writer.write(edge_put(name, row, None)).version
+
+    def report(self, member: NodeId, name: str, age_ms: int = 0, **fields: Any) -> None:
+        clock_ms = int(self.rest.replica.now() * 1_000) - age_ms
+        report = LastReport(
+            name, b"aaaa", 0, clock_ms, age_ms, 0, "n1", "1.0", "", 0, key=SIGNING.keys[0].id
+        )
+        self.reports[member].append(structs.replace(report, **fields))
+
+    def lead(self, node: NodeId) -> None:
+        self.rest.writer.write(Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(node, 1)))
+
+    def row(self, key: bytes) -> bytes | None:
+        with self.rest.replica.view() as view:
+            return view.stored_row(SYSTEM_NAMESPACE, key)
+
+    async def listed(self, query: str = "") -> Any:
+        answer = await self.rest.client.get(f"{EDGES}?{query}")
+        assert answer.status_code == 200, answer.text
+        return answer.json()
+
+    async def warnings(self) -> list[str]:
+        """Return what `kvp2p status` says about edges that need attention."""
+        _, summary = await self.rest.api.edges.survey()
+        return [text for text, needs_attention in describe_edges(summary) if needs_attention]
+
+    def sign_with(self, signing: SigningRow) -> None:
+        self.rest.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(signing)))
+
+    async def names(self, query: str = "") -> list[str]:
+        return [one["name"] for one in (await self.listed(query))["edges"]]
+
+
+@asynccontextmanager
+async def two_members(directory: Path) -> AsyncIterator[Mesh]:
+    async with serving_rest(directory) as rest:
+        with rest.writer.store.write() as txn:
+            n1 = txn.identity.node
+            named = ((n1, "n1"), (N2, "n2"))
+            members = tuple(Member(node, 1, name, f"ws://{name}", "") for node, name in named)
+            apply_batch(txn, NodeStateBatch(members=members))
+        mesh = Mesh(rest, n1, {n1: [], N2: []})
+        mesh.sign_with(SIGNING)
+        rest.api.edges.fetch = mesh.fetch
+        yield mesh
+
+
+@pytest.fixture(autouse=True)
+def _share_no_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.http.api.admin.edges._SHARED_S", 0)
+
+
+async def test_edge_that_follows_another_epoch_is_not_current(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("till")
+        mesh.report(N2, "till", position=ELSEWHERE)
+        (edge,) = (await mesh.listed())["edges"]
+        assert (edge["state"], edge["beyond_fork"]) == ("behind", True)
+        assert "another epoch" in edge["problems"][0]
+
+
+@pytest.mark.parametrize(("key", "advice"), [("unknown", "edge remove"), ("old", "block")])
+async def test_edge_that_a_removed_member_feeds_is_not_current(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str, advice: str
+) -> None:
+    world = Deception(with_false_key=key == "unknown").world
+    page = page_of(world.member.machine.contacts, "", 10, 0, world.now().mono_ns)
+    async with two_members(short_tmp_path) as mesh:
+        monkeypatch.setattr(mesh.rest.replica, "now", lambda: world.now().wall_ms / 1_000)
+        mesh.sign_with(world.signing)
+        mesh.add("mule")
+        mesh.add("till")
+        mesh.lead(mesh.n1)
+        mesh.reports[N2] = page.reports
+        till, mule = (await mesh.listed("limit=2"))["edges"]
+        assert (till["state"], mule["state"]) == ("behind", "current")
+        assert (till["name"], till["signing_key"], mule["signing_key"]) == ("till", key, "present")
+        assert (till["lag_ms"], till["upstream"]) == (None, None)
+        (warning,) = await mesh.warnings()
+        assert ("till" in warning, advice in warning, advice in till["problems"][0]) == (True,) * 3
+        samples = await mesh.rest.api.edges.samples()
+        assert samples['kvp2p_cluster_edges{state="current"}'] == 1
+        assert samples["kvp2p_cluster_edges_with_wrong_key"] == 1
+
+
+async def test_key_that_only_other_members_have_yet_is_the_present_one(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.key = (1, b"k" * 32)
+        for name in ("closed", "miscounted", "quick"):
+            mesh.add(name)
+        mesh.report(N2, "closed", HOUR_MS)
+        mesh.report(N2, "miscounted", HOUR_MS, key=(2, b"k" * 32))
+        mesh.report(N2, "quick", key=mesh.key)
+        found = await mesh.listed()
+        assert [edge["signing_key"] for edge in found["edges"]] == ["old", "unknown", "present"]
+        assert (found["summary"]["old_key"], found["summary"]["unknown_key"]) == (0, 1)
+
+
+async def test_claim_of_a_fork_counts_only_if_the_cluster_has_one(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("liar")
+        mesh.add("loading")
+        new_epoch = EpochId(b"next")
+        mesh.report(N2, "loading", problem=f"{BEYOND_FORK} 7")
+        assert await mesh.warnings() == []
+        with mesh.rest.writer.store.write() as txn:
+            txn.set_epoch(txn.epoch.forked(new_epoch, txn.position))
+        mesh.report(N2, "liar", problem=BEYOND_FORK, position=make_version(9, Stamp(1), new_epoch))
+        (warning,) = await mesh.warnings()
+        assert warning.startswith(
+            "Edges that claim to have writes which the cluster lacks: loading."
+        )
+
+
+async def test_texts_and_times_of_a_report_are_checked_or_quoted(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        for name, site in (("ahead", "oslo"), ("liar", "berlin")):
+            mesh.add(name, site)
+        mesh.report(N2, "ahead", 80_000, clock_ms=int(mesh.rest.replica.now() * 1_000) - 20_000)
+        mesh.report(N2, "liar", upstream="ahead", problem='x\'; \u202erun "this"')
+        ahead, liar = (await mesh.listed())["edges"]
+        assert (ahead["state"], liar["upstream"]) == ("silent", None)
+        assert liar["problems"] == [r"""it reports 'x\'; \u202erun "this"'"""]
+
+
+async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        assert (await mesh.names(), mesh.questions) == ([], [])
+        for name in ("away", "copy", "fork", "full", "late", "moved", "new"):
+            mesh.add(name, None if name == "new" else "berlin")
+        mesh.report(mesh.n1, "away", HOUR_MS // 2)
+        mesh.report(mesh.n1, "copy", copied_ms=time.time_ns() // 1_000_000)
+        mesh.report(
+            mesh.n1,
+            "fork",
+            lag_ms=9_000,
+            upstream="",
+            position=ELSEWHERE,
+            problem=f"{BEYOND_FORK} 7",
+        )
+        mesh.report(mesh.n1, "full", problem="the disk is too full")
+        mesh.report(mesh.n1, "moved", HOUR_MS // 2, lag_ms=5_000)
+        mesh.report(N2, "late", lag_ms=4_000, upstream="moved")
+        mesh.report(N2, "moved", upstream="n2")
+        mesh.report(N2, "removed")
+        found = await mesh.listed()
+        assert [
+            (one["name"], one["state"], one["upstream"], one["lag_ms"], *one["problems"])
+            for one in found["edges"]
+        ] == [
+            ("away", "silent", None, None),
+            (
+                "copy",
+                "current",
+                "n1",
+                0,
+                "two processes report under this name: its directory was copied",
+            ),
+            ("fork", "behind", None, 9_000, f"it reports '{BEYOND_FORK} 7'"),
+            ("full", "behind", "n1", 0, "it reports 'the disk is too full'"),
+            ("late", "behind", "moved", 4_000),
+            ("moved", "current", "n2", 0),
+            ("new", "silent", None, None, "never seen, or not since a member started 60 min ago"),
+        ]
+        summary = found["summary"]
+        assert summary["states"] == {"current": 2, "behind": 3, "silent": 2, "unknown": 0}
+        assert (summary["copied_names"], summary["beyond_fork_names"]) == (["copy"], ["fork"])
+        assert [(one["name"], one["lag_ms"], one["upstreams"]) for one in found["sites"]] == [
+            (None, None, []),
+            ("berlin", 9_000, ["n1", "n2"]),
+        ]
+        assert await mesh.names("site=") == ["new"]
+        assert await mesh.names("site=berlin&search=F") == ["fork", "full"]
+        assert await mesh.names("limit=3") == ["fork", "copy", "late"]
+        assert (await mesh.rest.client.get(f"{EDGES}?limit=-1")).status_code == 400
+
+
+async def test_edge_is_not_called_silent_while_its_report_may_be_missing(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("till")
+        mesh.listened_ms = 5_000
+        assert (await mesh.listed())["edges"][0]["state"] == "unknown"
+        mesh.listened_ms = HOUR_MS
+        del mesh.reports[N2]
+        found = await mesh.listed()
+        assert (found["edges"][0]["state"], found["summary"]["unanswered"]) == ("unknown", ["n2"])
+
+
+async def test_only_a_change_of_rights_revokes_the_certificates_of_an_edge(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        client, revoked = mesh.rest.client, REVOKED_PREFIX + b"till"
+        mesh.add("till", "berlin")
+        assert (await client.put(f"{EDGES}/till", json={"forget_after_s": 60})).status_code == 200
+        revocations = [mesh.row(revoked)]
+        for change in ({"writable": True}, {"namespaces": ["a", "b*"]}):
+            assert (await client.put(f"{EDGES}/till", json=change)).status_code == 200
+            revocations.append(mesh.row(revoked))
+        provenance = Provenance(changed_by=(hash_token(mesh.rest.token).hex()[:16],))
+        expected = EdgeRow(bytes(32), ("a", "b*"), "berlin", "", True, 60, provenance=provenance)
+        assert decode_row_value(mesh.row(edge_key("till")), EdgeRow) == expected
+        assert (await client.delete(f"{EDGES}/till")).status_code == 204
+        assert (revocations[0], len({*revocations, mesh.row(revoked)})) == (None, 4)
+        assert (await client.delete(f"{EDGES}/till")).json()["error"]["code"] == "edge_not_found"
+        assert [(one["operation"], one["subject"]) for one in await logged(mesh.rest, 5)][2:4] == [
+            ("edge.change", 'till {"namespaces": ["a", "b*"]}'),
+            ("edge.remove", "till"),
+        ]
+
+
+async def test_invalid_change_of_an_edge_is_refused(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("till")
+        before = mesh.row(edge_key("till"))
+        for body in (
+            *(b"{}", b'{"site":"x"}', b'{"writable":1}', b'{"writable":null}', b'{"\\ud800":1}'),
+            *(b'{"namespaces":%s}' % one for one in (b"[]", b'"a"', b'[""]', b'["\\n"]')),
+            *(b'{"forget_after_s":%d}' % one for one in (-1, 59, 2**70)),
+        ):
+            answer = await mesh.rest.client.put(f"{EDGES}/till", content=body)
+            assert answer.status_code == 400, body
+        assert mesh.row(edge_key("till")) == before
+
+
+async def test_rewind_is_stored_only_for_the_epoch_that_the_operator_has_seen(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        client, epoch = mesh.rest.client, (await mesh.listed())["epoch"]
+        other = await client.post("/admin/v1/rewind-edges", json={"epoch": "ff" * 4})
+        assert (other.status_code, mesh.row(REWIND_KEY)) == (400, None)
+        assert (await client.post("/admin/v1/rewind-edges", json={"epoch": epoch})).is_success
+        assert (mesh.row(REWIND_KEY) or b"").endswith(epoch.encode())
+        assert (await logged(mesh.rest, 2))[1]["operation"] == "edge.rewind"
+
+
+async def test_edges_of_the_original_are_listed_as_waiting_and_kept_until_their_adoption(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        client, epoch = mesh.rest.client, (await mesh.listed())["epoch"]
+        not_restored = await client.post("/admin/v1/adopt-edges", json={"epoch": epoch})
+        assert (not_restored.status_code, mesh.row(REWIND_KEY)) == (400, None)
+        assert "was not restored" in not_restored.text
+        cluster, key = ClusterId(bytes(16)), bytes(32)
+        first = next_signing_row(cluster, key, key, None)
+        signing = next_signing_row(cluster, b"new", key, first, old_cluster_key=key)
+        mesh.add("old", forget_after_s=60)
+        mesh.rest.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(signing)))
+        mesh.rest.writer.write(edge_put("new", EdgeRow(key, ("*",), generation=1), None))
+        mesh.lead(mesh.n1)
+        with closing(AuditLog(AuditSettings(), short_tmp_path, "n1")) as audit:
+            for now_ms in range(0, 5 * ROUND_MS, ROUND_MS):
+                await mesh.rest.api.edges.forget_silent(audit, now_ms)
+        found = await mesh.listed()
+        assert [one["awaits_adoption"] for one in found["edges"]] == [False, True]
+        assert found["edges"][1]["problems"] == ["it waits for `kvp2p edge adopt`"]
+        assert found["summary"]["awaiting_adoption"] == 1
+
+        statuses = [
+            (await client.post("/admin/v1/adopt-edges", json={"epoch": one})).status_code
+            for one in ("ff" * 4, epoch, epoch)
+        ]
+        assert statuses == [400, 204, 400]
+        assert decode_row_value(mesh.row(SIGNING_KEY), SigningRow) == structs.replace(
+            signing, withheld=0
+        )
+        assert (await mesh.listed())["summary"]["awaiting_adoption"] == 0
+        assert (await logged(mesh.rest, 4))[2]["operation"] == "edge.adopt"
+
+
+async def test_only_the_leader_forgets_and_only_when_all_members_answer(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        gone = [f"gone-{number:03}" for number in range(130)]  # more than one write can remove
+        for name in (*gone, "alive"):
+            mesh.add(name, forget_after_s=60)
+        mesh.report(N2, "alive")
+        times = iter(range(0, HOUR_MS, ROUND_MS))
+        with closing(AuditLog(AuditSettings(), short_tmp_path, "n1")) as audit:
+
+            async def left_after_five_rounds() -> int:
+                for _ in range(5):
+                    await mesh.rest.api.edges.forget_silent(audit, next(times))
+                return len(mesh.rest.api.edges.rows())
+
+            mesh.lead(N2)
+            assert (await left_after_five_rounds(), mesh.questions) == (131, [])
+            mesh.lead(mesh.n1)
+            reports = mesh.reports.pop(N2)
+            assert await left_after_five_rounds() == 131
+            mesh.reports[N2] = reports
+            assert await left_after_five_rounds() == 1
+        assert await mesh.names() == ["alive"]
+        assert mesh.row(REVOKED_PREFIX + b"gone-129")
+        lines = lines_of(short_tmp_path / "audit.log")
+        assert sorted(one["subject"] for one in lines if one["operation"] == "edge.forget") == gone
+
+
+async def test_only_the_leader_asks_the_members_for_metrics(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("till", "berlin")
+        mesh.report(N2, "till", lag_ms=4_500)
+        mesh.lead(N2)
+        assert not any((await mesh.rest.api.edges.samples()).values())
+        assert mesh.questions == []
+        mesh.lead(mesh.n1)
+        samples = await mesh.rest.api.edges.samples()
+        assert samples['kvp2p_cluster_edges{state="behind"}'] == samples["kvp2p_cluster_sites"] == 1
+        assert samples["kvp2p_cluster_edge_lag_seconds"] == pytest.approx(4.5)

@@ -1,0 +1,107 @@
+"""The OpenAPI document has the routes, methods, parameters and fields that the code has."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from kvp2p.http.api.admin import tokens
+from kvp2p.http.api.openapi.document import openapi_json, request_forms
+from kvp2p.http.gateway import router
+from kvp2p.http.gateway.native import writes
+from kvp2p.http.gateway.request import headers
+from tests.http.api.cloudflare_rest.rig import serving_rest
+from tests.http.api.every_route import every_route
+from tests.http.gateway.rig import request
+
+SERVER = Path(router.__file__).parents[1]
+FORMS = dict(request_forms())
+# Files for browsers, and protocols that have specifications of their own.
+LEFT_OUT = re.compile(r"/$|/console|/kvp2p\.js|/client/v4/|/flags/")
+
+
+def names_in(*lines: str) -> set[str]:
+    return {one.partition(".")[0] for line in lines for one in FORMS[line].parameters.split()}
+
+
+def found_in_code(pattern: str, *globs: str) -> set[str]:
+    files = [path for one in globs for path in SERVER.glob(one)]
+    return {name for path in files for name in re.findall(pattern, path.read_text())}
+
+
+async def test_document_has_each_route_and_method_and_no_other(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
+        examples = [
+            one for one in every_route(rest) if not (one.headers or LEFT_OUT.match(one.target))
+        ]
+    served = {f"{one.method} {one.target.partition('=')[0]}" for one in examples}
+    described = {re.sub(r"\{at_node\}.*", "{node_id}/{route:path}", one) for one in FORMS}
+    assert described <= served
+    assert {re.sub(r"^(HEAD|OPTIONS)", "GET", one) for one in served} <= described
+
+
+@pytest.mark.slow
+async def test_each_native_form_accepts_exactly_its_query_parameters(short_tmp_path: Path) -> None:
+    words = found_in_code(r'\bb"([a-z]\w+)"', "gateway/native/*.py", "gateway/request/query.py")
+    words |= {one for one in names_in(*FORMS) if one[0].islower()}
+    async with serving_rest(short_tmp_path) as rest:
+        for line in filter(re.compile(r"(?!HEAD)\w+ /(v1|readyz)").match, FORMS):
+            plain, _, selector = line.partition("?")
+            method, path = plain.format(namespace="words", key="k").split()
+            selectors = {one.partition("?")[2] for one in FORMS if f"{plain.split()[1]}?" in one}
+            accepted = set()
+            for word in words - (selectors - set(names_in(line))):
+                # The last parameter is unknown, so that no watch starts.
+                query = f"{selector}=true&{word}&?" if selector else word
+                async with rest.wire() as wire:
+                    answer = await wire.ask(request(method, f"{path}?{query}", token=rest.token))
+                if not re.search(
+                    rf"unknown query parameter '{word}'|no query param", str(answer.body, "ascii")
+                ):
+                    accepted.add(word)
+            assert accepted == {one for one in names_in(line) if one[0].islower()}, line
+
+
+async def test_parameter_that_is_false_selects_no_other_form(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
+        client, write = rest.client, [{"op": "put", "key": "k", "value": "v"}]
+        assert (await client.post("/v1/words?url_token=true", json=write)).status_code == 400
+        assert "version" in (await client.post("/v1/words?url_token=false", json=write)).json()
+        assert (await client.get("/v1/words/k?history=False")).text == "v"
+        assert (await client.get("/v1/words?watch=false&prefix=x")).json()["keys"] == []
+
+
+@pytest.mark.slow
+async def test_each_route_of_administration_rejects_other_query_parameters(
+    short_tmp_path: Path,
+) -> None:
+    lines = [one for one in FORMS if "/admin/" in one and "/nodes/" not in one]
+    words = {"dry_run", *names_in(*lines)} - {"KV-Consistency"}
+    async with serving_rest(short_tmp_path) as rest:
+        for line in lines:
+            method, path = re.sub(r"[{}]", "", line).split()
+            for word in words:
+                reply = await rest.client.request(method, f"{path}?{word}=1&{word}=2")
+                fault = "repeated" if word in names_in(line) else "unknown"
+                assert reply.status_code == 400, line
+                assert f"{fault} query parameter '{word}'" in reply.text, line
+
+
+def test_document_has_the_query_parameters_of_administration() -> None:
+    read = found_in_code(r'query(?:_params)?(?:\.get\(|\[)"(\w+)"', "api/*.py", "api/admin/*.py")
+    assert read == names_in(*(one for one in FORMS if "/admin/" in one)) - {"KV-Consistency"}
+
+
+def test_document_has_the_headers_that_a_gateway_reads_and_exposes() -> None:
+    lists = re.findall(r"-Headers: (.*)\r", (router._PREFLIGHT + router._CORS_ALLOWED).decode())
+    known = {*", ".join(lists).lower().split(", "), *map(bytes.decode, headers._OPTIONS)}
+    returned = {one for form in FORMS.values() for one in form.headers.split()}
+    described = {one.lower() for one in names_in(*FORMS) | returned}
+    assert known - described <= {"authorization", "content-type", "retry-after", "cf-cache-status"}
+
+
+def test_document_has_the_fields_of_bodies_that_are_parsed_by_hand() -> None:
+    schemas = json.loads(openapi_json())["components"]["schemas"]
+    assert set(schemas["TokenRequest"]["properties"]) == tokens._FIELDS
+    assert set(schemas["AtomicOperation"]["properties"]) == set().union(*writes._FIELDS.values())

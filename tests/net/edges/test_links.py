@@ -1,0 +1,366 @@
+"""`EdgeLinks` and tunnels, on real sockets."""
+
+import os
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from functools import cache, partial
+from typing import Any, TypeVar
+
+import pytest
+import trio
+import trio.testing
+from wsproto.events import BytesMessage, Event, Ping, TextMessage
+
+from kvp2p.core.edges.events import Arrived, CloseLink, Dial, LinkEnded, LinkOpened, Transmit
+from kvp2p.core.edges.messages import EdgeMessage, Goodbye, More, Part, Prune, Push, encode
+from kvp2p.core.errors import LinkClosed
+from kvp2p.core.ids import ClusterId, NodeId
+from kvp2p.core.limits import (
+    EDGE_FIRST_BYTES_MAX,
+    EDGE_MESSAGE_BYTES_MAX,
+    EDGE_PUSH_BYTES_MAX,
+    TUNNEL_HOPS_MAX,
+    UNAUTHENTICATED_LINKS_MAX,
+)
+from kvp2p.net.edges import links as edge_links
+from kvp2p.net.edges import tunnels
+from kvp2p.net.edges.links import EdgeLinks, LinkEvent
+from kvp2p.net.edges.tunnels import open_way
+from kvp2p.net.link_security import EdgeHandover
+from kvp2p.net.members.mesh_settings import MeshSettings
+from kvp2p.net.tls.authority import create_authority, create_private_key, issue
+from tests.net.hosts import Node, running
+from tests.net.members.test_link_admission import Security
+from tests.waiting import until
+
+_T = TypeVar("_T")
+LARGE = 200_000
+
+
+@cache
+def certificate(number: int) -> tuple[str, str]:
+    key, secret = create_private_key(), bytes([number]) * 32
+    authority = create_authority(ClusterId(bytes(16)), secret, time.time())
+    return issue(authority, secret, NodeId(bytes(16)), key, ["localhost"], time.time())[0], key
+
+
+class End:
+    """One machine: it listens, and notes its events."""
+
+    def __init__(self, nursery: trio.Nursery, number: int, **options: Any) -> None:
+        self.events: list[LinkEvent] = []
+        self.ways: list[tuple[str, bool]] = []
+        self.react: Callable[[LinkEvent], None] = lambda _: None
+        self.url = ""
+        self.links = EdgeLinks(
+            nursery, self._note, certificate=certificate(number), ways=lambda: self.ways, **options
+        )
+
+    def _note(self, event: LinkEvent) -> None:
+        self.events.append(event)
+        self.react(event)
+
+    def all(self, kind: type[_T]) -> list[_T]:
+        return [one for one in self.events if isinstance(one, kind)]
+
+    def messages(self) -> list[EdgeMessage]:
+        return [one.message for one in self.all(Arrived)]
+
+    def send(self, message: EdgeMessage, *links: int) -> None:
+        self.links.perform(Transmit(links, message))
+
+    async def dial(self, other: "End", number: int = -1, *, via: "End | None" = None) -> int:
+        """Return the number of the link at the other end. Its first message has arrived."""
+        before = len(other.all(Arrived))
+        self.links.perform(Dial(number, (via or other).url, is_tunnel=via is not None))
+        await until(lambda: any(one.link == number for one in self.all(LinkOpened)))
+        self.send(Prune(), number)
+        await until(lambda: len(other.all(Arrived)) > before)
+        return other.all(Arrived)[-1].link
+
+    async def send_frames(self, number: int, *events: Event) -> None:
+        link = self.links._links[number]
+        await link.stream.send_all(b"".join(map(link.websocket.send, events)))
+
+    async def ending(self) -> str:
+        await until(lambda: self.all(LinkEnded))
+        return self.all(LinkEnded)[0].reason
+
+    @property
+    def tunnels(self) -> int:
+        assert self.links.tunnels is not None
+        return self.links.tunnels.count
+
+
+@asynccontextmanager
+async def ends(count: int = 2, **options: Any) -> AsyncIterator[list[End]]:
+    async with trio.open_nursery() as nursery:
+        made = [End(nursery, number, **options) for number in range(count)]
+        for end in made:
+            serve = partial(trio.serve_tcp, end.links.accept, 0, host="127.0.0.1")
+            listeners: Any = await nursery.start(serve)
+            end.url = f"wss://127.0.0.1:{listeners[0].socket.getsockname()[1]}"
+        yield made
+        nursery.cancel_scope.cancel()
+
+
+async def test_both_ends_get_the_key_of_the_listener_and_messages_in_order() -> None:
+    async with ends(dial_from="127.0.0.7") as (edge, member):
+        link = await edge.dial(member)
+        sent = [Part(os.urandom(size)) for size in (1, LARGE, 20, LARGE, 16_384)]
+        for message in sent:
+            edge.send(message, -1)
+            member.send(message, link)
+        await until(lambda: edge.messages() == sent and member.messages()[1:] == sent)
+        await member.dial(edge)
+    here, back = edge.all(LinkOpened)
+    there = member.all(LinkOpened)[0]
+    assert here.tls_key == there.tls_key != back.tls_key
+    assert (here.address, there.address) == ("127.0.0.1", "127.0.0.7")
+
+
+async def test_closed_link_delivers_the_messages_that_wait_and_ends_only_at_the_peer() -> None:
+    async with ends() as (edge, member):
+        link = await edge.dial(member)
+        sent: list[EdgeMessage] = [Prune(), *[Part(bytes(LARGE))] * 8, Goodbye("", "bye")]
+        edge.send(More(), -1)  # stays unread
+        for message in sent:
+            member.send(message, link)
+        member.links.perform(CloseLink(link))
+        assert await edge.ending() == "closed by the peer"
+    assert edge.messages() == sent
+    assert member.messages() == [Prune()]
+    assert not member.all(LinkEnded)
+
+
+async def test_failed_dial_ends_once_and_a_dial_that_is_given_up_does_not() -> None:
+    async with ends() as (edge, member):
+        edge.links.perform(Dial(-1, member.url))
+        edge.send(Goodbye("", ""), -1)
+        edge.links.perform(CloseLink(-1))
+        edge.links.perform(Dial(-2, "wss://127.0.0.1:1"))
+        edge.links.perform(Dial(-3, "nonsense"))
+        await edge.dial(member, -4)
+        await until(lambda: len(edge.all(LinkEnded)) == 2)
+    assert {one.link for one in edge.events} == {-2, -3, -4}
+    assert LinkEnded(-2, "connection refused") in edge.events
+
+
+async def test_congested_link_loses_deltas_and_ends_with_other_messages() -> None:
+    async with ends() as (edge, member):
+        link = await edge.dial(member)
+        for _ in range(100):  # the peer cannot read meanwhile
+            member.send(Push(bytes(LARGE)), link)
+        assert member.links.counters.dropped_deltas > 0
+        assert member.links._links[link].queued_bytes < EDGE_PUSH_BYTES_MAX + 2 * LARGE
+        assert member.links.counters.congested_links == 0
+        for _ in range(100):
+            member.send(Part(bytes(LARGE)), link)
+        assert "wait for the peer to read them" in await member.ending()
+
+
+@pytest.mark.parametrize(
+    ("frame", "reason"),
+    [
+        (BytesMessage(b"\xc1"), "a message is invalid"),
+        (TextMessage("hello"), "no binary message"),
+        (Ping(), "no binary message"),
+        (BytesMessage(bytes(EDGE_MESSAGE_BYTES_MAX + 1), message_finished=False), "has over"),
+    ],
+    ids=["garbage", "text", "ping", "large"],
+)
+async def test_invalid_frame_ends_the_link(frame: Event, reason: str) -> None:
+    async with ends() as (edge, member):
+        await edge.dial(member)
+        await edge.send_frames(-1, frame)
+        assert reason in await member.ending()
+
+
+async def test_first_message_of_a_link_must_be_small() -> None:
+    async with ends() as (edge, member):
+        edge.react = lambda _: edge.send(Part(bytes(EDGE_FIRST_BYTES_MAX)), -1)
+        edge.links.perform(Dial(-1, member.url))
+        assert await member.ending() == f"a message has over {EDGE_FIRST_BYTES_MAX} bytes"
+    assert not member.messages()
+
+
+async def test_flooding_link_does_not_delay_another() -> None:
+    async with ends() as (edge, member):
+        await edge.dial(member, -1)
+        await edge.dial(member, -2)
+        await edge.send_frames(-1, *[BytesMessage(encode(Prune()))] * 1_000)
+        edge.send(More(), -2)
+        await until(lambda: len(member.messages()) == 1_003)
+    assert member.messages().index(More()) < 500
+
+
+async def test_silent_connections_do_not_keep_an_edge_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(edge_links, "_PATIENCE_SECONDS", 1_000)
+    async with (
+        ends(handshakes_max=1) as (edge, member),
+        await open_way(member.url, is_tunnel=False) as silent,
+    ):
+        await until(lambda: member.links._opening)
+        edge.links.perform(Dial(-1, member.url))
+        await edge.ending()
+        member.links._opening._patience_seconds = 0
+        await edge.dial(member, -2)
+        assert await silent.receive_some() == b""
+
+
+async def test_http_client_is_sent_to_the_data_port() -> None:
+    async with (
+        ends(1, data_url="https://here:8787") as (edge,),
+        await open_way(edge.url, is_tunnel=False) as stream,
+    ):
+        await stream.send_all(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n")
+        assert b"the data port is https://here:8787" in await stream.receive_some()
+
+
+async def test_link_through_two_relays_has_the_key_of_the_member() -> None:
+    async with ends(4) as (edge, near, far, member):
+        near.ways, far.ways = [(far.url, True)], [("wss://127.0.0.1:1", False), (member.url, False)]
+        link = await edge.dial(member, via=near)
+        member.send(Prune(), link)
+        member.send(Part(bytes(LARGE)), link)
+        member.links.perform(CloseLink(link))
+        await edge.ending()
+        await until(lambda: near.tunnels == far.tunnels == 0)
+    assert edge.messages() == [Prune(), Part(bytes(LARGE))]
+    assert edge.all(LinkOpened)[0].tls_key == member.all(LinkOpened)[0].tls_key
+    assert near.events == far.events == []
+
+
+async def test_circle_of_relays_ends_at_the_hop_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "_NEXT_WAY_SECONDS", 1_000)
+    async with ends(3) as (edge, relay, member):
+        relay.ways = [(relay.url, True), (relay.url, True)]
+        with pytest.raises(LinkClosed, match="it cannot reach a member"):
+            await open_way(relay.url, is_tunnel=True, hops=999)
+        await until(lambda: relay.tunnels == 0)
+        relay.ways.append((member.url, False))
+        await edge.dial(member, via=relay)
+        assert relay.tunnels == TUNNEL_HOPS_MAX
+
+
+async def test_dialler_cannot_choose_the_target_of_a_tunnel() -> None:
+    async with ends() as (relay, member), await open_way(relay.url, is_tunnel=False) as stream:
+        relay.ways = [(member.url, False)]
+        await stream.send_all(b"CONNECT 127.0.0.1:22 HTTP/1.1\r\nMax-Forwards: 8\r\n\r\n")
+        assert await stream.receive_some() == b""
+
+
+async def test_tunnels_are_limited_in_number_and_idle_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "TUNNELS_MAX", 1)
+    async with ends(3) as (edge, relay, member):
+        relay.ways = [(member.url, False)]
+        await edge.dial(member, via=relay)
+        with pytest.raises(LinkClosed, match="it has 1 tunnels already"):
+            await open_way(relay.url, is_tunnel=True)
+        monkeypatch.setattr(tunnels, "IDLE_SECONDS", 0.01)
+        edge.send(More(), -1)
+        await edge.ending()
+        await until(lambda: relay.tunnels == 0)
+
+
+async def test_one_address_cannot_keep_all_tunnels(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "TUNNELS_MAX", 2)
+    async with ends(3) as (edge, relay, member):
+        relay.ways = [(member.url, False)]
+        take = partial(open_way, relay.url, is_tunnel=True, dial_from="127.0.0.9")
+        async with await take(), await take() as second:
+            await edge.dial(member, via=relay)
+            assert await second.receive_some() == b""
+            with pytest.raises(LinkClosed, match="it has 2 tunnels already"):
+                await take()
+
+
+@asynccontextmanager
+async def stalled(
+    url: str, addresses: list[str], first: bytes = b"G", *, is_tunnel: bool = False
+) -> AsyncIterator[None]:
+    """Keep a connection from each address open, which sends only its first bytes."""
+    async with AsyncExitStack() as streams:
+        for address in addresses:
+            with suppress(LinkClosed, trio.BrokenResourceError):
+                stream = await open_way(url, is_tunnel=is_tunnel, dial_from=address)
+                await streams.enter_async_context(stream)
+                await stream.send_all(first)
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        yield
+
+
+@asynccontextmanager
+async def patient_member() -> AsyncIterator[Node]:
+    """Run a mesh that frees no place by a timeout."""
+    with closing(EdgeHandover()) as edges:
+        settings = MeshSettings(handshake_timeout_ms=600_000)
+        member = Node("a", settings=settings, security=Security("a"), edges=edges)
+        async with running(member):
+            yield member
+
+
+async def is_answered(stream: trio.SocketStream) -> bool:
+    async with stream:
+        with suppress(trio.BrokenResourceError):
+            await stream.send_all(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n")
+            return b"this is the mesh port" in await stream.receive_some()
+    return False
+
+
+async def test_flood_of_tunnels_leaves_places_at_the_member_also_for_their_relay() -> None:
+    async with patient_member() as member, ends(1) as (relay,):
+        relay.ways = [(member.url, False)]
+        async with stalled(relay.url, ["127.0.0.9"] * 100, is_tunnel=True):
+            for _ in range(10):
+                assert await is_answered(await open_way(member.url, is_tunnel=False))
+            assert await is_answered(await open_way(relay.url, is_tunnel=True))
+
+
+@pytest.mark.parametrize("first", [b"", b"G"])
+async def test_flood_from_one_address_leaves_places_at_members_and_edges(
+    first: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvp2p.net.members.mesh.SILENT_CONNECTIONS_MAX", UNAUTHENTICATED_LINKS_MAX)
+    async with patient_member() as member, ends(1) as (edge,):
+        for url in (member.url, edge.url):
+            async with (
+                await open_way(url, is_tunnel=False) as early,
+                stalled(url, ["127.0.0.9"] * 100, first),
+            ):
+                assert await is_answered(await open_way(url, is_tunnel=False))
+                assert await is_answered(early)
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "127.0.1.{}"])
+async def test_flood_from_any_addresses_takes_no_place_of_a_member(address: str) -> None:
+    other = Node("b", security=Security("b"))
+    async with (
+        patient_member() as member,
+        stalled(member.url, [address.format(number) for number in range(1, 101)]),
+        running(other),
+    ):
+        other.mesh.connect(member.id, member.url)
+        await member.host.until_up(other.id)
+
+
+async def test_tunnel_ends_when_the_member_has_closed_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "_CLOSING_SECONDS", 0)
+    monkeypatch.setattr(tunnels, "IDLE_SECONDS", 1_000)
+    async with ends() as (relay, member):
+        relay.ways = [(member.url, False)]
+        async with stalled(relay.url, ["127.0.0.9"], is_tunnel=True):
+            await until(lambda: relay.tunnels == 0)
+
+
+async def test_busy_relay_in_a_chain_asks_to_come_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tunnels, "NEW_TUNNELS_MAX", 1)
+    monkeypatch.setattr(tunnels, "_NEW_SECONDS", 1_000)
+    async with ends(4) as (edge, near, far, member):
+        near.ways, far.ways = [(far.url, True)], [(member.url, False)]
+        await edge.dial(member, via=far)
+        with pytest.raises(tunnels.RelayBusy):
+            await open_way(near.url, is_tunnel=True)
+        monkeypatch.setattr(tunnels, "_NEW_SECONDS", 0)
+        await edge.dial(member, -2, via=near)

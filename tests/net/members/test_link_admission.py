@@ -1,0 +1,57 @@
+"""Links that the cluster has admitted once, but would not admit now."""
+
+import ssl
+
+import trio
+
+from kvp2p.core.ids import NodeId
+from kvp2p.net.link_security import EdgeRequest
+from kvp2p.net.members.handshake import Refusal
+from kvp2p.net.tcp import PeerCertificate
+from tests.net.hosts import Node, node_id, running
+from tests.net.tls.connections import AUTHORITY, contexts
+
+
+class Security:
+    """Admits all nodes except those in `refused`."""
+
+    def __init__(self, name: str) -> None:
+        self.refused: set[NodeId] = set()
+        self.authority_certificate = AUTHORITY.certificate
+        self.server_context: ssl.SSLContext
+        self.server_context, self._client_context = contexts(node_id(name))
+
+    def client_context(self, node: NodeId | None) -> ssl.SSLContext:
+        return self._client_context
+
+    def objection(
+        self, node: NodeId, certificate: PeerCertificate | None, *, is_dialled: bool
+    ) -> Refusal | None:
+        assert certificate is not None
+        assert certificate.name == node.hex()
+        return Refusal.NOT_ADMITTED if node in self.refused else None
+
+    async def admit(
+        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
+    ) -> list[bytes]:
+        await trio.lowlevel.checkpoint()
+        raise AssertionError("nobody joins in these tests")
+
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+        return await self.admit(secret, NodeId(bytes(16)), edge.public_key, remote)
+
+
+async def test_link_that_is_not_admitted_any_more_is_closed() -> None:
+    security = Security("a")
+    a = Node("a", security=security)
+    others = [Node(name, security=Security(name)) for name in "bc"]
+    async with running(a, *others):
+        for other in others:
+            a.mesh.connect(other.id, other.url)
+        await a.host.until_up(*(other.id for other in others))
+        a.mesh.close_links_without_admission()
+        assert len(a.mesh.links()) == 2
+        security.refused.add(others[0].id)
+        a.mesh.close_links_without_admission()
+        await a.host.until_down(others[0].id)
+        assert list(a.mesh.links()) == [others[1].id]

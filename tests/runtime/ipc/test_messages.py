@@ -1,0 +1,122 @@
+"""Messages on the unix socket: encoding, decoding and limits."""
+
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvp2p.core.data.operations import DeleteNamespace
+from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX, LOCAL_MESSAGE_BYTES_MAX
+from kvp2p.runtime.ipc.messages import (
+    Hello,
+    LocalDecoder,
+    LocalMessage,
+    Query,
+    QueryAnswer,
+    Report,
+    encode_local,
+)
+from tests.core.wire.strategies import local_messages
+
+WRITE = [[3, bytes(16), False]]
+
+
+def packet(value: object) -> bytes:
+    body = msgspec.msgpack.encode(value)
+    return len(body).to_bytes(4, "big") + body
+
+
+@given(st.lists(local_messages, max_size=6), st.integers(1, 64))
+def test_messages_are_decoded_from_a_stream_in_pieces_of_any_size(
+    sent: list[LocalMessage], piece_bytes: int
+) -> None:
+    stream = encode_local(sent)
+    decoder = LocalDecoder()
+    received: list[LocalMessage] = []
+    for at in range(0, len(stream), piece_bytes):
+        received += decoder.feed(stream[at : at + piece_bytes])
+    assert received == sent
+    assert encode_local(received) == stream
+
+
+@given(st.lists(local_messages, min_size=1, max_size=4), st.data())
+def test_damaged_stream_is_rejected_or_is_another_valid_stream(
+    sent: list[LocalMessage], data: st.DataObject
+) -> None:
+    stream = bytearray(encode_local(sent))
+    stream[data.draw(st.integers(0, len(stream) - 1))] = data.draw(st.integers(0, 255))
+    decoder = LocalDecoder()
+    try:
+        received = decoder.feed(bytes(stream))
+    except RemoteProtocolError:
+        return
+    assert LocalDecoder().feed(encode_local(received)) == received
+
+
+def test_several_packets_in_one_piece_are_decoded() -> None:
+    first, second = Hello("gateway", 7), Query(1, "status")
+    assert LocalDecoder().feed(encode_local([first]) + encode_local([second])) == [first, second]
+
+
+def test_no_messages_encode_to_no_bytes() -> None:
+    assert encode_local([]) == b""
+
+
+def test_packet_above_the_limit_is_rejected_when_its_length_arrives() -> None:
+    decoder = LocalDecoder()
+    assert decoder.feed(b"\x00\x10\x00") == []
+    with pytest.raises(RemoteProtocolError, match="1048577 bytes; the limit is 1048576"):
+        decoder.feed(b"\x01")
+
+
+INVALID: dict[str, tuple[Any, str]] = {
+    "number as a message": (1, "Expected `array`"),
+    "unknown kind": (["Other", 1], "Invalid value 'Other'"),
+    "field too many": (["LocalForceLeader", 1, 2], "at most length"),
+    "role as bytes": (["Hello", b"gateway", 1], "Expected `str`"),
+    "write with a number as its operations": (["SubmitWrite", 1, 1, 0, 0, []], "operations must"),
+    "write with a boolean as its deadline": (["SubmitWrite", 1, True, WRITE, 0, []], "got `bool`"),
+    "write with an unknown acknowledgement": (["SubmitWrite", 1, 1, WRITE, 3, []], "enum value 3"),
+    "write with a short token hash": (["SubmitWrite", 1, 1, WRITE, 0, [b"h"]], "must be 32 bytes"),
+    "short version": (["AwaitVersion", 1, bytes(19), 1], "length >= 20"),
+    "counter without a name": (["Report", [["", 1]]], "length >= 1"),
+    "query with a long name": (["Query", 1, "w" * 81], "length <= 80"),
+    "truncated outcome": (["LocalOutcome", 1, [0, "", ""]], "an Outcome must be"),
+    "chunk with a short id": (["LocalStageChunk", 1, 1, bytes(16), b"c"], "length >= 32"),
+    "empty chunk": (["LocalStageChunk", 1, 1, bytes(32), b""], "length >= 1"),
+    "chunk that is too long": (["LocalStageChunk", 1, 1, bytes(32), bytes(262_145)], "<= 262144"),
+    "move to a node with a short id": (["LocalMoveLeader", 1, bytes(8)], "length >= 16"),
+    "offset of more than a year": (["SetClock", 1, CLOCK_OFFSET_MS_MAX + 1], "Expected `int` <="),
+}
+
+
+@pytest.mark.parametrize(("value", "error"), INVALID.values(), ids=INVALID.keys())
+def test_invalid_field_is_rejected(value: object, error: str) -> None:
+    with pytest.raises(RemoteProtocolError, match=error):
+        LocalDecoder().feed(packet(value))
+
+
+INVALID_TO_SEND: dict[str, tuple[LocalMessage, str]] = {
+    "counter below zero": (Report((("a", -1),)), "Expected `int` >= 0"),
+    "answer above the limit of a packet": (
+        QueryAnswer(1, bytes(LOCAL_MESSAGE_BYTES_MAX)),
+        "the limit is 1048576",
+    ),
+}
+
+
+@pytest.mark.parametrize(("message", "error"), INVALID_TO_SEND.values(), ids=INVALID_TO_SEND.keys())
+def test_encoding_an_invalid_message_raises_a_local_error(
+    message: LocalMessage, error: str
+) -> None:
+    with pytest.raises(LocalProtocolError, match=error):
+        encode_local([message])
+
+
+def test_operations_have_the_format_of_the_mesh() -> None:
+    (message,) = LocalDecoder().feed(packet(["SubmitWrite", 1, 1, WRITE, 0, []]))
+    assert message.operations == (DeleteNamespace(NamespaceId(bytes(16))),)  # type: ignore[union-attr]
