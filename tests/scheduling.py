@@ -13,7 +13,7 @@ FOLDERS_OF_ONE_PROCESS = (
     "tests/client",
 )
 # The tests of these folders share nothing, and some take long. So each may run in any process.
-FOLDERS_OF_ALL_PROCESSES = ("tests/scripts/simulator", "tests/scripts/simulator/real_nodes")
+FOLDERS_OF_ALL_PROCESSES = ("tests/simulator/tests", "tests/simulator/tests/real_nodes")
 
 
 def group_of(test: str) -> str:

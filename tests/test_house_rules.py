@@ -406,7 +406,7 @@ def test_scripts_are_executable_and_start_an_existing_program() -> None:
         text = (ROOT / path).read_text()
         assert (ROOT / path).stat().st_mode & 0o111 == 0o111, f"{path} is not executable"
         assert text.startswith("#!/usr/bin/env bash\n"), f"{path} has no bash shebang"
-        for module in re.findall(r"-m (scripts\.[\w.]+)", text):
+        for module in re.findall(r"-m ((?:scripts|tests)\.[\w.]+)", text):
             programs.append(module)
             file = ROOT / (module.replace(".", "/") + ".py")
             assert file.is_file(), f"{path} starts the missing program {module}"

@@ -10,7 +10,7 @@ import pytest
 
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
 from scripts.programs.cluster.ports import choose_ports
-from tests.test_documents import ROOT, run_shell, shell_environment
+from tests.documents.test_documents import ROOT, run_shell, shell_environment
 from tests.test_house_rules import project_files
 
 SECONDS_MAX = 400  # for downloads, and for compiling all modules on a busy machine

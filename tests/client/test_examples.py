@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Client
-from tests.test_documents import ROOT, code_blocks, run_shell, shell_environment
+from tests.documents.test_documents import ROOT, code_blocks, run_shell, shell_environment
 
 CLIENTS = ROOT / "kvp2p/docs/clients.md"
 COMMANDS = ROOT / "kvp2p/docs/command-line.md"

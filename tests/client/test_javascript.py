@@ -15,8 +15,8 @@ from kvp2p import Client, __version__
 from scripts.programs.third_party.installing import NPM, installed
 from tests.client.rig import NOWHERE, Relay, json_lines
 from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
+from tests.documents.test_documents import ROOT, code_blocks
 from tests.system.cluster.rig import Cluster
-from tests.test_documents import ROOT, code_blocks
 
 HERE = Path(__file__).parent
 PACKAGE = ROOT / "kvp2p/client/js"

@@ -113,8 +113,8 @@ from kvp2p.core.state.store_port import Identity
 from kvp2p.core.state.system_state import is_namespace_deleted
 from kvp2p.store.tables.history import chunked_row_in
 from kvp2p.store.tables.layout import HISTORY
-from scripts.simulator.memory_store import MemoryStore
-from scripts.simulator.store_inspection import chunk_states
+from tests.simulator.observers.store_inspection import chunk_states
+from tests.simulator.world.memory_store import MemoryStore
 
 MS = 1_000_000
 EPOCH_MS = 1_790_000_000_000

@@ -30,7 +30,6 @@ from kvp2p.core.state.batches import (
 )
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.row_join import RowJoiner
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
@@ -42,6 +41,7 @@ from tests.core.harness import (
     new_store,
     version,
 )
+from tests.simulator.world.memory_store import MemoryStore
 
 
 class Log:

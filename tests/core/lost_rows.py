@@ -5,7 +5,7 @@ from kvp2p.store.checks.salvage import rebuild
 from kvp2p.store.lmdb_tables import DamagedRecord
 from kvp2p.store.tables.layout import ROWS
 from kvp2p.store.tables.records import with_checksums
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 
 
 def lose_row(

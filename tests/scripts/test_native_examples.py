@@ -12,8 +12,8 @@ from playwright.sync_api import Page
 
 from scripts.programs.cluster.ports import choose_ports
 from tests.console.conftest import browser, cluster, page
+from tests.documents.test_documents import ROOT, code_blocks, run_shell, running, shell_environment
 from tests.system.cluster.rig import Cluster
-from tests.test_documents import ROOT, code_blocks, run_shell, running, shell_environment
 from tests.waiting import WAIT_S, wait_until
 
 __all__ = ["browser", "cluster", "page"]

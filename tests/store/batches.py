@@ -53,7 +53,7 @@ from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.store_port import Identity
 from kvp2p.core.state.system_state import deleted_namespaces_with_rows, is_namespace_deleted
 from kvp2p.store.lmdb_store import LmdbStore
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 
 Store = LmdbStore | MemoryStore
 

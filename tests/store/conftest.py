@@ -9,7 +9,7 @@ from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.ids import FIRST_EPOCH, AccountId, ClusterId, NodeId, Stamp, make_version
 from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 
 Store = LmdbStore | MemoryStore
 MakeRow = Callable[..., bytes]

@@ -24,7 +24,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.state.store_port import Identity, NamespaceTotals, Purged, TermVote
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import CHUNKS, EXPIRY, HISTORY_INDEX, LONG_KEYS, ROWS, TABLE_NAMES
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import at
 
 Store = LmdbStore | MemoryStore

@@ -11,7 +11,7 @@ import pytest
 
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, EpochBatch
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import IDENTITY, apply, draw_batches
 from tests.store.crash_images import ACKNOWLEDGED, MODES, Recording, draw_images, opener, record
 from tests.store.disk_shim import SYNC, WRITE

@@ -21,7 +21,7 @@ from kvp2p.store.tables.layout import (
     short_hash,
 )
 from kvp2p.store.write_transaction import StoreWriteTransaction
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 
 Store = LmdbStore | MemoryStore
 MakeRow = Callable[..., bytes]

@@ -15,8 +15,8 @@ figures:
     flags           evaluations against GETs; from a write until a page in Chromium shows it
     edges           1000 edges at one member: the time of a write; reads and memory of an edge
     history         overwrites with the history of keys, against a node that keeps none
-    archive         against SeaweedFS: the writes that a loss takes, PUT, GET, restore, requests
-    bucket          against SeaweedFS: 20 GB on small nodes, hits, misses, hit ratio, bytes per key
+    archive         in SeaweedFS: writes lost with all machines, PUT, GET, restore, requests
+    bucket          in SeaweedFS: 20 GB on small nodes, hits, misses, hit ratio, bytes per key
     bootstrap       an empty node joins: MB/s, against a plain websocket
     catch-up        a node restarts and fetches what it missed: entries/s
     catch-up-bytes  a node was cut off: the bytes that it receives, against the bytes that it missed
@@ -165,25 +165,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         help="compare with the checkout of kvp2p in DIR: the bulk writes of the figure `peers`, or "
         "without a figure, GET and PUT on three nodes",
     )
-    parser.add_argument(
-        "--guard",
-        action="store_true",
-        help="compare the instructions for each request, and the speed of Replica.get, with the "
-        "committed baseline; exit status 1 if more than 15 %% was lost",
-    )
-    parser.add_argument(
-        "--update", action="store_true", help="with --guard: make this run the new baseline"
-    )
     parsed = parser.parse_args(arguments)
     unknown = [name for name in parsed.figures if name not in FIGURES]
     if unknown:
         parser.error(f"there is no figure {unknown[0]!r}; there are {', '.join(FIGURES)}")
-    if parsed.update and not parsed.guard:
-        parser.error("--update needs --guard")
-    if parsed.guard and (parsed.figures or parsed.json or parsed.quick or parsed.plot):
-        parser.error("--guard takes only --update: it measures always the same")
-    if parsed.against and (parsed.figures not in ([], ["peers"]) or parsed.guard):
-        parser.error("--against takes no --guard, and no figure except `peers`")
+    if parsed.against and parsed.figures not in ([], ["peers"]):
+        parser.error("--against takes no figure except `peers`")
     if parsed.against and not (parsed.against / "scripts" / "cluster").is_file():
         parser.error(f"{parsed.against} is not a checkout of kvp2p: it has no scripts/cluster")
     if parsed.part and parsed.figures != ["bucket"]:
@@ -193,7 +180,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     if parsed.plot and not parsed.plot.parent.is_dir():
         parser.error(f"there is no directory {parsed.plot.parent}")
     if parsed.quick:
-        parsed.seconds, parsed.repetitions = 0.6, 3
+        parsed.seconds = 0.6
+        parsed.repetitions = 3
     if not 0.1 <= parsed.seconds <= 60 or not 3 <= parsed.repetitions <= 20:
         parser.error("--seconds must be from 0.1 to 60, --repetitions from 3 to 20")
     return parsed
@@ -210,10 +198,6 @@ def main() -> int:
         repetitions=arguments.repetitions,
         is_quick=arguments.quick,
     )
-    if arguments.guard:
-        from scripts.programs.bench import guard  # imports many modules
-
-        return guard.run(updates=arguments.update)
     figures = FIGURES
     if arguments.against and arguments.figures:
         figures = {"peers": partial(peers.measure, checkout=arguments.against)}
@@ -229,7 +213,9 @@ def main() -> int:
 
 
 def exit_status(document: Mapping[str, Any]) -> int:
-    rows = (row for one in document["figures"] if one["name"] == "edges" for row in one["rows"])
+    rows = (
+        row for figure in document["figures"] if figure["name"] == "edges" for row in figure["rows"]
+    )
     is_missed = any(not budget["is_kept"] for row in rows for budget in row["budgets"])
     return 1 if document["not_measured"] or is_missed else 0
 

@@ -11,7 +11,7 @@ import typer
 
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
 from kvp2p.cli.main import app
-from tests.test_documents import run_shell, shell_environment
+from tests.documents.test_documents import run_shell, shell_environment
 
 
 def test_list_has_every_file_of_the_folder() -> None:

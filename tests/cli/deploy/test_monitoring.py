@@ -18,8 +18,8 @@ from kvp2p.cli.deploy import FOLDER
 from kvp2p.http.api.metrics import METRIC_HELP
 from scripts.programs.cluster.node_status import find_leader, http_request
 from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.docs_tables.metrics_table import alert_rules, metrics_in, unit_of
 from tests.cli.deploy.rig import prometheus_program, replaced
+from tests.documents.tables.metrics_table import alert_rules, metrics_in, unit_of
 from tests.system.cluster.rig import SECONDS_MAX, Cluster, running_cluster
 from tests.waiting import wait_until
 

@@ -16,12 +16,12 @@ from kvp2p.core.ids import NamespaceId, version_ms
 from kvp2p.core.state.batches import ChunkBatch
 from kvp2p.runtime.objects.archive_reader import ArchiveReader
 from kvp2p.runtime.objects.object_store import seal, unseal
-from scripts.simulator.archive.hosts import KEY
-from scripts.simulator.archive.restores import restore
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.archive.world import World, rows_of, started
 from tests.core.harness import ACCOUNT, CLUSTER, SPACE, apply, large_put, new_store, shown_value
 from tests.core.logs import atomic, chunk_batch, receive
+from tests.simulator.features.archive.hosts import KEY
+from tests.simulator.features.archive.restores import restore
+from tests.simulator.world.memory_store import MemoryStore
 
 OTHER = NamespaceId(b"T" * 16)
 

@@ -29,12 +29,12 @@ from kvp2p.core.member.events import Notice
 from kvp2p.core.state.backlog import archive_of
 from kvp2p.core.state.batches import ChunkBatch
 from kvp2p.server.archiver.main import perform
-from scripts.simulator.archive.bucket import MemoryBucket
-from scripts.simulator.archive.hosts import KEY
-from scripts.simulator.archive.restores import restore
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import CLUSTER, all_rows, apply, node_id
 from tests.core.logs import Log, chunk_batch, receive
+from tests.simulator.features.archive.bucket import MemoryBucket
+from tests.simulator.features.archive.hosts import KEY
+from tests.simulator.features.archive.restores import restore
+from tests.simulator.world.memory_store import MemoryStore
 
 TICK_MS = 100
 HOUR_S = 3_600

@@ -43,10 +43,10 @@ from kvp2p.core.member.events import Notice
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from kvp2p.runtime.objects.bucket_values import chunks_of_put
-from scripts.simulator.archive.bucket import MemoryBucket
-from scripts.simulator.bucket.hosts import first_of, perform_in_memory
 from tests.core.harness import CLUSTER, SPACE, apply, node_id
 from tests.core.logs import Log, state
+from tests.simulator.features.archive.bucket import MemoryBucket
+from tests.simulator.features.bucket.hosts import first_of, perform_in_memory
 
 KEEP_S = 60
 THRESHOLD = 10

@@ -27,7 +27,6 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
 from kvp2p.core.state.apply import apply_batch, write_alone
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.core.state.store_port import Identity
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.edges.world import (
     ACCOUNT,
     CLUSTER,
@@ -38,6 +37,7 @@ from tests.core.edges.world import (
     MemberNode,
     World,
 )
+from tests.simulator.world.memory_store import MemoryStore
 
 NEW_KEY, NEW_EPOCH = b"n" * 32, EpochId(b"next")
 

@@ -27,7 +27,6 @@ from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
 from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
 from kvp2p.core.state.batches import ForkBatch
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.edges.world import (
     CLUSTER,
     MENU,
@@ -38,6 +37,7 @@ from tests.core.edges.world import (
     Node,
     World,
 )
+from tests.simulator.world.memory_store import MemoryStore
 
 NEW_EPOCH = EpochId(b"next")
 

@@ -17,9 +17,9 @@ from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.checks.salvage import rebuild
 from kvp2p.store.tables.layout import ROWS
 from kvp2p.store.write_transaction import StoreWriteTransaction
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.edges.test_transfers import fill
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, World
+from tests.simulator.world.memory_store import MemoryStore
 
 LARGE = Random(1).randbytes(100_000)
 Damage = Callable[[StoreWriteTransaction], object]

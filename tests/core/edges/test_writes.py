@@ -18,8 +18,8 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import EDGE_UPLOADS_MAX
 from kvp2p.core.member.events import Await, EndUpload, StageChunk
-from scripts.simulator.virtual_time import SECOND
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, World, large_put
+from tests.simulator.world.virtual_time import SECOND
 
 PUT = Put(MENU, b"k", b"v")
 

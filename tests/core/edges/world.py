@@ -58,8 +58,8 @@ from kvp2p.core.state.apply import apply_batch, write_alone
 from kvp2p.core.state.batches import Batch, ChunkBatch
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.store_port import Identity
-from scripts.simulator.memory_store import MemoryStore
-from scripts.simulator.virtual_time import MS, SECOND, Schedule
+from tests.simulator.world.memory_store import MemoryStore
+from tests.simulator.world.virtual_time import MS, SECOND, Schedule
 
 CLUSTER, ACCOUNT = ClusterId(b"c" * 16), AccountId(b"a" * 16)
 CLUSTER_KEY = b"k" * 32

@@ -24,7 +24,6 @@ from kvp2p.core.state.batches import (
     SnapshotBatch,
 )
 from kvp2p.core.state.store_port import TermVote
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     SPACE,
@@ -45,6 +44,7 @@ from tests.core.harness import (
     write,
 )
 from tests.core.logs import Log, entry_at, keys_in, receive, snapshot, state, store_with_space
+from tests.simulator.world.memory_store import MemoryStore
 
 OTHER = NamespaceId(b"T" * 16)
 

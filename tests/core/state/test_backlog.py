@@ -9,9 +9,9 @@ from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.store.checks.consistency import StoreCheck
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import SPACE
 from tests.core.logs import Log, pull, receive
+from tests.simulator.world.memory_store import MemoryStore
 
 LARGE = b"x" * 100
 

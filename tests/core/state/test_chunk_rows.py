@@ -21,7 +21,6 @@ from kvp2p.core.state.batches import ChunkBatch, NamespaceSweep, SnapshotBatch
 from kvp2p.core.state.chunk_rows import PendingSummary, pending_of, shown_row
 from kvp2p.core.wire.mesh_encoder import encode_message
 from kvp2p.core.wire.mesh_format import ELEMENT_BYTES_MAX
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     all_rows,
@@ -38,6 +37,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import entry_at, keys_in, receive, state, store_with_space
+from tests.simulator.world.memory_store import MemoryStore
 
 OLD = Random(1).randbytes(200)
 NEW = Random(2).randbytes(252)

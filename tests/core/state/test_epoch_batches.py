@@ -37,7 +37,6 @@ from kvp2p.core.state.batches import (
 from kvp2p.core.state.chunk_rows import PendingSummary
 from kvp2p.core.state.store_port import TermVote
 from kvp2p.store.checks.consistency import StoreCheck
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     EPOCH_MS,
     SPACE,
@@ -55,6 +54,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import Log, apply_all, pull, receive, snapshot, state, store_with_space
+from tests.simulator.world.memory_store import MemoryStore
 
 NEW, OTHER = EpochId(b"next"), EpochId(b"else")
 DISK = DiskId(b"new disk")

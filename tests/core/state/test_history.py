@@ -12,7 +12,6 @@ from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import ApplyBatch
 from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     Cluster,
@@ -25,6 +24,7 @@ from tests.core.harness import (
     value_row,
 )
 from tests.core.logs import Log, chunk_batch, receive, replaced_values, store_with_space
+from tests.simulator.world.memory_store import MemoryStore
 
 
 def history_entries(store: MemoryStore) -> int:

@@ -37,7 +37,6 @@ from kvp2p.core.limits import ENTRY_BYTES_MAX, MEMBERS_MAX, NAMESPACES_PER_ACCOU
 from kvp2p.core.state.batches import AppendBatch
 from kvp2p.core.state.judge import Judgement, WriteGroup, judge
 from kvp2p.core.state.system_state import occasion_for_new_signing_key
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
@@ -50,6 +49,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import Log, keys_in, state
+from tests.simulator.world.memory_store import MemoryStore
 
 OTHER = NamespaceId(b"T" * 16)
 

@@ -12,7 +12,6 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, versi
 from kvp2p.core.member.garbage_collection import purge_schedule
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.batches import LogTrim
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     Cluster,
     Node,
@@ -28,6 +27,7 @@ from tests.core.harness import (
     write,
 )
 from tests.core.logs import pull, receive, state
+from tests.simulator.world.memory_store import MemoryStore
 
 SETTINGS = ReplicaSettings(purge_interval_ms=1_000, log_age_ms=5_000)
 

@@ -15,9 +15,9 @@ from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CACHED_ROWS_MAX
 from kvp2p.core.state.row_join import RowJoiner
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX, META, TABLE_NAMES
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import SPACE, all_rows, recounted_hash, version
 from tests.core.logs import state, store_with_space
+from tests.simulator.world.memory_store import MemoryStore
 
 NAMESPACES = (SPACE, NamespaceId(b"p" * 16), SYSTEM_NAMESPACE)
 KEYS = (b"a", b"b", b"k" * 500, b"k" * 499 + b"l")  # the rows of long keys are in another table

@@ -21,7 +21,6 @@ from kvp2p.core.state.serving.snapshots import (
     next_snapshot_request,
     position_upto,
 )
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     all_rows,
@@ -36,6 +35,7 @@ from tests.core.harness import (
 )
 from tests.core.logs import entry_at, pull, receive, snapshot, store_with_space
 from tests.core.lost_rows import lose_row
+from tests.simulator.world.memory_store import MemoryStore
 
 BIG = 100 * 1024
 

@@ -20,7 +20,6 @@ from kvp2p.core.state import repair_rows, row_runs
 from kvp2p.core.state.batches import Batch, HashBatch, RepairBatch, SnapshotBatch
 from kvp2p.core.state.serving import snapshots as pull_and_snapshot_sender
 from kvp2p.core.state.serving.snapshots import next_snapshot_request
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     ACCOUNT,
     SPACE,
@@ -42,6 +41,7 @@ from tests.core.harness import (
     write,
 )
 from tests.core.logs import entry_at, receive, store_with_space
+from tests.simulator.world.memory_store import MemoryStore
 
 SPACES = [NamespaceId(bytes([letter]) * 16) for letter in b"RST"]
 KEYS = [(space, b"%d" % number) for space in SPACES for number in range(7)]

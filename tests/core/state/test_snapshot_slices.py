@@ -15,7 +15,6 @@ from kvp2p.core.limits import ENTRY_BYTES_MAX, KEY_BYTES_MAX
 from kvp2p.core.state import apply as applying
 from kvp2p.core.state.batches import SnapshotBatch
 from kvp2p.core.state.serving.snapshots import serve
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     Cluster,
@@ -34,6 +33,7 @@ from tests.core.harness import (
 )
 from tests.core.logs import Log, keys_in, receive, snapshot
 from tests.core.lost_rows import lose_row
+from tests.simulator.world.memory_store import MemoryStore
 
 SENT: KeyedRow = (SYSTEM_NAMESPACE, b"key4", value_row(4))
 LAST_SPACE = NamespaceId(b"\xff" * 16)

@@ -7,9 +7,9 @@ import pytest
 from kvp2p.core.state.batches import SnapshotBatch
 from kvp2p.core.state.store_port import RECOUNT_DUE
 from kvp2p.core.state.whole_state import why_store_is_not_whole
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import apply, new_store
 from tests.core.logs import Log, apply_all, chunk_batch, receive, snapshot
+from tests.simulator.world.memory_store import MemoryStore
 
 
 def reason_of(store: MemoryStore) -> str:

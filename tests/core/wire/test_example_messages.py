@@ -77,8 +77,8 @@ from kvp2p.runtime.ipc.messages import (
     SubmitWrite,
     encode_local,
 )
-from scripts.simulator.network import unpack
 from tests.core.wire.examples import CHUNK, DISK, EPOCH, NAMESPACE, ROW, VERSION, at
+from tests.simulator.world.network import unpack
 
 ACCOUNT = AccountId(b"a" * 16)
 NODE = NodeId(b"m" * 16)

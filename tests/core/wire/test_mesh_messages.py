@@ -66,10 +66,10 @@ from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_decoder import unpack_link
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong
-from scripts.simulator.memory_store import MemoryStore
-from scripts.simulator.network import unpack
 from tests.core.wire.examples import CHUNK, DISK, NAMESPACE, NEXT_NAMESPACE, ROW, VERSION, at
 from tests.core.wire.strategies import link_messages, messages
+from tests.simulator.world.memory_store import MemoryStore
+from tests.simulator.world.network import unpack
 
 
 @pytest.mark.slow

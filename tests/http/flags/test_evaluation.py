@@ -11,8 +11,8 @@ from kvp2p.core.limits import FLAGS_CACHED_SECONDS
 from kvp2p.http.gateway.flags import evaluation
 from kvp2p.http.gateway.flags.evaluation import Flag, FlagCache
 from kvp2p.http.gateway.flags.rule_values import parse_value
-from scripts.programs.fuzz.flag_costs import costs_of, excesses
 from tests.core.data.test_flags import DEEP, X, around_quotes, flag
+from tests.fuzz.flag_costs import costs_of, excesses
 
 ITEM = {"var": ""}
 SO_FAR = {"var": "accumulator"}

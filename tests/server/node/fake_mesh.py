@@ -41,7 +41,7 @@ from kvp2p.core.state.store_port import Identity
 from kvp2p.server.node.member_driver import ReplicaDriver
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.write_transaction import StoreWriteTransaction
-from scripts.simulator.store_inspection import chunk_states
+from tests.simulator.observers.store_inspection import chunk_states
 from tests.waiting import until
 
 ACCOUNT = AccountId(b"a" * 16)

@@ -44,7 +44,7 @@ from kvp2p.store.tables.layout import (
 )
 from kvp2p.store.tables.meta import POSITION
 from kvp2p.store.write_transaction import StoreWriteTransaction
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import (
     EXPIRES_AT,
     IDENTITY,

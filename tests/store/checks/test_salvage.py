@@ -26,7 +26,7 @@ from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables import layout, meta
 from kvp2p.store.tables.layout import META, ROWS, SYSTEM_COPIES, TABLE_NAMES
 from scripts.programs.cluster.bit_flips import Flip, flip_bit, flip_random_bit
-from scripts.simulator.damaged_file import encrypt_with_a_new_key
+from tests.simulator.world.damaged_file import encrypt_with_a_new_key
 from tests.store.batches import IDENTITY, NAMESPACES, apply, draw_batches, write
 
 DISK = DiskId(b"new disk")

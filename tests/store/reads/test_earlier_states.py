@@ -35,7 +35,6 @@ from kvp2p.core.state.row_join import RowJoiner
 from kvp2p.store.reads.key_history import PastKey, deleted_keys, has_chunks, keys_at
 from kvp2p.store.tables import history
 from kvp2p.store.tables.layout import HISTORY, HISTORY_KEYS
-from scripts.simulator.memory_store import MemoryStore
 from tests.core.harness import (
     SPACE,
     apply,
@@ -48,6 +47,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import Log, apply_all, atomic, pull, receive, snapshot, state
+from tests.simulator.world.memory_store import MemoryStore
 
 KEYS = (b"a", b"b", b"c", b"d", b"l" * 500, b"l" * 500 + b"a", b"l" * 500 + b"b")
 LARGE = bytes(range(250))

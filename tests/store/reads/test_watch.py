@@ -14,7 +14,7 @@ from kvp2p.core.limits import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
 from kvp2p.core.state.batches import ApplyBatch, ChunkBatch, SnapshotBatch
 from kvp2p.core.state.serving.snapshots import serve
 from kvp2p.store.reads.watch import Event, StopReason, Watch, encode_position
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import (
     IDENTITY,
     NAMESPACES,

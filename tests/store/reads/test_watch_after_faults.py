@@ -11,7 +11,7 @@ from kvp2p.core.ids import FIRST_DISK, EpochId
 from kvp2p.core.limits import WATCH_WAIT_SECONDS
 from kvp2p.core.state.batches import ForkBatch, SnapshotBatch
 from kvp2p.store.reads.watch import StopReason, Watch, encode_position
-from scripts.simulator.memory_store import MemoryStore
+from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import apply, at
 from tests.store.reads.test_watch import NOW_S, SPACE, Client, Log, ready_client
 

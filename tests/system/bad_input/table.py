@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from tests.document_tables import put_between, table_head, table_row
+from tests.documents.document_tables import put_between, table_head, table_row
 from tests.system.bad_input.abuse_table import ABUSE
 from tests.system.bad_input.config_table import CONFIG
 from tests.system.bad_input.http_table import HTTP_GROUPS

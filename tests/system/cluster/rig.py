@@ -47,7 +47,7 @@ from scripts.programs.cluster.start_nodes import restart_node, start_cluster, wa
 from scripts.programs.cluster.state_file import Node, State, read_state
 from scripts.programs.cluster_clients import config_for
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, open_client
-from scripts.simulator.store_inspection import chunk_states
+from tests.simulator.observers.store_inspection import chunk_states
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_documents import ROOT, code_blocks, shell_environment
+from tests.documents.test_documents import ROOT, code_blocks, shell_environment
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long

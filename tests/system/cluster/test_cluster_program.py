@@ -23,7 +23,7 @@ from scripts.programs import ROOT
 from scripts.programs.cluster.node_status import are_equal, http_request
 from scripts.programs.cluster.start_nodes import add_node, start_cluster, wait_until_ready
 from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
-from scripts.programs.docs_tables.metrics_table import type_of
+from tests.documents.tables.metrics_table import type_of
 from tests.http.api.metric_rules import described_metrics, faults
 from tests.system.cluster.rig import PROGRAM, SECONDS_MAX, Cluster
 from tests.waiting import wait_until

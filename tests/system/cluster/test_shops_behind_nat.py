@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from tests.documents.test_documents import ROOT, code_blocks
 from tests.system.cluster.test_changed_addresses import Machine
-from tests.test_documents import ROOT, code_blocks
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(300)]

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from scripts.programs.third_party.installing import workerd_program
 from tests.system.conformance.binding_cases import BINDING_GROUPS
 
 HERE: Final = Path(__file__).resolve().parent
@@ -110,17 +111,6 @@ def running_miniflare(
     ]
     with running(["node", *program], port) as url:
         yield url
-
-
-def workerd_program(modules: Path) -> str:
-    """Return the path of workerd.
-
-    The script .bin/workerd is not used, because the workerd that it starts keeps running when the
-    script is killed.
-    """
-    # There is exactly one match, because npm installs only the package for this kind of machine.
-    (program,) = modules.glob("@cloudflare/workerd-*/bin/workerd")
-    return str(program)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tests.document_tables import put_between, table_head, table_row
+from tests.documents.document_tables import put_between, table_head, table_row
 from tests.system.conformance.binding_cases import BINDING_GROUPS
 from tests.system.conformance.case import Groups
 from tests.system.conformance.sdk_cases import SDK_GROUPS

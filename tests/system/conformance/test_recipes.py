@@ -27,10 +27,10 @@ from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
 from scripts.programs.cluster.bucket import disk_bytes
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.signals import stop_cluster
-from scripts.programs.third_party.installing import NPM, installed
+from scripts.programs.third_party.installing import NPM, installed, workerd_program
 from tests.system.cluster.rig import Cluster, running_cluster
 from tests.system.conformance.conftest import NAMESPACES
-from tests.system.conformance.running import COMPATIBILITY_DATE, running, workerd_program
+from tests.system.conformance.running import COMPATIBILITY_DATE, running
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ import pytest
 
 from kvp2p.server.offline.encrypt_node import encrypt_node
 from kvp2p.store.tables.layout import META, ROWS, TABLE_NAMES
-from scripts.programs.chaos.store_commands import master_key
 from scripts.programs.cluster.bit_flips import flip_random_bit
+from tests.chaos.faults.store_commands import master_key
 from tests.system.disks.nodes import Nodes, running_nodes
 from tests.waiting import wait_until
 

@@ -21,9 +21,9 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from scripts.programs.cluster.ports import choose_ports
+from tests.documents.test_documents import code_blocks, is_ready
 from tests.store.batches import write
 from tests.system.disks.nodes import ROOT, request
-from tests.test_documents import code_blocks, is_ready
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.long

@@ -18,10 +18,10 @@ from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports
+from tests.documents.test_documents import is_ready, run_shell, shell_environment
 from tests.store.batches import IDENTITY, NAMESPACES, write
 from tests.store.test_lmdb_store import READER, line_of, start_process
 from tests.system.disks.nodes import request
-from tests.test_documents import is_ready, run_shell, shell_environment
 from tests.waiting import WAIT_S, wait_until
 
 GIBIBYTE = 1 << 30

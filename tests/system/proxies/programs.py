@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from scripts.programs.cluster.ports import choose_ports
-from tests.test_documents import ROOT, code_blocks
+from tests.documents.test_documents import ROOT, code_blocks
 from tests.waiting import wait_until
 
 DOCUMENT: Final = ROOT / "kvp2p/docs/proxies.md"

@@ -35,12 +35,12 @@ from kvp2p.client.steps import Response, large_s
 from kvp2p.core import limits
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.screenshots.browser import button, chromium, link, sign_in
-from scripts.programs.third_party.installing import NPM, installed
+from scripts.programs.third_party.installing import NPM, installed, workerd_program
+from tests.documents.test_documents import ROOT, code_blocks
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import Cluster, running_cluster
-from tests.system.conformance.running import running, workerd_program
+from tests.system.conformance.running import running
 from tests.system.proxies.programs import DOCUMENT, PROGRAMS, running_proxy, write_certificate
-from tests.test_documents import ROOT, code_blocks
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.slow

@@ -27,8 +27,7 @@ from scripts.programs.bench.peers.protocols import Conversation
 from scripts.programs.bench.peers.templates import random_numbers
 from scripts.programs.bench.results import CannotMeasure
 from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.third_party.installing import NPM, installed
-from tests.system.conformance.running import workerd_program
+from scripts.programs.third_party.installing import NPM, installed, workerd_program
 
 HOST = "127.0.0.1"
 START_SECONDS_MAX = 20.0

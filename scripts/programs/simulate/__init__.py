@@ -1,1 +1,0 @@
-"""`scripts/simulate`: runs the simulator of `scripts/simulator` from the command line."""

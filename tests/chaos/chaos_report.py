@@ -1,0 +1,238 @@
+"""The figures of a run, as a document and as text.
+
+Keeps true: the figures come only from the history. So the saved history of a run gives the same
+figures as the run itself. The report names the faults that the run left out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from statistics import median
+from typing import Any
+
+from scripts.programs.cluster_trial import print_lines
+from tests.chaos.clients.bucket_clients import BUCKET_FIGURES
+from tests.chaos.clients.steady_load import load_lines
+from tests.chaos.faults.fault_injection import NO_EFFECT, RECOVERED
+from tests.chaos.faults.fault_plan import ALL_KINDS
+from tests.chaos.faults.impossible_faults import NEVER_MADE
+from tests.chaos.faults.lost_machines import ARCHIVE_FIGURES
+from tests.chaos.final_state import EDGE_ROWS, EQUAL_AFTER
+from tests.chaos.journal import Journal
+from tests.chaos.target_cluster import LEADER_LOST
+from tests.simulator.checkers import Violation
+from tests.simulator.checkers.acknowledged_writes import term_of
+from tests.simulator.checkers.availability import healthy_majority
+from tests.simulator.checkers.watch_streams import count_watching, describe_watching
+from tests.simulator.history import (
+    Ended,
+    Expected,
+    FaultEffect,
+    Health,
+    Invoked,
+    LinearizableRead,
+    Listing,
+    Measured,
+    Read,
+    Record,
+    StatusShown,
+    StoreState,
+    WatchOpened,
+)
+
+OPERATIONS = (Invoked, Read, Listing, LinearizableRead)
+# The report counts the periods without an acknowledged write that are at least this long. Usually
+# some twenty writes are acknowledged in a second.
+GAP_SECONDS_MIN = 1.0
+
+
+def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict[str, Any]:
+    """Return all figures of a history."""
+    effects = Counter(one.kind for one in history if isinstance(one, FaultEffect))
+    measured = [one for one in history if isinstance(one, Measured)]
+    enabled = {kind for one in history if isinstance(one, Expected) for kind in one.faults}
+    ended = [one for one in history if isinstance(one, Ended)]
+    return {
+        "seconds": round(max((one.at_ns for one in ended), default=0) / 1e9, 1),
+        "operations": sum(isinstance(one, OPERATIONS) for one in history),
+        "outcomes": dict(Counter(one.ending for one in ended)),
+        "reads": sum(isinstance(one, Read) for one in history),
+        "listings": sum(isinstance(one, Listing) for one in history),
+        "linearizable_reads": sum(isinstance(one, LinearizableRead) for one in history),
+        "watching": dict(count_watching(history)),
+        "faults": {kind: effects[kind] for kind in ALL_KINDS if kind in enabled},
+        "without_effect": dict(
+            Counter(
+                one.what.removeprefix(NO_EFFECT)
+                for one in measured
+                if one.what.startswith(NO_EFFECT)
+            )
+        ),
+        "not_made": [kind for kind in ALL_KINDS if kind not in enabled],
+        "recovered_s": {
+            kind: _spread(_seconds(measured, RECOVERED + kind))
+            for kind in ALL_KINDS
+            if kind in enabled
+        },
+        "without_leader_s": _spread(_seconds_without_leader(history)),
+        "windows_without_writes_s": _gaps([one for one in ended if one.ending == "acked"]),
+        "equal_after_s": next(iter(_seconds(measured, EQUAL_AFTER)), None),
+        "rows_compared": sum(len(one.rows) for one in history if isinstance(one, StoreState)),
+        "edges": _describe_edges(history, measured),
+        "availability": _describe_availability(history),
+        "archive": {one.what: one.value for one in measured if one.what in ARCHIVE_FIGURES},
+        "bucket": {one.what: one.value for one in measured if one.what in BUCKET_FIGURES},
+        "violations": [str(violation) for violation in violations],
+    }
+
+
+def _describe_edges(history: Sequence[Record], measured: Sequence[Measured]) -> dict[str, int]:
+    """Return what clients did at the edges, and how many of their rows were compared."""
+    rows = {one.node: one.value for one in measured if one.what == EDGE_ROWS}
+    writes = {one.write for one in history if isinstance(one, Invoked) and one.node in rows}
+    counts = {
+        "acked writes": sum(
+            isinstance(one, Ended) and one.ending == "acked" and one.write in writes
+            for one in history
+        ),
+        "reads": sum(
+            isinstance(one, Read | Listing | LinearizableRead) and one.node in rows
+            for one in history
+        ),
+        "watches": sum(isinstance(one, WatchOpened) and one.node in rows for one in history),
+        "rows compared": sum(rows.values()),
+    }
+    return counts if rows else {}
+
+
+def _describe_availability(history: Sequence[Record]) -> dict[str, int]:
+    """Return how much the checkers of C20 and C21 had to judge."""
+    looks = [record for record in history if isinstance(record, Health)]
+    shown = [record for record in history if isinstance(record, StatusShown)]
+    counts = {
+        "looks": len(looks),
+        "with a healthy majority": sum(bool(healthy_majority(health)) for health in looks),
+        "runs of status": len(shown),
+        "with exit code 0": sum(status.is_well for status in shown),
+        "promising to survive a loss": sum(status.survives > 0 for status in shown),
+    }
+    return counts if looks else {}
+
+
+def show_counts(journal: Journal) -> str:
+    """Return the numbers of operations and faults so far, as text."""
+    operations = sum(journal.counts[one] for one in OPERATIONS)
+    faults = journal.counts[FaultEffect]
+    return f"{operations} operations, {faults} {'fault' if faults == 1 else 'faults'}"
+
+
+def _seconds(measured: Sequence[Measured], what: str) -> list[float]:
+    return [one.value / 1_000 for one in measured if one.what == what]
+
+
+def _seconds_without_leader(history: Sequence[Record]) -> list[float]:
+    """Return for each lost leader how long it took until its successor acknowledged a write.
+
+    The term of the successor is greater.
+    """
+    found = []
+    lost: Measured | None = None
+    for record in history:
+        if isinstance(record, Measured) and record.what == LEADER_LOST:
+            lost = record
+        elif (
+            lost is not None
+            and isinstance(record, Ended)
+            and record.versions
+            and term_of(record.versions[0]) > lost.value
+        ):
+            found.append((record.at_ns - lost.at_ns) / 1e9)
+            lost = None
+    return found
+
+
+def _spread(values: Sequence[float]) -> dict[str, float] | None:
+    return (
+        {"median": round(median(values), 2), "greatest": round(max(values), 2)} if values else None
+    )
+
+
+def _gaps(acked: Sequence[Ended]) -> list[float]:
+    """Return the lengths of the long periods in which no write was acknowledged at any node."""
+    gaps = [(later.at_ns - earlier.at_ns) / 1e9 for earlier, later in pairwise(acked)]
+    return [round(gap, 1) for gap in gaps if gap >= GAP_SECONDS_MIN]
+
+
+def print_table(document: Mapping[str, Any]) -> None:
+    """Print the figures as text."""
+    gaps, equal = document["windows_without_writes_s"], document["equal_after_s"]
+    lost = document["without_leader_s"]
+    # The history calls a write "lost" if its answer was lost. That is no loss of data.
+    outcomes = {name.replace("lost", "unanswered"): n for name, n in document["outcomes"].items()}
+    lines: list[tuple[str, object]] = [
+        *((name, document[name]) for name in ("seed",) if name in document),
+        *_round_lines(document),
+        ("operations", f"{document['operations']} in {document['seconds']:g} s"),
+        ("writes", _show(dict(sorted(outcomes.items())))),
+        ("reads", f"{document['reads']} of single keys, {document['listings']} of whole lists"),
+        ("linearizable reads", document["linearizable_reads"]),
+        *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
+        *([("at edges", _show(document["edges"]))] if document["edges"] else []),
+        *(
+            (name, _show(document[name]))
+            for name in ("archive", "bucket", "availability")
+            if document[name]
+        ),
+        *load_lines(document.get("load")),
+        ("faults with an effect", _show(document["faults"])),
+        ("without an effect", _show(document["without_effect"])),
+        ("not made", ", ".join(document["not_made"]) or "none"),
+        *(("", f"{kind}: {reason}") for kind, reason in document.get("obstacles", {}).items()),
+        ("never made", NEVER_MADE),
+        *(
+            (
+                f"after {kind}",
+                (
+                    f"the repaired node takes writes in {spread['median']} s (median), "
+                    f"{spread['greatest']} s at most"
+                ),
+            )
+            for kind, spread in document["recovered_s"].items()
+            if spread
+        ),
+        (
+            "after a lost leader",
+            (
+                f"writes go on without it in {lost['median']} s (median), {lost['greatest']} s at "
+                "most"
+                if lost
+                else "no leader was lost"
+            ),
+        ),
+        (
+            "gaps without writes",
+            f"{len(gaps)} longer than {GAP_SECONDS_MIN:g} s, the longest {max(gaps, default=0)} s",
+        ),
+        ("nodes equal after", "never" if equal is None else f"{equal:.2f} s"),
+        ("rows compared", document["rows_compared"]),
+    ]
+    print_lines(lines, document["violations"])
+
+
+def _round_lines(document: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    """Yield the lines about all rounds, if the run had rounds."""
+    if "rounds" not in document:
+        return
+    for number, figures in enumerate(document["rounds"], start=1):
+        faults = sum(figures["faults"].values())
+        yield f"round {number}", f"{figures['operations']} operations, {faults} faults and commands"
+        yield "", figures["options"]
+    for index, line in enumerate(document["pairs"]):
+        yield "" if index else "pairs", line
+    yield "in the last round:", ""
+
+
+def _show(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{name} {count}" for name, count in counts.items()) or "none"

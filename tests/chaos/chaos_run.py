@@ -1,0 +1,277 @@
+"""One run of `scripts/chaos`: starts a cluster, its clients and faults, and judges the history."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from kvp2p.client import RequestFailed
+from scripts.programs.cluster.archive import start_archive
+from scripts.programs.cluster.seaweedfs import SeaweedFs, seaweedfs
+from scripts.programs.cluster.start_nodes import start_cluster
+from scripts.programs.cluster_clients import create_namespace, open_clients
+from scripts.programs.progress import Progress, elapsed, progress
+from tests.chaos.chaos_report import describe, show_counts
+from tests.chaos.clients.bucket_clients import CACHE_BYTES, BucketClients
+from tests.chaos.clients.client_sessions import CLIENT, Probes, Session
+from tests.chaos.clients.contending_sessions import ContendingSession
+from tests.chaos.clients.final_reads import read_everything
+from tests.chaos.clients.steady_load import (
+    PREFIX,
+    SteadyLoad,
+    describe_load,
+    find_violations,
+    judged_seconds,
+)
+from tests.chaos.clients.watching_clients import WatchingClient
+from tests.chaos.faults.fault_injection import inject_faults
+from tests.chaos.faults.fault_plan import CLOCK_KINDS, STORE_KINDS, last_partition, plan
+from tests.chaos.faults.impossible_faults import find_impossible_faults
+from tests.chaos.faults.lost_machines import (
+    bucket_of,
+    disturb_bucket,
+    export_objects,
+    lose_all_machines,
+)
+from tests.chaos.faults.store_commands import master_key
+from tests.chaos.final_state import compare_edges, wait_for_final_state
+from tests.chaos.health_monitor import HealthMonitor
+from tests.chaos.journal import Journal, journal_at
+from tests.chaos.presets import Preset
+from tests.chaos.target_cluster import NAMESPACE, TargetCluster
+from tests.simulator.checkers import check
+from tests.simulator.history import Expected
+
+SESSIONS = 10
+CONTENDING_SESSIONS = 3  # of them
+WATCHERS = 12  # more than there are gateways, so that some share one
+CHANGES_MIN = 10  # that watchers receive
+LOAD_CLIENT = replace(CLIENT, connections=4)  # each connection can have 64 writes under way
+LONG_MINUTES = 10
+# In a long run, at least this many faults of each kind must have an effect. In a shorter run 1 is
+# enough.
+FIRED_MIN = 3
+# At least this many writes of the sessions must be acknowledged per second, on average. The usual
+# rate is much higher, but many faults may come at the same time on a busy machine.
+ACKED_PER_S_MIN = 3
+# The share of a steady load that must be acknowledged. It is low, because half of a short run may
+# be without a leader.
+ACKED_SHARE_MIN = 0.25
+
+MakeSession = Callable[[int, Sequence[str]], Awaitable[Session]]
+
+
+async def run(
+    preset: Preset, seed: int, directory: Path, *, requires_effects: bool = True
+) -> dict[str, Any]:
+    """Run a preset on a new cluster in `directory`, and return the figures.
+
+    The history is written to history.jsonl beside the directory. With `requires_effects`, a kind of
+    fault with too few effects is a violation.
+    """
+    impossible = find_impossible_faults()
+    kinds = {name: kind for name, kind in preset.kinds.items() if name not in impossible}
+    fired_min = FIRED_MIN if preset.minutes >= LONG_MINUTES else 1
+    with seaweedfs() if kinds.keys() & STORE_KINDS else nullcontext() as store:
+        possible = replace(preset, kinds=kinds)
+        figures = await _run(possible, seed, directory, store, fired_min if requires_effects else 0)
+    return {**figures, "obstacles": impossible}
+
+
+def _settings_of(preset: Preset, directory: Path) -> dict[str, object]:
+    settings: dict[str, object] = {
+        "replica.purge_after_ms": preset.purge_after_ms,
+        "replica.purge_interval_ms": preset.purge_after_ms // 5,
+    }
+    if preset.has_bucket:
+        settings["store.cache_bytes_max"] = CACHE_BYTES
+    if preset.has_bucket and "undo" not in preset.kinds:
+        # The history holds objects, too. With a short one, sweeps remove the first after 4 minutes.
+        settings["replica.log_age_ms"] = 30_000
+    if preset.is_encrypted:
+        settings["master_key"] = master_key(directory)
+    return settings
+
+
+async def _run(
+    preset: Preset, seed: int, directory: Path, store: SeaweedFs | None, fired_min: int
+) -> dict[str, Any]:
+    kinds = preset.kinds
+    settings = _settings_of(preset, directory)
+    start = partial(
+        start_cluster, directory, preset.nodes, gateways=2, has_faults=True, settings=settings
+    )
+    state = await trio.to_thread.run_sync(start)
+    if preset.has_archive:
+        await trio.to_thread.run_sync(start_archive, directory, bucket_of(directory).as_uri())
+    seconds = 60 * preset.minutes
+    path = directory.parent / "history.jsonl"
+    with (
+        journal_at(path, are_clocks_right=kinds.keys().isdisjoint(CLOCK_KINDS)) as journal,
+        progress("chaos") as shown,
+    ):
+        acked_per_s = ACKED_SHARE_MIN * preset.writes_per_s or ACKED_PER_S_MIN
+        # A steady load has no watchers, because they would lower the rate that it measures.
+        changes_min = 0 if preset.writes_per_s else CHANGES_MIN
+        journal.add(Expected(tuple(kinds), fired_min, round(acked_per_s * seconds), changes_min))
+        target = TargetCluster(directory, journal, store)
+        figures: dict[str, Any] = {"seed": seed}
+        async with AsyncExitStack() as stack:
+            config = LOAD_CLIENT if preset.writes_per_s else CLIENT
+            clients = await open_clients(stack, state, state.nodes, config)
+            namespace = await create_namespace(NAMESPACE, list(clients.values()))
+            await target.add_edges(preset.edges)
+            objects = await BucketClients.start(target, stack, seed) if preset.has_bucket else None
+            target.objects = objects
+
+            async def make_session(number: int, names: Sequence[str]) -> Session:
+                nodes = [target.node(name) for name in names]
+                own = await open_clients(stack, state, nodes, config)
+                randomness = random.Random(f"{seed}/session/{number}")
+                if 0 < number <= CONTENDING_SESSIONS:
+                    return ContendingSession(number, namespace, own, journal, randomness, state)
+                return Session(number, namespace, own, journal, randomness)
+
+            probes = Probes(
+                {
+                    name: await make_session(SESSIONS + 1 + index, [name])
+                    for index, name in enumerate(target.names + target.edges)
+                }
+            )
+            strikes = plan(target.names, seconds, seed, kinds, fired_min or 1, edges=target.edges)
+            if preset.writes_per_s and "cut" in kinds:
+                strikes.append(last_partition(target.names, seconds, seed))
+
+            async def inject() -> None:
+                async with trio.open_nursery() as nursery:
+                    if preset.has_archive:
+                        randomness = random.Random(f"{seed}/bucket")
+                        nursery.start_soon(disturb_bucket, target, seconds, randomness)
+                    async with objects.working() if objects else nullcontext():
+                        await inject_faults(target, strikes, probes.write_through)
+
+            async def finish() -> int:
+                """Record the final state. Return a time before the stores were read, in ns."""
+                shown.begin(lambda: f"waiting until all nodes are equal, {show_counts(journal)}")
+                if preset.has_archive:
+                    await export_objects(target)
+                if objects:
+                    await objects.finish()
+                since_ns = journal.now_ns()
+                await wait_for_final_state(target, probes, preset.equal_seconds_max)
+                await compare_edges(target)
+                return since_ns
+
+            passed = elapsed(seconds)
+            shown.begin(lambda: f"seed {seed}, {passed()}, {show_counts(journal)}")
+            if preset.writes_per_s:
+                figures["load"] = await _run_load(
+                    target, preset, make_session, inject, finish, shown
+                )
+            else:
+                watchers = [
+                    WatchingClient(
+                        number, namespace, target, random.Random(f"{seed}/watcher/{number}")
+                    )
+                    for number in range(WATCHERS)
+                ]
+                await _run_sessions(target, make_session, probes, watchers, inject, finish)
+            await read_everything(journal, state, clients, namespace)
+        if preset.has_archive:
+            shown.begin(lambda: "losing all machines, and restoring the cluster")
+            await lose_all_machines(target)
+        shown.begin(lambda: f"judging {show_counts(journal)}")
+        return {**figures, **describe(journal.records, check(journal.records))}
+
+
+async def _run_sessions(
+    target: TargetCluster,
+    make_session: MakeSession,
+    probes: Probes,
+    watchers: Sequence[WatchingClient],
+    inject: Callable[[], Awaitable[None]],
+    finish: Callable[[], Awaitable[int]],
+) -> None:
+    """Let sessions work during all faults, and until the nodes have recovered from them.
+
+    The watchers go on until the nodes are equal, and then catch up.
+    """
+    # Contending sessions create namespaces and tokens, which needs a member.
+    sessions = [
+        await make_session(number, target.names + target.edges * (number > CONTENDING_SESSIONS))
+        for number in range(1, SESSIONS + 1)
+    ]
+    ended = trio.Event()
+    async with trio.open_nursery() as watching:
+        for watcher in watchers:
+            watching.start_soon(watcher.run)
+        async with trio.open_nursery() as nursery:
+            for session in sessions:
+                nursery.start_soon(session.run, ended)
+            nursery.start_soon(HealthMonitor(target, probes).run, ended)
+            await inject()
+            ended.set()
+        since_ns = await finish()
+        watching.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        for watcher in watchers:
+            nursery.start_soon(watcher.finish, since_ns)
+
+
+async def _run_load(
+    target: TargetCluster,
+    preset: Preset,
+    make_session: MakeSession,
+    inject: Callable[[], Awaitable[None]],
+    finish: Callable[[], Awaitable[int]],
+    shown: Progress,
+) -> dict[str, Any]:
+    """Write at a steady rate during the faults, then read all these keys at every node.
+
+    Return the figures of the load.
+    """
+    seconds = 60 * preset.minutes
+    _, status = await target.leader()
+    names = {member["node_id"]: member["name"] for member in status["members"]}
+    voters = {names[node] for node in status["voters"]}
+    writers = {name: await make_session(0, [name]) for name in target.names}
+    load = SteadyLoad(target, writers, preset.writes_per_s)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(inject)
+        nursery.start_soon(load.run, seconds)
+    judged = judged_seconds(load.samples, load.outages(), voters, int(seconds))
+    for violation in find_violations(judged):
+        target.journal.add_alarm("the cluster", "rate", violation)
+    await finish()
+    shown.begin(lambda: f"reading all keys at every node, {show_counts(target.journal)}")
+    readers = {
+        name: await make_session(100 + index, [name]) for index, name in enumerate(target.names)
+    }
+    compared = await _read_everywhere(target.journal, readers, load)
+    return {**describe_load(load, judged), "values_read": compared}
+
+
+async def _read_everywhere(
+    journal: Journal, readers: Mapping[str, Session], load: SteadyLoad
+) -> int:
+    """Read all keys of the load at every node. Return the number of values that were read."""
+    counts: list[int] = []
+
+    async def read(name: str, reader: Session) -> None:
+        reader.newest = load.newest
+        try:
+            counts.append(await reader.read_all(load.keys, PREFIX))
+        except RequestFailed as error:
+            journal.add_alarm(name, "L", f"a read failed after the last repair: {error}")
+
+    async with trio.open_nursery() as nursery:
+        for name, reader in readers.items():
+            nursery.start_soon(read, name, reader)
+    return sum(counts)

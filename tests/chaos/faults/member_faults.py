@@ -1,0 +1,116 @@
+"""Changes of the members and of the leader, as operators make them, also after a machine is lost.
+
+Each function makes a planned change, and returns its effect.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from scripts.programs.cluster.data_directories import add_member
+from scripts.programs.cluster.members import move_leader, remove_node, replace_node
+from scripts.programs.cluster.signals import signal_node
+from scripts.programs.cluster.start_nodes import restart_node
+from scripts.programs.cluster.state_file import CannotError
+from tests.chaos.clients.patient_client import PatientClient
+from tests.chaos.faults.fault_plan import Strike
+from tests.chaos.target_cluster import READY_SECONDS, Effect, TargetCluster, in_thread
+
+Result = TypeVar("Result")
+
+RETRY_SECONDS_MAX = 60.0  # how long other faults may make a command fail
+RETRY_SECONDS = 0.5
+USUAL_VOTERS, MANY_VOTERS = 3, 5
+_SETTINGS = "/admin/v1/settings"
+
+
+async def lose(target: TargetCluster, strike: Strike) -> Effect:
+    """Kill a node for good, as when its machine burns. Later an operator removes this member, and
+    a new and empty node joins in its place.
+    """
+    (name,) = strike.nodes
+    async with target.losing_a_disk(strike):
+        await in_thread(signal_node, target.node(name), signal.SIGKILL)
+        await trio.sleep(strike.hold_s)
+        mending_at = trio.current_time()
+        await replace_member(target, name, strike.amount)
+    return Effect(f"replaced after {strike.hold_s:.1f} s", mending_at)
+
+
+async def replace_member(target: TargetCluster, name: str, killed_again_ms: int = 0) -> None:
+    """Remove a stopped member, and start an empty one with its name."""
+    await retry(partial(replace_node, target.directory, name))
+    target.journal.disks[name] += 1
+    await target.start(name, killed_again_ms)
+
+
+async def move(target: TargetCluster, _: Strike) -> Effect:
+    """Let the leader hand over to another voter. Other faults may prevent this."""
+    leader, status = await target.leader()
+    names = {member["node_id"]: member["name"] for member in status["members"]}
+    others = [names[node] for node in status["voters"] if names.get(node, leader) != leader]
+    mending_at = trio.current_time()
+    if not others:
+        return Effect("", mending_at)
+    successor = others[status["term"] % len(others)]
+    try:
+        await in_thread(move_leader, target.directory, successor)
+    except CannotError:
+        return Effect("", mending_at)
+    return Effect(f"from {leader} to {successor}", mending_at)
+
+
+async def join(target: TargetCluster, strike: Strike) -> Effect:
+    """Add a node to the cluster, and remove it again."""
+    name = await retry(partial(add_member, target.directory))
+    await in_thread(restart_node, target.directory, name, READY_SECONDS)
+    await trio.sleep(strike.hold_s)
+    mending_at = trio.current_time()
+    await in_thread(remove_node, target.directory, name)
+    return Effect(f"{name} for {strike.hold_s:.1f} s", mending_at)
+
+
+async def voters(target: TargetCluster, strike: Strike) -> Effect:
+    """Choose one voter, as many as possible, or three by name. Later go back to any three."""
+    client = PatientClient(target, strike)
+    _, status = await target.leader()
+    ids = [member["node_id"] for member in status["members"] if member["name"] in target.names]
+    choices: list[object] = [1]
+    if len(ids) >= MANY_VOTERS:
+        choices += [MANY_VOTERS, client.random.sample(ids, USUAL_VOTERS)]
+    chosen = client.random.choice(choices)
+    async with AsyncExitStack() as stack:
+        # The disk and the clock of an only voter are a majority.
+        for lock in ("disk", "far_clock") if chosen == 1 else ():
+            await stack.enter_async_context(target.locks[lock])
+        # It is refused if a chosen member was lost meanwhile.
+        await client.insist("PUT", _SETTINGS, {"voters": chosen}, accepted={"bad_request"})
+        await trio.sleep(strike.hold_s)
+        _, changed = await target.leader()
+        mending_at = trio.current_time()
+        await client.insist("PUT", _SETTINGS, {"voters": USUAL_VOTERS})
+        await target.wait_for_spare_voter("the change of the voters")
+    has_changed = set(changed["voters"]) != set(status["voters"])
+    return Effect(f"{len(changed['voters'])} voters" if has_changed else "", mending_at)
+
+
+async def retry(command: Callable[[], Result]) -> Result:
+    """Run a command, and try again if it fails, as an operator would.
+
+    For example, joining needs a leader, and other faults may leave the cluster without one for some
+    seconds. Raises the last CannotError after RETRY_SECONDS_MAX.
+    """
+    deadline = trio.current_time() + RETRY_SECONDS_MAX
+    while True:
+        try:
+            return await in_thread(command)
+        except CannotError:
+            if trio.current_time() > deadline:
+                raise
+        await trio.sleep(RETRY_SECONDS)

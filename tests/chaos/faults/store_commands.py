@@ -1,0 +1,97 @@
+"""Commands that work on the store of a running node: `kvp2p backup` and `kvp2p encrypt`.
+
+Each function makes a planned command, and returns its effect.
+Keeps true: the journal gets an alarm unless a backup has the state at one position, and gives the
+values of the bucket.
+"""
+
+from __future__ import annotations
+
+import secrets
+import tempfile
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from kvp2p.server.offline.restore_backup import restore_backup
+from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.archive import run_kvp2p
+from scripts.programs.cluster.state_file import CannotError
+from tests.chaos.clients.client_sessions import CONTESTED, LASTING
+from tests.chaos.clients.contending_sessions import ACCOUNTS
+from tests.chaos.faults.fault_plan import Strike
+from tests.chaos.faults.member_faults import retry
+from tests.chaos.target_cluster import Effect, TargetCluster, in_thread
+from tests.simulator.checkers.acknowledged_writes import greatest_acked
+from tests.simulator.checkers.violations import show_key
+from tests.simulator.history import Ended, Record, StoreState
+from tests.simulator.observers.store_inspection import state_of
+
+_NEVER_REMOVED: Final = frozenset(key.encode().hex() for key in (*LASTING, *CONTESTED, *ACCOUNTS))
+
+
+def master_key(directory: Path) -> str:
+    """Return the setting `master_key` for the cluster in `directory`. Create the key if needed."""
+    file = directory.parent / "master.key"
+    if not file.exists():
+        file.touch(mode=0o600)
+        file.write_text(secrets.token_hex(32))
+    return f"file:{file}"
+
+
+async def encrypt(target: TargetCluster, strike: Strike) -> Effect:
+    """Encrypt the store of a node, or replace its keys."""
+    node = target.node(*strike.nodes)
+    options = ("--dir", node.data_dir, "--master-key", master_key(target.directory))
+    done = await in_thread(run_kvp2p, target.directory, "encrypt", *options)
+    return Effect("new keys" if done["was_encrypted"] else "first keys", trio.current_time())
+
+
+async def back_up(target: TargetCluster, name: str, file: Path) -> None:
+    """Make a backup, and try again while the node refuses. Raises CannotError."""
+    arguments = (target.node(name).data_dir, str(file), "--overwrite")
+    await retry(partial(run_kvp2p, target.directory, "backup", *arguments))
+
+
+async def backup(target: TargetCluster, strike: Strike) -> Effect:
+    """Make a backup of a node, whatever happens to it meanwhile, and check what it contains."""
+    (name,) = strike.nodes
+    with tempfile.TemporaryDirectory(dir=target.directory) as folder:
+        file = Path(folder) / "backup"
+        try:
+            await back_up(target, name, file)
+        except CannotError:
+            return Effect("", trio.current_time())
+        if target.objects is not None:
+            await target.objects.check_export(f"the backup of {name}", "--from-backup", str(file))
+        state = await in_thread(_unpack, file, name)
+    for text in differences_from_history(state, target.journal.records):
+        target.journal.add_alarm(f"the backup of {name}", "C9", f"at {state.position}, {text}")
+    return Effect(f"{len(state.rows)} rows", trio.current_time())
+
+
+def _unpack(file: Path, name: str) -> StoreState:
+    directory = file.with_name(name)
+    restore_backup(file, directory)
+    with Replica(directory) as replica, replica.store.read() as txn:
+        return state_of(txn, name, 0)
+
+
+def differences_from_history(state: StoreState, history: Sequence[Record]) -> Iterator[str]:
+    """Yield how a store differs from the acknowledged writes up to its position."""
+    versions = {(row.namespace, row.key): row.version for row in state.rows}
+    for key, version in versions.items():
+        if version > state.position:
+            yield f"it has the later version {version} of {show_key(key)}"
+    earlier = [
+        record
+        for record in history
+        if not (isinstance(record, Ended) and max(record.versions, default="") > state.position)
+    ]
+    for key, acked in greatest_acked(earlier).items():
+        is_required = key in versions or key[1] in _NEVER_REMOVED
+        if is_required and versions.get(key, "") < acked.version:
+            yield f"it lacks version {acked.version} of {show_key(key)}"

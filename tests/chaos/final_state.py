@@ -1,0 +1,159 @@
+"""Ends a run: repairs all links, waits until the nodes are equal, and reads their stores.
+
+It also waits until the nodes have removed all deleted data.
+Keeps true: the stores are read even when a step takes too long, so that the report shows how they
+differ.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import trio
+
+from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.node_socket import read_leader_clock_ms
+from scripts.programs.cluster.node_status import are_equal
+from scripts.programs.cluster.partition import heal
+from scripts.programs.cluster.state_file import CannotError
+from tests.chaos.clients.client_sessions import Probes
+from tests.chaos.journal import issued_positions
+from tests.chaos.target_cluster import NAMESPACE, POLL_SECONDS, TargetCluster, in_thread
+from tests.simulator.checkers.violations import SYSTEM
+from tests.simulator.history import Measured, StoreState
+from tests.simulator.observers.store_inspection import state_of
+
+WAIT_SECONDS_MAX = 60.0  # for each step
+EQUAL_AFTER = "equal after ms"  # the name of a `Measured` record
+EDGE_ROWS = "rows of an edge compared"  # another one
+
+Statuses = Sequence[Mapping[str, Any]]  # the status documents of all nodes
+
+
+async def wait_for_final_state(
+    target: TargetCluster, probes: Probes, equal_seconds_max: float
+) -> None:
+    """Repair all links, wait until the nodes are equal, and add their stores to the journal.
+
+    Also wait until the nodes have removed all tombstones.
+    """
+    await in_thread(heal, target.directory)
+    began = trio.current_time()
+    journal = target.journal
+    with trio.move_on_after(WAIT_SECONDS_MAX) as scope:
+        async with trio.open_nursery() as nursery:
+            for name in target.names + target.edges:
+                nursery.start_soon(probes.write_through, name)
+    if scope.cancelled_caught:
+        text = f"not every node takes writes {WAIT_SECONDS_MAX:.0f} s after the last repair"
+        journal.add_alarm("the cluster", "L", text)
+    if await wait_until_equal(target):
+        seconds = trio.current_time() - began
+        journal.add(Measured(journal.now_ns(), "", EQUAL_AFTER, round(1_000 * seconds), 0))
+        if seconds > equal_seconds_max:
+            text = f"nodes were equal {seconds:.1f} s after the last repair; the limit is "
+            journal.add_alarm("the cluster", "C1", f"{text}{equal_seconds_max:g} s")
+    await _wait_until(
+        target, "purged", lambda statuses: _are_equal(statuses) and all(map(_is_purged, statuses))
+    )
+    leader = ""
+    with suppress(CannotError):  # then the journal has an alarm already
+        leader, _ = await target.leader()
+    for issued in issued_positions(journal.records, target.clock_ahead_ms):
+        journal.add(issued)
+    states: list[StoreState] = []
+    with trio.move_on_after(WAIT_SECONDS_MAX):
+        # A Purge may change some stores while they are read. Then read all of them again.
+        while len({(one.position, one.gc_horizon) for one in states}) != 1:
+            at_ns = time.monotonic_ns()
+            states = [
+                replace(await in_thread(_read_store, target, name, at_ns), leads=name == leader)
+                for name in target.names
+            ]
+    for state in states:
+        journal.add(state)
+
+
+async def compare_edges(target: TargetCluster) -> None:
+    """Check that each edge becomes ready, with the rows of its namespace and no others."""
+    journal = target.journal
+    for name in target.edges:
+        edge = member = None
+        with trio.move_on_after(WAIT_SECONDS_MAX) as scope:
+            while edge is None or member is None or edge.position != member.position:
+                await trio.sleep(POLL_SECONDS)
+                status = await target.status(name)
+                if status.get("ready") and not status["pending_values"]:
+                    at_ns = time.monotonic_ns()
+                    edge = await in_thread(_read_store, target, name, at_ns)
+                    member = await in_thread(_read_store, target, target.names[0], at_ns)
+        if scope.cancelled_caught or edge is None or member is None:
+            text = f"it lacks writes or is not ready {WAIT_SECONDS_MAX:.0f} s after the last repair"
+            journal.add_alarm(name, "L", text)
+            continue
+        with Replica(target.node(member.node).directory) as replica:
+            namespace = replica.resolve(NAMESPACE).hex()
+        for text in differences(member, edge, namespace):
+            journal.add_alarm(name, "C1", text)
+        count = sum(row.namespace == namespace for row in edge.rows)
+        journal.add(Measured(journal.now_ns(), name, EDGE_ROWS, count, 0))
+
+
+def differences(member: StoreState, edge: StoreState, namespace: str) -> list[str]:
+    """Return how the store of an edge differs from one namespace of a member."""
+    wanted = {row for row in member.rows if row.namespace == namespace}
+    found = {row for row in edge.rows if row.namespace != SYSTEM}
+    return [
+        *sorted(f"it lacks {row}, which {member.node} has" for row in wanted - found),
+        *sorted(f"it must not have {row}" for row in found - wanted),
+    ]
+
+
+async def wait_until_equal(target: TargetCluster) -> bool:
+    """Return whether the members become equal. If not, an alarm has their positions and hashes."""
+    return await _wait_until(target, "equal", _are_equal)
+
+
+async def _wait_until(
+    target: TargetCluster, what: str, condition: Callable[[Statuses], bool]
+) -> bool:
+    """Wait until a condition holds for the status documents of all nodes.
+
+    If it does not hold within WAIT_SECONDS_MAX, record a violation of liveness, and return False.
+    """
+    statuses: Statuses = []
+    with trio.move_on_after(WAIT_SECONDS_MAX):
+        while not statuses or not condition(statuses):
+            await trio.sleep(POLL_SECONDS)
+            statuses = [await target.status(name) for name in target.names]
+        return True
+    fields = ("name", "ready", "state_hash", "epoch", "position", "pending_values", "purge")
+    found = [[one.get(field) for field in fields] for one in statuses]
+    text = f"nodes are not {what} {WAIT_SECONDS_MAX:.0f} s after the last repair: {found}"
+    target.journal.add_alarm("the cluster", "L", text)
+    return False
+
+
+def _are_equal(statuses: Statuses) -> bool:
+    """Return whether one node leads and all nodes are equal."""
+    return sum(status.get("leader") is True for status in statuses) == 1 and are_equal(statuses)
+
+
+def _is_purged(status: Mapping[str, Any]) -> bool:
+    """Return whether a node has no tombstones left."""
+    return not status["purge"]["tombstones"]
+
+
+def _read_store(target: TargetCluster, name: str, at_ns: int) -> StoreState:
+    """Read the store of a running node from its file, and its clock as of a monotonic time.
+
+    Stores are read one after the other, but their clocks must be compared at one moment.
+    """
+    node = target.node(name)
+    with Replica(node.directory) as replica, replica.store.read() as txn:
+        state = state_of(txn, name, read_leader_clock_ms(node, at_ns))
+    return replace(state, is_purged=True)

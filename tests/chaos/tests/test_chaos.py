@@ -1,0 +1,145 @@
+"""`scripts/chaos` with small presets on real processes."""
+
+import json
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from scripts.programs.cluster.signals import stop_cluster
+from tests.chaos.chaos_run import WATCHERS, run
+from tests.chaos.faults.fault_plan import (
+    BUCKET_KINDS,
+    EDGE_KINDS,
+    KINDS,
+    Kind,
+    any_node,
+    leader,
+    leader_or_any,
+    no_node,
+    one_side,
+)
+from tests.chaos.presets import Preset
+
+pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(300)]
+
+SMALL = Preset(question="", minutes=4 / 60, kinds={}, nodes=3, purge_after_ms=500)
+
+
+@pytest.fixture
+def directory(short_tmp_path: Path) -> Iterator[Path]:
+    """Return a directory for a cluster, and stop the cluster after the test."""
+    yield short_tmp_path / "cluster"
+    stop_cluster(short_tmp_path / "cluster")
+
+
+@pytest.mark.long
+async def test_no_acknowledged_write_is_lost_when_the_leader_is_lost_with_its_disk(
+    directory: Path,
+) -> None:
+    # The leader moves first, and is lost 2 s later.
+    kinds = {"move": Kind(60, (0.0, 0.0), no_node), "lose": Kind(60, (0.3, 0.3), leader)}
+    document = await run(replace(SMALL, kinds=kinds, writes_per_s=100), 44, directory)
+    assert document["violations"] == []
+    assert document["faults"] == {"lose": 1, "move": 1}
+    assert document["without_leader_s"]["greatest"] > 1, "nodes wait before they elect a leader"
+    load = document["load"]
+    assert load["values_read"] == 3 * 400
+    lines = (directory.parent / "history.jsonl").read_text().splitlines()
+    records = Counter(json.loads(line)["record"] for line in lines)
+    assert records["Ended"] == records["Invoked"] == sum(document["outcomes"].values())
+    assert records["StoreState"] == 3
+
+
+@pytest.mark.long
+async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_reset(
+    directory: Path,
+) -> None:
+    kinds = {
+        "kill": Kind(60, (0.3, 0.3), any_node),
+        "lose": KINDS["lose"]._replace(hold_s=(0.0, 0.5)),
+        "cut": Kind(60, (1.0, 2.0), one_side),
+        "reset": KINDS["reset"],
+    }
+    # With this seed the reset comes before the cut. If the cut came first, the link might already
+    # be closed, and could not be reset.
+    document = await run(replace(SMALL, kinds=kinds, nodes=5), 2080, directory)
+    assert document["violations"] == []
+    assert document["faults"] == dict.fromkeys(kinds, 1)
+    assert document["rows_compared"] > 0
+    assert document["availability"]["looks"] > 0
+    assert document["watching"]["finished"] == WATCHERS
+    assert document["watching"]["resumes at another node"] > 0
+
+
+@pytest.mark.long
+async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(directory: Path) -> None:
+    names = ("kill_edge", "cut_site", "forge")
+    kinds = {name: EDGE_KINDS[name]._replace(hold_s=(1.0, 1.0), amount=(0, 0)) for name in names}
+    document = await run(replace(SMALL, kinds=kinds, edges=2, has_bucket=True), 1, directory)
+    assert document["violations"] == []
+    assert document["faults"] == dict.fromkeys(kinds, 1)
+    assert min(document["edges"].values()) > 0
+
+
+@pytest.mark.long
+async def test_cluster_is_restored_with_its_edge_after_all_machines_are_lost(
+    directory: Path,
+) -> None:
+    kinds = {"kill": Kind(60, (0.3, 0.3), leader)}
+    document = await run(replace(SMALL, kinds=kinds, edges=1, has_archive=True), 1, directory)
+    assert document["violations"] == []
+    assert document["archive"]["bucket outages"] > 0
+    assert document["archive"]["rows restored"] > 10
+
+
+@pytest.mark.long
+async def test_commands_keep_their_promises_with_encrypted_stores_and_a_bucket(
+    directory: Path,
+) -> None:
+    names = ("count", "quota", "rename", "undelete", "backup", "encrypt", "far_clock")
+    kinds = {name: KINDS[name]._replace(hold_s=(1.0, 1.0)) for name in names}
+    preset = replace(SMALL, kinds=kinds, has_bucket=True, is_encrypted=True)
+    document = await run(preset, 1, directory)
+    assert document["violations"] == []
+    assert document["faults"] == dict.fromkeys(kinds, 1)
+
+
+@pytest.mark.long
+async def test_values_of_a_bucket_stay_right_when_the_object_store_is_killed(
+    directory: Path,
+) -> None:
+    # No move: it would wait for 15 s, until the restarted store takes writes.
+    names = ("kill_store", "kill_bucket", "damage_cache")
+    kinds = {name: BUCKET_KINDS[name]._replace(hold_s=(0.0, 0.0)) for name in names}
+    document = await run(replace(SMALL, kinds=kinds, has_bucket=True), 1, directory)
+    assert document["violations"] == []
+    assert document["faults"] == dict.fromkeys(kinds, 1)
+    assert document["bucket"]["reads with 503"] > 0
+
+
+@pytest.mark.long
+async def test_nodes_become_equal_when_a_partition_outlasts_the_load(directory: Path) -> None:
+    kinds = {"cut": Kind(60, (0.5, 0.5), one_side)}
+    preset = replace(SMALL, kinds=kinds, minutes=12 / 60, writes_per_s=100)
+    # With this seed there are two partitions, one at the beginning and one in the middle. Each cuts
+    # off a follower.
+    document = await run(preset, 281, directory)
+    assert document["violations"] == []
+    last = max(document["load"]["outages"], key=lambda one: one["ended_at"])
+    assert last["ended_at"] > 12, "the partition must outlast the load"
+    assert document["load"]["partition_seconds"] >= 2
+    assert document["outcomes"]["unknown"] > 0, "writes at the node that was cut off"
+
+
+@pytest.mark.long
+async def test_leader_that_sleeps_loses_nothing_and_follows_the_next_one(directory: Path) -> None:
+    # The pause takes 6 s, because peers give up a link after 5 s of silence. With this seed it
+    # begins after 3.6 s.
+    kinds = {"pause": Kind(60, (6.0, 6.0), leader_or_any)}
+    document = await run(replace(SMALL, kinds=kinds, writes_per_s=50), 8, directory)
+    assert document["violations"] == []
+    assert document["faults"] == {"pause": 1}
+    assert document["without_leader_s"] is not None, "another node leads"

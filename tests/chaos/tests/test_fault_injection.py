@@ -1,0 +1,34 @@
+"""Faults when no node leads that they could strike."""
+
+from collections.abc import Awaitable
+from io import StringIO
+from pathlib import Path
+
+import pytest
+
+from scripts.programs.cluster.state_file import Node, State, write_state
+from tests.chaos import target_cluster
+from tests.chaos.faults.fault_injection import inject_faults
+from tests.chaos.faults.fault_plan import LEADER, Strike
+from tests.chaos.journal import Journal
+from tests.chaos.target_cluster import TargetCluster
+from tests.simulator.history import Alarm
+
+
+def write_through(node: str) -> Awaitable[None]:
+    raise AssertionError(f"{node} was not struck")
+
+
+async def test_run_goes_on_with_an_alarm_when_only_an_added_node_leads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, added = (Node(name, str(tmp_path / name), 1, 2, 3) for name in ("n1", "n2"))
+    write_state(tmp_path, State("", "", "", 1, [first]))
+    target = TargetCluster(tmp_path, Journal(StringIO(), are_clocks_right=True))
+    monkeypatch.setattr(target_cluster, "READY_SECONDS", 0.1)
+    monkeypatch.setattr(target_cluster, "find_leader", lambda _: (added, {"term": 2}))
+    strikes = [Strike(0, "kill", (LEADER,), 0, 0), Strike(0, "kill", ("n1",), 0, 0)]
+    await inject_faults(target, strikes, write_through)
+    alarms = [one for one in target.journal.records if isinstance(one, Alarm)]
+    assert {one.node for one in alarms} == {LEADER, "n1"}
+    assert all("no node leads" in one.text for one in alarms)

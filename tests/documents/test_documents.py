@@ -1,0 +1,457 @@
+"""Documents: their commands run as written, and their links lead to something.
+
+The recipes for Cloudflare's clients are tested by `tests/system/conformance/test_recipes.py`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import httpx
+import pytest
+
+from kvp2p.client.status.wording import shown_time
+from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.state_file import read_state
+from tests.test_house_rules import project_files
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+DOCUMENTS: Final = [ROOT / path for path in project_files() if path.endswith(".md")]
+
+
+def code_blocks(document: Path, heading: str, language: str = "sh") -> list[str]:
+    """Return the code blocks in a language under a heading."""
+    _, found, section = document.read_text(encoding="utf-8").partition(f"\n## {heading}\n")
+    assert found, f"{document.name} has no heading {heading!r}"
+    blocks = section.partition("\n## ")[0].split(f"```{language}\n")[1:]
+    return [block.partition("```")[0] for block in blocks]
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_links_lead_to_existing_files_and_headings(document: Path) -> None:
+    text = document.read_text(encoding="utf-8")
+    for target in re.findall(r"\]\((?!https?:)([^)\s]+)\)", text):
+        path, _, anchor = target.partition("#")
+        file = (document.parent / path).resolve() if path else document
+        assert file.exists(), f"{target} does not exist"
+        if anchor:
+            headings = re.findall(r"^#+ (.*)$", file.read_text(encoding="utf-8"), re.MULTILINE)
+            anchors = [re.sub(r"[^\w -]", "", one).lower().replace(" ", "-") for one in headings]
+            assert anchor in anchors, f"{target} names no heading"
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_named_tests_exist(document: Path) -> None:
+    text = document.read_text(encoding="utf-8")
+    for path, words in re.findall(r"`(tests/[\w/]+\.py)(?: -k (\w+))?`", text):
+        assert (ROOT / path).is_file(), f"{path} does not exist"
+        source = (ROOT / path).read_text(encoding="utf-8")
+        assert re.search(rf"def test_\w*{words}", source) or not words, f"{path} has no {words}"
+
+
+def test_index_links_to_every_page() -> None:
+    index = (ROOT / "kvp2p/docs/README.md").read_text(encoding="utf-8")
+    pages = {page.name for page in (ROOT / "kvp2p/docs").glob("*.md")} - {"README.md"}
+    assert set(re.findall(r"\]\(([\w-]+\.md)\)", index)) == pages
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_named_modules_exist(document: Path) -> None:
+    modules = [f"/{path}" for path in project_files()]
+    named = re.findall(r"`([\w/]+\.py)`", document.read_text(encoding="utf-8"))
+    assert [name for name in named if not any(one.endswith(f"/{name}") for one in modules)] == []
+
+
+def test_readme_stays_short_enough_to_be_read() -> None:
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) < 260
+
+
+def test_readme_shows_the_worker_that_the_recipes_run() -> None:
+    recipe = code_blocks(ROOT / "kvp2p/docs/cloudflare.md", "Workers", "js")[0]
+    assert code_blocks(ROOT / "README.md", "Cloudflare's clients", "js") == [recipe]
+
+
+def run_shell(
+    commands: str, folder: Path, environment: dict[str, str], seconds_max: float = 120
+) -> str:
+    """Run commands in one shell that stops at the first failure; return what they print."""
+    done = subprocess.run(
+        ["bash", "-euo", "pipefail", "-c", commands],
+        cwd=folder,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=seconds_max,
+        check=False,
+    )
+    assert done.returncode == 0, f"{commands}\n{done.stdout}\n{done.stderr}"
+    return done.stdout
+
+
+def shell_environment(**more: str) -> dict[str, str]:
+    """Return the environment of a reader who has the command `kvp2p`."""
+    programs = str(Path(sys.executable).parent)
+    return {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}", **more}
+
+
+@contextmanager
+def serving(command: str, folder: Path, url: str) -> Iterator[None]:
+    """Run `kvp2p serve` until the node is ready, and stop it at the end."""
+    node = subprocess.Popen(shlex.split(command), cwd=folder, env=shell_environment())
+    try:
+        deadline = time.monotonic() + 60
+        while not is_ready(url):
+            assert node.poll() is None, "the node has ended"
+            assert time.monotonic() < deadline, "the node is not ready"
+            time.sleep(0.05)
+        yield
+    finally:
+        node.terminate()
+        node.wait(timeout=20)
+
+
+def is_ready(url: str) -> bool:
+    """Return whether a node answers that it is ready."""
+    try:
+        return httpx.get(f"{url}/readyz").status_code == httpx.codes.OK
+    except httpx.TransportError:
+        return False
+
+
+class FiveMinutes(NamedTuple):
+    """The running cluster of the README's first code block, what this block printed, and the code
+    blocks after it.
+    """
+
+    directory: Path
+    blocks: list[str]
+    printed: str
+    environment: dict[str, str]
+
+
+@pytest.fixture(scope="module")
+def five_minutes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FiveMinutes]:
+    """Follow the README until its cluster runs; stop the cluster at the end."""
+    directory = tmp_path_factory.mktemp("kv")
+    first_port = choose_ports(6)[0]
+    blocks = [
+        block.replace("/tmp/kv", str(directory))  # noqa: S108  the README's own directory
+        .replace("20000", str(first_port))
+        .replace("20002", str(first_port + 2))
+        for block in code_blocks(ROOT / "README.md", "Five minutes")
+    ]
+    try:
+        printed = run_shell(blocks[0], ROOT, shell_environment())
+        state = read_state(directory)
+        environment = shell_environment(
+            KVP2P_URL=f"http://127.0.0.1:{first_port}", KVP2P_TOKEN=state.admin_token
+        )
+        yield FiveMinutes(directory, blocks[1:], printed, environment)
+    finally:
+        run_shell(f"./scripts/cluster stop --dir {directory}", ROOT, shell_environment())
+
+
+@pytest.mark.slow
+def test_readme_reads_back_what_it_wrote(five_minutes: FiveMinutes) -> None:
+    lines = five_minutes.printed.splitlines()
+    assert "dark" in lines
+    assert lines[-1] == "dark", "the value over HTTP"
+    assert [line for line in lines if line.startswith("banner") and '{"by": "ada"}' in line]
+
+
+@pytest.mark.long
+def test_commands_of_the_command_line_document_work(
+    five_minutes: FiveMinutes, tmp_path: Path
+) -> None:
+    document = ROOT / "kvp2p/docs/command-line.md"
+    (tmp_path / "logo.png").write_bytes(b"\x89PNG")
+    (keys,) = code_blocks(document, "Keys and values")
+    printed = run_shell(keys, tmp_path, five_minutes.environment)
+    assert '"version"' in printed
+    assert {entry["key"] for entry in json.loads((tmp_path / "settings.json").read_text())} == {
+        *("banner", "lock", "logo", "session")
+    }
+    run_shell("kvp2p namespace create settings", tmp_path, five_minutes.environment)
+    (tokens,) = code_blocks(document, "Tokens and accounts")
+    create, _, rest = tokens.partition("\n")
+    run_shell(create, tmp_path, five_minutes.environment)
+    listed = json.loads(run_shell("kvp2p --json token list", tmp_path, five_minutes.environment))
+    (web,) = (token["id"] for token in listed["tokens"] if token["name"] == "web")
+    (limits,) = code_blocks(ROOT / "kvp2p/docs/operations.md", "Limits for tokens")
+    printed = run_shell(
+        rest.replace("3f2a9c0d11e84b57", web) + limits,
+        five_minutes.directory,
+        five_minutes.environment,
+    )
+    assert "shop" in printed
+
+
+@pytest.mark.slow
+def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path: Path) -> None:
+    (requests,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", "Requests")
+    printed = run_shell(
+        requests.replace("curl ", "curl -sS --fail "), tmp_path, five_minutes.environment
+    )
+    assert 'KV-Metadata: {"unit":"EUR"}' in printed
+    assert '"name":"coffee/large"' in printed
+    for heading, expected in (
+        ("Many values in one request", '"value":"dark"'),
+        ("Files for browsers", "\n\ncolor: teal"),
+        ("Counters", '"values":{"requests/ada":1}'),
+    ):
+        (requests,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", heading)
+        own = "kvp2p namespace create own; kvp2p put own theme dark\n"
+        own += requests.replace("settings", "own").replace("curl ", "curl -sS --fail ")
+        assert expected in run_shell(own, tmp_path, five_minutes.environment)
+
+
+@pytest.mark.long
+def test_mistakes_are_undone_as_documented(five_minutes: FiveMinutes, tmp_path: Path) -> None:
+    def run(*blocks: str) -> str:
+        return run_shell("".join(blocks), tmp_path, five_minutes.environment)
+
+    assert run(*code_blocks(ROOT / "README.md", "Configuration")).endswith("\nblack")
+    document = ROOT / "kvp2p/docs/undo.md"
+    printed = run(
+        *code_blocks(document, "Undo"), *code_blocks(document, "Look at an earlier state")
+    )
+    assert 'prices/tea\tchanged\t"310"\t"3.10"' in printed
+    assert run("kvp2p export menu") == (tmp_path / "before.json").read_text()
+    assert run(*code_blocks(document, "Deleted namespaces")).endswith("\n3.10")
+    (request,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", "Keys at an earlier time")
+    assert "colours/text" in [one["name"] for one in json.loads(run(request))["keys"]]
+
+
+@contextmanager
+def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[str], None]]:
+    """Run commands that do not end. Yield a function that waits until they print a text."""
+    with subprocess.Popen(
+        ["timeout", "60", "bash", "-c", commands],
+        env=environment | {"PYTHONUNBUFFERED": "1"},
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+
+        def wait_for(text: str) -> None:
+            assert any(text in line for line in process.stdout or ()), f"{text!r} is not printed"
+
+        try:
+            yield wait_for
+        finally:
+            process.terminate()  # `timeout` passes the signal on to all its processes
+
+
+@pytest.mark.long
+def test_readme_shows_each_use_as_it_works(five_minutes: FiveMinutes, tmp_path: Path) -> None:
+    readme, environment = ROOT / "README.md", five_minutes.environment
+    run_shell("kvp2p put settings theme light", ROOT, environment)
+    for heading in ("Configuration", "Sessions and counters"):
+        (program,) = code_blocks(readme, heading, "python")
+        program = program.replace("/tmp/", f"{tmp_path}/")  # noqa: S108
+        printed = run_shell(f"python -c {shlex.quote(program)}", ROOT, environment)
+        assert printed == program.rpartition("  # ")[2]
+    flag, url = (
+        run_shell(code_blocks(readme, heading)[0], ROOT, environment).splitlines()[-1]
+        for heading in ("Feature flags", "Assets")
+    )
+    assert json.loads(flag)["variant"] in {"on", "off"}
+    assert httpx.get(url).headers["Content-Type"] == "video/mp4"
+
+
+@pytest.mark.long
+def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> None:
+    environment = five_minutes.environment
+
+    def run(commands: str) -> str:
+        return run_shell(commands.replace("curl ", "curl -sS --fail "), ROOT, environment)
+
+    document, http = ROOT / "kvp2p/docs/watch.md", ROOT / "kvp2p/docs/http-api.md"
+    (watch,) = code_blocks(document, "Watch keys")
+    (program,) = code_blocks(document, "On the machine of a node", "python")
+    program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
+    with (
+        running(watch.replace("curl ", "curl -sS "), environment) as curl,
+        running(f"python -c {shlex.quote(program)}", environment) as python,
+    ):
+        curl("event: ready")
+        python("ready")
+        version = json.loads(run(*code_blocks(http, "Several keys at once")))["version"]
+        curl(f'"flags/new-checkout","version":"{version}","size":2,"value":"on","more":true')
+        python("delete flags/old-checkout")
+    authorization = watch.splitlines()[0]
+    put, wait = code_blocks(document, "Wait for one key")[0].splitlines()
+    change = "(sleep 0.1; kvp2p put settings theme blue >/dev/null) &"
+    assert run(f"{authorization}\n{put}\n{change}\n{wait}\nwait") == "blue"
+    versions = json.loads(run(*code_blocks(http, "Earlier versions")))["versions"]
+    assert [one["current"] for one in versions[:2]] == [True, False]
+    assert "kvu_" in run(f"{authorization}\n{code_blocks(document, 'In a browser')[0]}")
+
+
+@pytest.mark.long
+def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) -> None:
+    document = ROOT / "kvp2p/docs/operations.md"
+    (backup,) = code_blocks(document, "Back up and restore")
+    (scrub,) = code_blocks(document, "Find damage on the disk")
+    (read,) = code_blocks(document, "Read a backup")
+    commands = backup.replace("monday.backup ./n1", "monday.backup ./n1-again") + read + scrub
+    run_shell(commands, five_minutes.directory, five_minutes.environment)
+    assert (five_minutes.directory / "n1-again/store").exists()
+
+
+@pytest.mark.long
+def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> None:
+    (commands,) = code_blocks(ROOT / "kvp2p/docs/operations.md", "Encrypt the disk")
+    run_shell(commands, five_minutes.directory, five_minutes.environment)
+    status = json.loads(run_shell("kvp2p status --json", ROOT, five_minutes.environment))
+    encrypted = [
+        one["name"] for one in status["members"] if one["status"]["encryption"]["is_encrypted"]
+    ]
+    assert encrypted == ["n1"]
+
+
+@pytest.mark.long
+def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> None:
+    (commands,) = five_minutes.blocks
+    run_shell("kvp2p put settings theme dark", ROOT, five_minutes.environment)
+    printed = run_shell(commands, ROOT, five_minutes.environment)
+    assert "\ndark" in printed
+    assert [line.split()[2] for line in printed.splitlines() if line.startswith("n1\t")] == [
+        "voter"
+    ]
+    (program,) = code_blocks(ROOT / "kvp2p/docs/clients.md", "On the machine of a node", "python")
+    program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
+    printed = run_shell(f"python -c {shlex.quote(program)}", ROOT, five_minutes.environment)
+    assert printed == "b'light'\n"
+
+
+@pytest.mark.long
+def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
+    five_minutes: FiveMinutes,
+) -> None:
+    """Move the leadership, then lose one machine of three, and the leader of the other two."""
+    directory, environment = five_minutes.directory, five_minutes.environment
+    document = ROOT / "kvp2p/docs/operations.md"
+
+    def kill(node: str) -> str:
+        return f"(cd {ROOT} && ./scripts/cluster kill --dir {directory} {node})\n"
+
+    def run(commands: str) -> str:
+        # Without a terminal, the commands cannot ask. `status` reports problems by its exit code.
+        commands = re.sub(r"(kvp2p \w+ (remove|force) \w+)", r"\1 --yes", commands)
+        commands = re.sub(r"(kvp2p status) ", r"\1 || true ", commands)
+        return run_shell(f"exec 2>&1\n{commands}", directory, environment)
+
+    voters, acknowledge = code_blocks(document, "Choose the voters")
+    *_, ready = code_blocks(document, "Watch it")
+    run((voters + acknowledge + ready).replace("curl ", "curl -sS --fail "))
+    run("kvp2p leader acknowledge majority")
+    wait, move = code_blocks(document, "Planned maintenance")
+    assert "n2 leads. It took" in run(wait + move)
+    one_lost, most_lost = code_blocks(document, "A machine is lost")
+    (journal,) = code_blocks(document, "Merge lost writes")
+    printed = run(kill("n3") + one_lost)
+    assert "n3 (" in printed
+    assert "Removed n3." in printed
+    assert "All 2 nodes answer." in printed
+    printed = run(kill("n2") + most_lost + journal)
+    assert "No node can lead without n2" in printed
+    assert "Writes that only n2 has may be lost." in printed
+    assert "n1 leads. It took" in printed
+    assert "Removed n2." in printed
+    assert "No journal has rows." in printed
+
+
+@pytest.mark.long
+def test_second_machine_joins_as_documented(tmp_path: Path) -> None:
+    first, create, second = (
+        block.replace("10.0.0.1", "127.83.0.1")
+        for block in code_blocks(ROOT / "kvp2p/docs/operations.md", "Add a machine")
+    )
+    (tmp_path / "second").mkdir()
+    init, serve = first.splitlines()
+    token = re.findall(r"kv_[\w-]+", run_shell(init, tmp_path, shell_environment()))[0]
+    with serving(serve, tmp_path, "http://127.83.0.1:8787"):
+        terminal = create.replace("kv_...", token)
+        join_token = run_shell(terminal, tmp_path, shell_environment()).strip()
+        init, serve = second.replace("TOKEN", join_token).splitlines()
+        run_shell(init, tmp_path / "second", shell_environment())
+        # The second node listens at the address from which this machine reaches the first one.
+        with serving(serve, tmp_path / "second", "http://127.0.0.1:8787"):
+            terminal = terminal.replace("kvp2p join-token create", "kvp2p status")
+            table = run_shell(terminal, tmp_path, shell_environment()).splitlines()
+            assert [line.split()[0] for line in table] == ["NODE", "n1", "n2"]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_documented_commands_restore_a_cluster_whose_machines_are_all_lost(
+    short_tmp_path: Path,
+) -> None:
+    folder, url = short_tmp_path, "http://127.0.0.1:8787"
+    before, after, one_namespace = (
+        block.replace("s3://bucket/kv", (folder / "bucket").as_uri()).replace(
+            "10.0.0.1", "127.0.0.1"
+        )
+        for heading in ("Start it", "All machines are lost", "Get back one namespace")
+        for block in code_blocks(ROOT / "kvp2p/docs/archive.md", heading)
+    )
+    restore, serve = after.splitlines()
+    printed = run_shell("kvp2p init --dir ./n1", folder, shell_environment())
+    environment = shell_environment(KVP2P_TOKEN=re.findall(r"kv_[\w-]+", printed)[0])
+    write = "kvp2p namespace create settings; kvp2p put settings theme"
+    wait = "until [[ $(kvp2p archive status) == *'it has all writes'* ]]; do sleep 0.1; done"
+    with serving(serve, folder, url):
+        run_shell(f"{write} dark\n{before}", folder, environment)
+        then = json.loads(run_shell("kvp2p archive status --json", folder, environment))[
+            "latest_ms"
+        ]
+        run_shell(f"{write} light\n{wait}", folder, environment)
+    run_shell(f"rm -r n1\n{restore}", folder, environment)
+    with serving(serve, folder, url):
+        assert run_shell(f"{wait}\nkvp2p get settings theme", folder, environment) == "light"
+        one_namespace = one_namespace.replace("3 days ago", shown_time(then))
+        commands = (
+            one_namespace.replace("--replace", "--replace --yes") + "kvp2p get settings theme"
+        )
+        assert run_shell(commands, folder, environment).endswith("dark")
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_first_node_works_as_getting_started_says(tmp_path: Path) -> None:
+    document = ROOT / "kvp2p/docs/getting-started.md"
+    init, serve = code_blocks(document, "Start a node")[0].splitlines()
+    token = re.findall(r"kv_[\w-]+", run_shell(init, tmp_path, shell_environment()))[0]
+    commands = code_blocks(document, "Store a value")[0].replace("kv_...", token)
+    (program,) = code_blocks(document, "Store a value", "python")
+    with serving(serve, tmp_path, "http://127.0.0.1:8787"):
+        commands += f"python -c {shlex.quote(program)}"
+        assert run_shell(commands, tmp_path, shell_environment()).endswith("darkdarkb'dark'\n")
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_values_go_to_a_bucket_as_documented(short_tmp_path: Path) -> None:
+    folder, page = short_tmp_path, ROOT / "kvp2p/docs/bucket.md"
+    headings = ("Set it up", "Move a namespace", "Find damage")
+    blocks = [one for heading in headings for one in code_blocks(page, heading)]
+    commands = "\n".join(blocks).replace("s3://bucket/values", (folder / "bucket").as_uri())
+    data_port, mesh_port = choose_ports(2)
+    init = f"kvp2p init --dir ./n1 --data-port {data_port} --mesh-port {mesh_port}"
+    token = re.findall(r"kv_[\w-]+", run_shell(init, folder, shell_environment()))[0]
+    url = f"http://127.0.0.1:{data_port}"
+    with serving("kvp2p serve --dir ./n1", folder, url):
+        environment = shell_environment(KVP2P_URL=url, KVP2P_TOKEN=token)
+        run_shell(f"kvp2p namespace create settings\n{commands}", folder, environment)
+    assert len(list(folder.glob("bucket/*/objects/*/*"))) == 2

@@ -1,0 +1,1 @@
+"""`scripts/guard`: compares the cost of requests with a committed baseline."""

@@ -1,0 +1,215 @@
+"""Counts the Python instructions (bytecodes) that kvp2p executes for a request or a row.
+
+The count does not depend on the speed or the load of the machine. So a test can compare it with a
+committed baseline. Only code of kvp2p counts, not that of libraries. Each piece of work is done
+twice, with different numbers of repetitions, and only the difference counts. So the start and the
+end do not matter.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import FrameType
+from typing import Any, Final
+
+import trio
+
+import kvp2p
+from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
+from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
+from kvp2p.core.state.apply import apply_batch, write_alone
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, SnapshotBatch
+from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.store_port import Identity
+from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.runtime.ipc.messages import LocalDecoder, SubmitWrite, encode_local
+from kvp2p.store.reads.replica import Replica
+from scripts.programs.bench.peers import templates
+from scripts.programs.bench.peers.templates import Address, Template
+from tests.fuzz.fake_node import FakeNode
+from tests.fuzz.http_target import exchange, start_gateway
+from tests.http.gateway import rig
+from tests.simulator.world.memory_store import MemoryStore
+from tests.simulator.world.network import unpack
+
+_PACKAGE: Final = str(Path(kvp2p.__file__).parent)
+_FEW, _MANY = 20, 60
+_TURNS: Final = 12  # scheduler rounds between two requests, so that the gateway has answered
+_EXPIRES_AT: Final = 4_000_000_000  # in the year 2096
+_VALUE: Final = b"v" * 200
+_SPACE = NamespaceId(b"n" * 16)
+_ACCOUNT = AccountId(b"a" * 16)
+
+
+class _Counter:
+    """Counts the instructions that are executed while it traces."""
+
+    def __init__(self) -> None:
+        self.instructions = 0
+
+    def trace(self, frame: FrameType, _event: str, _argument: Any) -> Callable[..., Any] | None:
+        """Trace the instructions of a frame if it runs code of kvp2p."""
+        if not frame.f_code.co_filename.startswith(_PACKAGE):
+            return None
+        frame.f_trace_opcodes = True
+        frame.f_trace_lines = False
+        return self._count
+
+    def _count(self, _frame: FrameType, event: str, _argument: Any) -> Callable[..., Any]:
+        self.instructions += event == "opcode"
+        return self._count
+
+
+@contextmanager
+def _counting() -> Iterator[_Counter]:
+    counter = _Counter()
+    before = sys.gettrace()
+    sys.settrace(counter.trace)
+    try:
+        yield counter
+    finally:
+        sys.settrace(before)
+
+
+def count_all() -> dict[str, float]:
+    """Return the number of instructions for each kind of work."""
+    return {name: _count(work) for name, work in WORK.items()}
+
+
+def _count(work: Callable[[int], None]) -> float:
+    work(_FEW)  # fill the caches
+    counts = []
+    for repetitions in (_FEW, _MANY):
+        with _counting() as counter:
+            work(repetitions)
+        counts.append(counter.instructions)
+    return (counts[1] - counts[0]) / (_MANY - _FEW)
+
+
+# --- the gateway: all requests come from one client
+
+
+@cache
+def _replica() -> tuple[Replica, TemporaryDirectory[str]]:
+    """Return a store with the keys of the requests. Its directory is removed at the exit."""
+    directory = TemporaryDirectory(prefix="kvp2p-bench-")
+    metadata = json.dumps(templates.METADATA, separators=(",", ":")).encode()
+    with rig.make_store(Path(directory.name)) as store:
+        writer = rig.Writer(store)
+        writer.populate()
+        for number, value in enumerate(templates.VALUES[:_MANY]):
+            for form in (templates.KEY, templates.PLAIN_KEY):
+                key = (form % number).encode()
+                writer.write(
+                    Put(rig.NAMESPACE, key, value),
+                    Put(rig.OTHER_NAMESPACE, key, value, metadata, _EXPIRES_AT),
+                )
+    return Replica(directory.name), directory
+
+
+def _ask_gateway(
+    template: Template, namespace: NamespaceId = rig.NAMESPACE
+) -> Callable[[int], None]:
+    """Return work that sends each request for another key. All responses must be 200."""
+    address = Address("127.0.0.1:8787", rig.ACCOUNT.hex(), namespace.hex(), rig.ADMIN)
+
+    async def ask(repetitions: int) -> None:
+        async with trio.open_nursery() as nursery:
+            gateway = start_gateway(nursery, FakeNode(nursery), _replica()[0])
+            ours, theirs = socket.socketpair()
+            ours.setblocking(False)
+            gateway.serve(ours)
+            requests = list(template.requests(address, iter(range(repetitions))))
+            answers = await exchange(theirs, requests, _TURNS)
+            nursery.cancel_scope.cancel()
+        statuses = re.findall(rb"HTTP/1\.1 (\d+)", answers)
+        assert statuses == [b"200"] * repetitions, f"{requests[0]!r} got {answers[:500]!r}"
+
+    return lambda repetitions: trio.run(ask, repetitions)
+
+
+_GETS: Final = {
+    "GET with repeated headers": templates.PLAIN_GET,
+    "GET with a traceparent and escapes": templates.NATIVE_GET,
+    "GET of a Worker": templates.WORKER_GET,
+    "GET with a condition": templates.CONDITIONAL_GET,
+    "GET by REST": templates.PYTHON_GET,
+}
+
+
+# --- the node: each repetition is one row
+
+
+def _store() -> MemoryStore:
+    store = MemoryStore(
+        Identity(ClusterId(b"c" * 16), _ACCOUNT, NodeId(b"n" * 16), "n1"), bootstrapped=True
+    )
+    with store.write() as txn:
+        write_alone(txn, [CreateNamespace(_SPACE, _ACCOUNT, "words")], 1)
+    return store
+
+
+def _puts(count: int) -> tuple[Put, ...]:
+    return tuple(Put(_SPACE, b"key/%d" % number, _VALUE) for number in range(count))
+
+
+def _write(store: MemoryStore, *writes: tuple[Put, ...]) -> None:
+    """Judge, append and apply each write in a group of its own, as a leader with voters does."""
+    for puts in writes:
+        with store.read() as reader:
+            entries = judge(reader, WriteGroup(1, reader.tail, (puts,), 1)).entries
+        for batch in (AppendBatch, ApplyBatch):
+            with store.write() as txn:
+                apply_batch(txn, batch(entries, may_use_reserve=False))
+
+
+def _pull(count: int) -> None:
+    store = _store()
+    with store.read() as reader:
+        before = reader.position
+    _write(store, _puts(count))
+    with store.read() as reader:
+        list(serve(reader, Pull(before, 1 << 20)))
+
+
+def _pass_to_node(count: int) -> None:
+    LocalDecoder().feed(encode_local([SubmitWrite(1, 1, _puts(count))]))
+
+
+def _join(count: int) -> None:
+    sender, receiver = _store(), _store()
+    _write(sender, _puts(count))
+    with sender.read() as reader:
+        (part,) = serve(reader, SnapshotRequest(1, None))
+    (received,) = unpack(pack([encode_message(part)]))
+    assert isinstance(received, SnapshotPart), "it was encoded"
+    with receiver.write() as writer:
+        apply_batch(writer, SnapshotBatch(received, received.position))
+
+
+WORK: Final[dict[str, Callable[[int], None]]] = {
+    **{name: _ask_gateway(template) for name, template in _GETS.items()},
+    **{
+        f"{name}, metadata and expiry": _ask_gateway(template, rig.OTHER_NAMESPACE)
+        for name, template in _GETS.items()
+    },
+    "PUT with a traceparent and escapes": _ask_gateway(templates.NATIVE_PUT),
+    "PUT of a Worker": _ask_gateway(templates.WORKER_PUT),
+    "PUT by REST": _ask_gateway(templates.PYTHON_PUT),
+    "a put on its way to the node": _pass_to_node,
+    "a put in the store": lambda count: _write(_store(), _puts(count)),
+    "a put and its overwrite": lambda count: _write(_store(), _puts(count), _puts(count)),
+    "an overwrite within one group": lambda count: _write(_store(), _puts(1) * count),
+    "a put that a peer pulls": _pull,
+    "a row for a new node": _join,
+}

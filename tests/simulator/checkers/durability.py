@@ -1,0 +1,91 @@
+"""C2 and C3: no acknowledged write is lost, and no deleted key comes back.
+
+Decides: whether an acknowledged write is missing in a store at the end of the run, and whether a
+deleted key was seen again, in a store or by a reader.
+Keeps true: a write is not lost if its key has a newer version, if its value has expired, or if its
+key or namespace was deleted. Faults are no excuse for a lost write, because no run destroys the
+only disk that has a write.
+In and out: a history in; violations out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from tests.simulator.checkers.acknowledged_writes import (
+    greatest_acked,
+    keys_maybe_gone,
+    namespaces_deleted,
+    namespaces_maybe_deleted,
+)
+from tests.simulator.checkers.violations import Key, Violation, show_key, show_time, states_of
+from tests.simulator.history import Issued, Read, Record, StoreState
+
+
+def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Violation]:
+    """C2: at the end every node has the acknowledged version of each key, or a newer one."""
+    acked = greatest_acked(history)
+    maybe_deleted = namespaces_maybe_deleted(history)
+    maybe_gone = keys_maybe_gone(history)
+    # A value stays expired if a leader's clock was ahead, and was corrected before a restart.
+    clocks = (one.clock_ms for one in history if isinstance(one, StoreState | Issued))
+    clock_ms = max(clocks, default=0)
+    for state in states_of(history):
+        versions = {(row.namespace, row.key): row.version for row in state.rows}
+        live = set(state.namespaces)
+        for key, greatest in acked.items():
+            if key[0] in maybe_deleted and key[0] not in live:
+                # The namespace was deleted, and its keys with it [I7].
+                continue
+            version = versions.get(key)
+            may_be_gone = greatest.is_delete or key in maybe_gone or greatest.has_expired(clock_ms)
+            if version is None and may_be_gone:
+                continue
+            if version is None or version < greatest.version:
+                yield Violation(
+                    "C2",
+                    f"{state.node} has {show_key(key)} at version {version}, but write "
+                    f"{greatest.write} was acknowledged as {greatest.version}",
+                )
+        for namespace, write in namespaces_deleted(history).items():
+            if namespace in live:
+                yield Violation(
+                    "C2",
+                    f"{state.node} has namespace {namespace[:8]}, which write {write} deleted",
+                )
+
+
+def check_no_resurrection(history: Sequence[Record]) -> Iterator[Violation]:
+    """C3: a deleted key does not come back.
+
+    At the end no store has a value of the key that is older than the deletion. And after a node has
+    shown the deletion to a reader, it never shows an older value again, unless its disk was
+    replaced.
+    """
+    acked = greatest_acked(history)
+    for state in states_of(history):
+        for row in state.rows:
+            greatest = acked.get((row.namespace, row.key))
+            if greatest is None or not greatest.is_delete or row.is_tombstone:
+                continue
+            if row.version < greatest.version:
+                yield Violation(
+                    "C3",
+                    f"{state.node} has {show_key((row.namespace, row.key))} again with version "
+                    f"{row.version}, but write {greatest.write} deleted it as {greatest.version}",
+                )
+    tombstones: dict[tuple[str, int, Key], Read] = {}
+    for record in history:
+        if not isinstance(record, Read) or record.version is None:
+            continue
+        place = (record.node, record.disk, (record.namespace, record.key))
+        before = tombstones.get(place)
+        if not record.content:
+            if before is None or str(before.version) < record.version:
+                tombstones[place] = record
+        elif before is not None and record.version < str(before.version):
+            yield Violation(
+                "C3",
+                f"{record.node} showed {show_key(place[2])} again at {show_time(record.at_ns)} "
+                f"with version {record.version}, after its deletion as {before.version}",
+            )

@@ -1,0 +1,1 @@
+"""The simulated clients of the members, and the administrator. `workload.py` has the sessions."""

@@ -1,0 +1,1 @@
+"""`scripts/simulate`: runs the simulator of `tests/simulator` from the command line."""

@@ -1,0 +1,96 @@
+"""Grades the simulator: how many seeds it takes to find each planted bug, and which checkers find
+it.
+
+Keeps true: the program looks for each bug in all given ranges of seeds. If most ranges do not show
+the bug, it counts as not found, and the exit status is 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from multiprocessing import get_context
+from statistics import median
+
+from tests.simulator.checkers import CHECKERS, check
+from tests.simulator.command.run_seeds import run_seed
+from tests.simulator.simulation import Report
+
+GRADE_SEEDS = 50  # the length of a range; a bug that needs more seeds counts as not found
+RANGE_STEP = 1_000  # between the first seeds of two successive ranges
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """The first run in a range of seeds that shows a planted bug. `seeds` is the number of runs
+    that it took to find the bug, or 0 when no run shows it.
+    """
+
+    name: str
+    seed: int
+    seeds: int
+    claim: str
+    finders: tuple[str, ...]
+
+
+def finders_of(report: Report) -> tuple[str, ...]:
+    """Return the claims of the violations that only the simulation itself reported, then the names
+    of the checkers that reject the history of the run.
+    """
+    found = check(report.history)
+    others = {violation.claim for violation in report.violations if violation not in found}
+    return (
+        *sorted(others),
+        *(one.__name__ for one in CHECKERS if next(one(report.history), None) is not None),
+    )
+
+
+def find(name: str, seeds: Iterable[int]) -> Found:
+    """Run seeds with a planted bug until one run shows a violation."""
+    for tried, seed in enumerate(seeds, 1):
+        report = run_seed(seed, name)
+        if not report.is_good:
+            return Found(name, seed, tried, report.violations[0].claim, finders_of(report))
+    return Found(name, 0, 0, "", ())
+
+
+def grade(
+    names: Sequence[str], ranges: Sequence[range], jobs: int, *, by_checkers: bool = False
+) -> int:
+    """Print how many seeds each bug took. Return 1 when a bug is not found."""
+    width = max(map(len, names))
+    counts = []
+    finders: dict[str, list[tuple[str, ...]]] = {}
+    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
+        tasks = {name: [pool.submit(find, name, seeds) for seeds in ranges] for name in names}
+        for name, searches in tasks.items():
+            found = [search.result() for search in searches]
+            finders[name] = [one.finders for one in found if one.seeds]
+            counts.append(median([one.seeds or GRADE_SEEDS + 1 for one in found]))
+            results = ", ".join(
+                f"{one.seeds} (seed {one.seed}: {one.claim})" if one.seeds else "not found"
+                for one in found
+            )
+            print(f"{name:{width}}  {results}", flush=True)
+    missed = [name for name, count in zip(names, counts, strict=True) if count > GRADE_SEEDS]
+    print(
+        f"{len(names) - len(missed)} of {len(names)} found, after {median(counts):.0f} seeds in "
+        f"the median, {max(counts):.0f} at most"
+    )
+    for name in missed:
+        print(f"not found: {name}")
+    if by_checkers:
+        show_checkers(finders)
+    return 1 if missed else 0
+
+
+def show_checkers(finders: dict[str, list[tuple[str, ...]]]) -> None:
+    """Print for each checker the bugs that no other checker finds."""
+    for checker in CHECKERS:
+        alone = [
+            name
+            for name, runs in finders.items()
+            if runs and all(run == (checker.__name__,) for run in runs)
+        ]
+        print(f"{checker.__name__}: {', '.join(alone) or 'no bug that only it finds'}")

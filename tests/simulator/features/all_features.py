@@ -1,0 +1,19 @@
+"""All features by name, in the order in which a run calls them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.simulator.features.archive.feature import Archive
+from tests.simulator.features.bucket.feature import Bucket
+from tests.simulator.features.copies.backups import Backups
+from tests.simulator.features.counters import Counters
+from tests.simulator.features.edges.feature import Edges
+from tests.simulator.features.feature import Feature
+from tests.simulator.features.quotas import Quotas
+
+# Quotas are first, because the others need room for their last writes.
+# The archive is last, because it ends with a wait until nothing is written any more.
+FEATURES: Final[dict[str, type[Feature]]] = {
+    feature.NAME: feature for feature in (Quotas, Counters, Bucket, Backups, Edges, Archive)
+}

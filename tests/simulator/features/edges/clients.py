@@ -1,0 +1,231 @@
+"""The clients that write through edges, and the administrator who makes and revokes their tokens.
+
+Decides: which edge gets which write, with which token.
+Keeps true: it raises an alarm unless all of this holds.
+* E6. A write is acknowledged only if its token and its edge permitted it.
+* I10. It ends once and in time. An acknowledged write is committed, and a refused one never is.
+* I3. A write that is reported as visible can be read at the edge. So can an awaited version, and
+  after a linearizable read, all that was acknowledged before it.
+These writes also enter the history, so the checkers of the members judge them, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from random import Random
+from typing import Final
+
+from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put
+from kvp2p.core.data.row import ChunkId, is_value, row_version
+from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
+from kvp2p.core.edges.events import CallerWrite
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.core.member.events import Await, EndUpload, StageChunk
+from kvp2p.core.state.chunk_rows import shown_row
+from tests.simulator.clients.chunked_uploads import split_in_chunks
+from tests.simulator.clients.title_clients import titles_in
+from tests.simulator.features.edges.hosts import EdgeHost
+from tests.simulator.features.edges.inspector import Inspector, visible_namespaces
+from tests.simulator.history import Ended, Invoked
+from tests.simulator.observers.commit_ledger import Problem
+from tests.simulator.observers.recorder import operation_versions, to_requested
+from tests.simulator.world.virtual_time import MS
+
+_THINK_MS: Final = 300
+_UPLOAD_MS: Final = 120_000  # more than the chunks of a value can take
+_WRITES_FROM: Final = 1_000_000  # the cluster numbers the writes of its own clients from 1 on
+_TOKENS_MAX: Final = 4
+
+
+@dataclass(slots=True)
+class _Write:
+    number: int
+    edge: EdgeHost
+    operations: tuple[Put | Delete, ...]
+    text: str
+    known: Version  # all members had this position when the write began
+
+
+class EdgeClients:
+    """Acts until `is_stopped` is set. `waiting` counts the requests without an outcome."""
+
+    def __init__(self, inspector: Inspector, namespaces: list[NamespaceId], random: Random) -> None:
+        self.is_stopped = False
+        self.waiting = self.acked = 0
+        self._inspector, self._mesh, self._cluster = (
+            inspector,
+            inspector.mesh,
+            inspector.mesh.cluster,
+        )
+        self._namespaces, self._random = namespaces, random
+        self._tokens: dict[str, Token] = {}  # by their text; also the revoked ones
+        self._writes = _WRITES_FROM
+        self._last_acked = VERSION_ZERO
+
+    def start(self) -> None:
+        """Begin to act."""
+        self._cluster.schedule.after(self._random.expovariate(1 / _THINK_MS) * MS, self._act)
+
+    def _act(self) -> None:
+        if self.is_stopped:
+            return
+        self.start()
+        random, chance = self._random, self._random.random()
+        edge = random.choice(self._mesh.edges)
+        if chance < 0.15 or not self._tokens:
+            self._change_tokens()
+        elif edge.is_alive and chance < 0.3:
+            self._read(edge)
+        elif edge.is_alive and self._namespaces:
+            self._write(edge)
+
+    def _change_tokens(self) -> None:
+        random, cluster = self._random, self._cluster
+        if not (cluster.alive() and self._namespaces):
+            return
+        host, recent = random.choice(cluster.alive()), list(self._tokens.values())[-_TOKENS_MAX:]
+        if len(recent) > 1 and random.random() < 0.4:
+            cluster.write(
+                host, Delete(SYSTEM_NAMESPACE, token_key(random.choice(recent).token_hash))
+            )
+            return
+        text = f"token {len(self._tokens)} of the edges"
+        permission = random.choice((Permission.WRITE,) * 4 + (Permission.READ,))
+        namespaces = (
+            None if random.random() < 0.6 else frozenset(random.choices(self._namespaces, k=2))
+        )
+        names = (hash_token(text), hash_token(text).hex()[:16], text, cluster.account)
+        token = self._tokens[text] = Token(*names, frozenset({permission}), namespaces, 0, 0)
+        cluster.write(host, Put(SYSTEM_NAMESPACE, *encode_token(token)))
+
+    # --- reads
+
+    def _read(self, edge: EdgeHost) -> None:
+        version, deadline_ns = self._last_acked, edge.now().mono_ns + 2_000 * MS
+
+        def ended(outcome: Outcome | None) -> None:
+            self.waiting -= 1
+            if outcome is None or outcome.ending is not Ending.ACKED:
+                return
+            with edge.store.read() as txn:
+                visible = visible_namespaces(txn)  # a read of any other one gets an error
+                is_behind = txn.position < version or any(
+                    one.version <= version and one.namespace in visible
+                    for one in txn.pending_rows()
+                )
+            if is_behind and not self._cluster.recorder.ledger.may_fork:
+                problem = Problem("I3", "lets a reader go on before it shows an acknowledged write")
+                self._inspector.alarm(edge.name, [problem])
+
+        self.waiting += 1
+        if self._random.random() < 0.5:
+            edge.request(lambda number: CallerWrite(number, (), deadline_ns), ended)
+        else:
+            edge.request(lambda number: Await(number, version, deadline_ns), ended)
+
+    # --- writes
+
+    def _write(self, edge: EdgeHost) -> None:
+        random, cluster = self._random, self._cluster
+        with edge.store.read() as txn:
+            held = sorted(visible_namespaces(txn))
+            titles = {namespace: title for title, namespace in titles_in(txn).items()}
+        namespace = random.choice(held if held and random.random() < 0.9 else self._namespaces)
+        self._writes += 1
+        value, chance = b"%d through an edge " % self._writes, random.random()
+        title = titles.get(namespace, "") if self._writes % 2 else ""
+        put = Put(namespace, b"key %d" % random.randrange(6), value, by_title=title)
+        operations: tuple[Put | Delete, ...] = (put,)
+        if chance < 0.2:
+            operations = (Delete(namespace, put.key, by_title=title),)
+        elif chance < 0.35:
+            other = Put(namespace, b"key 7", value + b"too", is_atomic=True)
+            operations = (put._replace(is_atomic=True), other)
+        elif chance < 0.5:
+            operations = (put._replace(value=value + random.randbytes(2_000), is_chunked=True),)
+        text = random.choice(list(self._tokens)[-_TOKENS_MAX:])
+        if random.random() < 0.1:  # what a thief finds on the disk of an edge, or no token
+            text = random.choice((hash_token(text).hex(), ""))
+        write = _Write(self._writes, edge, operations, text, self._inspector.least_position())
+        split = [split_in_chunks(one) for one in operations]
+        chunks = [chunk for _, listed in split for chunk in listed]
+        deadline_ms = random.choice((300, WRITE_DEADLINE_MS, WRITE_DEADLINE_MS))
+        latest_ms = deadline_ms + (_UPLOAD_MS if chunks else 0)
+        requested = tuple(map(to_requested, operations))
+        self.waiting += 1
+        cluster.history.append(
+            Invoked(cluster.schedule.now_ns, write.number, 0, edge.name, requested, latest_ms)
+        )
+        self._send(write, tuple(one for one, _ in split), chunks, deadline_ms)
+
+    def _send(
+        self,
+        write: _Write,
+        sent: tuple[Operation, ...],
+        chunks: list[tuple[ChunkId, bytes]],
+        deadline_ms: int,
+    ) -> None:
+        """Send the next chunk, or the write."""
+
+        def staged(outcome: Outcome | None) -> None:
+            if outcome is not None and outcome.ending is Ending.ACKED:
+                self._send(write, sent, chunks[1:], deadline_ms)
+            else:
+                self._end(write, outcome)
+
+        edge = write.edge
+        if chunks:
+            edge.request(lambda number: StageChunk(number, write.number, *chunks[0]), staged)
+            return
+        deadline_ns, token = edge.now().mono_ns + deadline_ms * MS, write.text.encode()
+        edge.request(
+            lambda number: CallerWrite(number, sent, deadline_ns, token=token),
+            lambda outcome: self._end(write, outcome),
+        )
+
+    def _end(self, write: _Write, outcome: Outcome | None) -> None:
+        self.waiting -= 1
+        edge, history, now_ns = write.edge, self._cluster.history, self._cluster.schedule.now_ns
+        if outcome is None:
+            history.append(
+                Ended(now_ns, write.number, "lost", "", (), visible=False, covered=False)
+            )
+            return
+        if any(isinstance(one, Put) and one.is_chunked for one in write.operations):
+            edge.deliver(EndUpload(write.number))
+        versions: tuple[Version, ...] = ()
+        if outcome.ending is Ending.ACKED and outcome.version is not None:
+            versions = operation_versions(outcome.version, write.operations)
+            self.acked += 1
+            self._last_acked = max(self._last_acked, outcome.version)
+            self._inspector.alarm(edge.name, self._check_rights(write, outcome.version))
+        ending = (outcome.ending.name.lower(), outcome.code, tuple(one.hex() for one in versions))
+        is_shown = bool(versions) and self._is_shown(write, versions[-1])
+        history.append(Ended(now_ns, write.number, *ending, outcome.visible, is_shown))
+
+    @staticmethod
+    def _is_shown(write: _Write, version: Version) -> bool:
+        with write.edge.store.read() as txn:
+            rows = [shown_row(txn, one.namespace, one.key) for one in write.operations]
+            return txn.position >= version and all(
+                one is None or row_version(one) >= version for one in rows
+            )
+
+    def _check_rights(self, write: _Write, version: Version) -> Iterator[Problem]:
+        """A member judges by its own store, which may be behind."""
+        token, namespace = self._tokens.get(write.text), write.operations[0].namespace
+        has_old_disk = any(host.disk.generation for host in self._cluster.hosts)
+        first, log = VERSION_ZERO if has_old_disk else write.known, self._inspector.log
+        states = [log.states[first], *(state for _, state in log.between(first, version))]
+        if self._cluster.recorder.ledger.may_fork:
+            states = list(log.states.values())
+        if token is not None and token.allows(Permission.WRITE, namespace, None):
+            for state in states:
+                edge = state.edges.get(write.edge.name)
+                row = state.rows.get((SYSTEM_NAMESPACE, token_key(token.token_hash)))
+                is_open = edge and edge.is_writable and namespace in state.matching(edge.namespaces)
+                if is_open and row is not None and is_value(row):
+                    return
+        yield Problem("E6", f"has passed on write {write.number}, which nothing permits")

@@ -1,0 +1,366 @@
+"""The faults of edges, and what administrators do to them.
+
+Decides: which faults there are, and how long they last.
+Keeps true: `stop` ends every fault. What an administrator has done stays.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Final
+
+from msgspec import structs
+
+from kvp2p.core.data.edges import (
+    REWIND_KEY,
+    SIGNING_KEY,
+    EdgeRow,
+    decode_row_value,
+    edge_change,
+    edge_key,
+)
+from kvp2p.core.data.operations import Condition, Operation, Put
+from kvp2p.core.data.row import row_version
+from kvp2p.core.data.system_rows import encode_value
+from kvp2p.core.edges import events, messages
+from kvp2p.core.edges.connection import NEVER
+from kvp2p.core.edges.events import MemberClock, PublisherEffect, PublisherEvent
+from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
+from tests.simulator.features.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
+from tests.simulator.features.edges.inspector import Inspector
+from tests.simulator.features.edges.lies import LIES, Liar, Loot
+from tests.simulator.features.edges.network import End, uplink_of
+from tests.simulator.observers.commit_ledger import Problem
+from tests.simulator.world.virtual_time import MS, SECOND
+
+YEAR_MS: Final = 365 * 86_400_000
+CACHED: Final = ((), (), ("*",), ("kept", "title 1"))  # settings of edges
+_EVERY_S: Final = 8.0  # each kind strikes about this often
+
+
+class RemovedMember(PublisherHost):
+    """A publisher that goes on with a copy of the store from before a new signing key."""
+
+    def __init__(self, original: PublisherHost) -> None:
+        super().__init__(original.around, original.member, original.place, original.random)
+        self.name = f"removed {original.name}"
+        self.handle, self.wake_at_ns = self._handle_alone, self._wake_alone_at_ns
+        self.perform = self._perform_alone
+        ahead_ms = original.clock().clock_ahead_ms + original.member.now().mono_ns // MS
+        now_ms = self.schedule.now_ns // MS
+        self.start()
+        self.store = self.store.copy()
+        self.deliver(MemberClock(ahead_ms - now_ms, 1))
+
+    def _handle_alone(self, event: PublisherEvent) -> list[PublisherEffect]:
+        with self.store.read() as txn:
+            return self.machine.handle(event, Now(self.schedule.now_ns, 0), txn)
+
+    def _wake_alone_at_ns(self) -> int:
+        return min(NEVER, self.machine.wake_at_ns)
+
+    def _perform_alone(self, effect: PublisherEffect) -> None:
+        if isinstance(effect, events.Transmit | events.CloseLink):
+            self._perform(effect)
+
+
+class EdgeNemesis:
+    """Strikes with some kinds of faults and lies. `fired` counts them."""
+
+    def __init__(self, inspector: Inspector, kinds: Sequence[str], random: Random) -> None:
+        self.inspector, self.mesh, self.cluster = inspector, inspector.mesh, inspector.mesh.cluster
+        self.random = random
+        self.fired: Counter[str] = Counter()
+        self.liars: dict[EdgeHost, Liar] = {}
+        self.loot = Loot()
+        self._kinds = kinds
+        self._repairs: list[Callable[[], None]] = []
+        self._is_stopped = False
+        inspect = self.mesh.network.on_sent
+
+        def on_sent(end: End, message: messages.EdgeMessage) -> None:
+            inspect(end, message)
+            is_lie = isinstance(end.node, EdgeHost) and end.node.lie is not None
+            if (
+                isinstance(message, messages.Push | messages.Part | messages.EdgeProof)
+                and not is_lie
+            ):
+                self.loot.messages.append(message)
+
+        self.mesh.network.on_sent = on_sent
+
+    def start(self) -> None:
+        """Begin to strike. From now on, the administrator lets edges follow each new epoch."""
+        for kind in self._kinds:
+            self._strike_later(kind)
+        self._allow_rewind()
+
+    def stop(self) -> None:
+        """End all faults but the lies."""
+        self._is_stopped = True
+        while self._repairs:
+            self._repairs.pop()()
+
+    def stop_lies(self) -> None:
+        """Let all edges be honest."""
+        for liar in self.liars.values():
+            liar.stop()
+
+    def _strike_later(self, kind: str) -> None:
+        def strike() -> None:
+            if not self._is_stopped:
+                self._strike_later(kind)
+                self.strike(kind, self.random.choice(self.mesh.edges))
+
+        self.cluster.schedule.after(2 * _EVERY_S * self.random.random() * SECOND, strike)
+
+    def strike(self, kind: str, edge: EdgeHost) -> None:
+        """Let a fault hit an edge, if that runs."""
+        if not edge.is_alive:
+            return
+        self.cluster.note(f"{kind} at {edge.name}")
+        self.fired[kind] += 1
+        if kind in EDGE_FAULTS:
+            EDGE_FAULTS[kind](self, edge)
+            return
+        # A lie does most harm at an edge that others depend on. At most a third of the edges lie.
+        relays = [one for one in self.mesh.edges if one.is_alive and _has_subscriber(one)]
+        is_enough = 3 * len(self.liars) >= len(self.mesh.edges)
+        edge = self.random.choice(list(self.liars) if is_enough else relays or [edge])
+        self.inspector.liars.add(edge.name)
+        self.liars[edge] = Liar(edge, LIES[kind], self.loot, self.random)
+
+    def repair_at_end(self, repair: Callable[[], None]) -> None:
+        """End a fault when all faults end."""
+        self._repairs.append(repair)
+
+    def repair_later(self, repair: Callable[[], None]) -> None:
+        """End a fault after a short or a long time."""
+
+        def end() -> None:
+            if repair in self._repairs:
+                self._repairs.remove(repair)
+                repair()
+
+        self.repair_at_end(repair)
+        seconds = self.random.choice((1.0, 4.0, 25.0)) * (0.5 + self.random.random())
+        self.cluster.schedule.after(seconds * SECOND, end)
+
+    def crash(self, edge: EdgeHost) -> None:
+        """End the process of an edge, with or without a sign to its peers."""
+        edge.crash(self.mesh.edges, is_silent=self.random.random() < 0.5)
+
+    def write(self, *operations: Operation) -> None:
+        """Write as an administrator, who does not wait for the outcome."""
+        if self.cluster.alive():
+            self.cluster.write(self.random.choice(self.cluster.alive()), *operations)
+
+    def change(self, edge: EdgeHost, change: Callable[[EdgeRow], EdgeRow | None]) -> None:
+        """Change or remove the row of an edge."""
+        row = self.mesh.system_row(edge_key(edge.name))
+        present = decode_row_value(row, EdgeRow)
+        if row is not None and present is not None:
+            self.write(*edge_change(edge.name, change(present), row_version(row)))
+
+    def _allow_rewind(self) -> None:
+        self.cluster.schedule.after(10 * SECOND, self._allow_rewind)
+        leader = self.cluster.running_leader()
+        if leader is not None and self.cluster.recorder.ledger.may_fork:
+            value = self.cluster.epoch_of(leader).hex().encode()
+            # A permission holds only for the forks before it, so each refusal needs a new one.
+            refusals = (one.summary().enrolment.refusal for one in self.mesh.edges)
+            is_waiting = any(one.startswith(messages.BEYOND_FORK) for one in refusals)
+            if is_waiting or not (self.mesh.system_row(REWIND_KEY) or b"").endswith(value):
+                self.cluster.write(leader, Put(SYSTEM_NAMESPACE, REWIND_KEY, value))
+
+
+def _has_subscriber(edge: EdgeHost) -> bool:
+    return any(one.subscribed_at is not None for one in edge.machine.state.links.values())
+
+
+def _has_twin(nemesis: EdgeNemesis, edge: EdgeHost) -> bool:
+    return sum(other.name == edge.name for other in nemesis.mesh.edges) > 1
+
+
+def crash_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Kill an edge, and start it later."""
+    if not _has_twin(nemesis, edge):
+        nemesis.crash(edge)
+        nemesis.repair_later(edge.start)
+
+
+def cut_power(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Kill all edges of a site."""
+    for one in nemesis.mesh.edges:
+        if one.lan == edge.lan and one.is_alive:
+            crash_edge(nemesis, one)
+
+
+def kill_links(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Let links die without a sign, as when a router forgets them."""
+    for end in edge.ends.values():
+        if end.link is not None and nemesis.random.random() < 0.7:
+            end.link.is_dead = True
+
+
+def cut_site(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Cut the uplink of a site."""
+    nemesis.mesh.network.cut(uplink_of(edge.lan))
+    nemesis.repair_later(lambda: nemesis.mesh.network.heal(uplink_of(edge.lan)))
+
+
+def cut_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Cut one edge off from all."""
+    url = edge.url
+    nemesis.mesh.network.cut(url)
+    nemesis.repair_later(lambda: nemesis.mesh.network.heal(url))
+
+
+def congest(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
+    """Drop deltas, as hosts do on congested links."""
+    nemesis.mesh.network.drop_chance = 0.2
+    nemesis.repair_later(lambda: setattr(nemesis.mesh.network, "drop_chance", 0.0))
+
+
+def move_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Start an edge at another address. One that others need for their tunnels stays."""
+    if all(one.has_uplink for one in nemesis.mesh.edges if one.lan == edge.lan):
+        edge.crash(nemesis.mesh.edges, is_silent=True)
+        del nemesis.mesh.network.listeners[edge.url]
+        edge.url = edge.url.replace("//", f"//life-{edge.life}.")
+        edge.start()
+
+
+def fill_edge_disk(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Fill the disk of an edge."""
+    edge.is_full = True
+    nemesis.repair_later(lambda: setattr(edge, "is_full", False))
+
+
+def set_edge_clock(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Set the clock of an edge a year off, while it runs or while it is down."""
+    edge.clock_offset_ms = nemesis.random.choice((-YEAR_MS, 0, YEAR_MS))
+    nemesis.inspector.blind |= {(edge, life) for life in range(edge.life + 1, edge.life + 50)}
+    if nemesis.random.random() < 0.5:
+        crash_edge(nemesis, edge)
+
+
+def damage_edge_store(_nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Let an edge compare all its rows, as after a scrub that has found damage."""
+    edge.deliver(events.Resync())
+
+
+def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Flip some bits in the store of an edge. It restarts when it or a scrub has met them."""
+    store, random, schedule = edge.store, nemesis.random, nemesis.cluster.schedule
+    if store.file is not None:
+        return
+    file = store.move_to_file(
+        lambda text: nemesis.inspector.alarm(edge.name, [Problem("I12", text)]),
+        is_encrypted=random.random() < 0.3,
+    )
+    for flip in file.flip_some_bits(random):
+        edge.note(f"flipped: {flip}")
+
+    def poll() -> None:
+        if store.file is file and edge in nemesis.mesh.edges:
+            if file.is_reported and edge.is_alive:
+                nemesis.crash(edge)
+                edge.start()
+            schedule.after(0.1 * SECOND, poll)
+
+    schedule.after(0.1 * SECOND, poll)
+    nemesis.repair_later(file.scrub)
+
+
+def change_caching(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Restart an edge with another setting for the namespaces that it only caches."""
+    cached = nemesis.random.choice(CACHED)
+    if not _has_twin(nemesis, edge):
+        edge.cached = cached
+        crash_edge(nemesis, edge)
+
+
+def break_bucket(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
+    """Let the bucket fail or hang."""
+    faults, fault = nemesis.mesh.around.bucket_faults, nemesis.random.choice(("fails", "hangs"))
+    faults.append(fault)
+    nemesis.repair_later(lambda: faults.remove(fault))
+
+
+def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Run a second edge from a copy of the directory."""
+    edges, random = nemesis.mesh.edges, Random(nemesis.random.random())
+    if _has_twin(nemesis, edge):
+        return
+    twin = type(edge)(
+        edge.around, edge.name, edge.lan, edge.place, edge.store.copy(), edge.secret, random
+    )
+    twin.url = edge.url.replace("//", "//copy.")
+    twin.tls_key, twin.has_uplink = edge.tls_key, edge.has_uplink
+    twin.clock_offset_ms = edge.clock_offset_ms
+    if (edge, edge.life + 1) in nemesis.inspector.blind:
+        nemesis.inspector.blind |= {(twin, life) for life in range(50)}
+    edges.append(twin)
+    twin.start()
+
+    def remove() -> None:
+        nemesis.crash(twin)
+        edges.remove(twin)
+
+    nemesis.repair_later(remove)
+
+
+def change_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Give an edge other namespaces, or another right to write."""
+    patterns = nemesis.random.choice(nemesis.inspector.log.all_patterns)
+    is_writable = nemesis.random.random() < 0.7
+    nemesis.change(
+        edge, lambda row: structs.replace(row, namespaces=patterns, is_writable=is_writable)
+    )
+
+
+def remove_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Remove an edge that goes on running. It may be cut off from the members, too."""
+    if nemesis.fired["remove_edge"] <= 2:
+        if edge.has_uplink and nemesis.random.random() >= 0.5:
+            edge.has_uplink = False
+            # The removal may fail. Then the cluster must feed this edge again.
+            nemesis.repair_at_end(lambda: setattr(edge, "has_uplink", True))
+        nemesis.change(edge, lambda _: None)
+
+
+def replace_signing_key(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
+    """Replace the signing key. For a while, a removed member answers at the address of a member."""
+    mesh, row = nemesis.mesh, nemesis.mesh.system_row(SIGNING_KEY)
+    present = mesh.signing_row()
+    if row is None or present is None:
+        return
+    new = next_signing_row(mesh.cluster.cluster, CLUSTER_KEY, nemesis.random.randbytes(32), present)
+    put = Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(new))
+    nemesis.write(put._replace(condition=Condition.VERSION_IS, if_version=row_version(row)))
+    nemesis.loot.old_keys.append(
+        (present.keys[-1].generation, PrivateKey(CLUSTER_KEY, present.salt))
+    )
+    original = mesh.publishers[nemesis.random.choice(mesh.cluster.hosts)]
+    if original.member.is_alive and mesh.network.listeners.get(original.url) is original:
+        removed = RemovedMember(original)
+
+        def end() -> None:
+            mesh.network.take_down(removed, (), is_silent=True)
+            mesh.network.listeners[original.url] = original
+
+        nemesis.repair_later(end)
+
+
+EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
+    fault.__name__: fault
+    for fault in (
+        *(crash_edge, cut_power, kill_links, cut_site, cut_edge, congest, move_edge),
+        *(fill_edge_disk, set_edge_clock, damage_edge_store, flip_edge_bits, copy_edge),
+        *(change_edge, remove_edge, replace_signing_key, change_caching, break_bucket),
+    )
+}

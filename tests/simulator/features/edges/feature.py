@@ -1,0 +1,260 @@
+"""Edges as a feature of a run: a mesh beside the members, with its own clients and faults.
+
+Decides: what a seed makes of the mesh, and what must become true after the faults.
+Keeps true: it reports a violation of L unless, in this order,
+1. the edges of a site that is cut off become equal,
+2. all honest edges become current while the liars go on lying, and can read the values that
+   their caches miss,
+3. each site ends with one uplink for each stream, and each edge with the rows of the members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec import structs
+
+from kvp2p.core.data.edges import REVOKED_PREFIX
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
+from kvp2p.core.limits import CACHE_WAIT_SECONDS
+from kvp2p.core.state.store_port import ReadTransaction
+from tests.simulator.features.edges.clients import EdgeClients
+from tests.simulator.features.edges.committed_log import CommittedLog, Patterns, State
+from tests.simulator.features.edges.faults import CACHED, EDGE_FAULTS, YEAR_MS, EdgeNemesis
+from tests.simulator.features.edges.hosts import EdgeHost, PublisherHost
+from tests.simulator.features.edges.inspector import Inspector
+from tests.simulator.features.edges.lies import LIES
+from tests.simulator.features.edges.mesh import Mesh
+from tests.simulator.features.edges.network import uplink_of
+from tests.simulator.features.edges.value_readers import ValueReaders
+from tests.simulator.features.feature import Feature, Stage
+from tests.simulator.seeds import Seeds
+from tests.simulator.world.clocks import DRIFT_PPM_MAX, Oscillator
+from tests.simulator.world.cluster import NotReached
+
+CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag counts after 30 s; guess
+ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
+CUT_OFF_S_MAX: Final = 60.0
+_KEPT: Final = NamespaceId(b"never is deleted")
+_PATTERNS: Final[list[Patterns]] = [
+    ("kept", "title *", "is moved *"),
+    (_KEPT.hex(), "title 0", "title 1", "title 2"),
+    ("k*t", "bank", "passing 1"),
+]
+# How many edges each site has. 1 is an edge without a site.
+_SITES: Final = ((4,), (5,), (7,), (4, 1), (3, 3), (5, 2))
+
+
+class Edges(Feature):
+    """The edges of a run."""
+
+    NAME = "edges"
+    CHANCE = 0.18
+    KINDS = (*EDGE_FAULTS, *LIES)
+    HOST_TYPES = (EdgeHost, PublisherHost)
+
+    def __init__(self, stage: Stage, seeds: Seeds) -> None:
+        super().__init__(stage, seeds)
+        self.mesh = Mesh(
+            self.cluster, seeds, stage.class_of(EdgeHost), stage.class_of(PublisherHost)
+        )
+        self.mesh.around.bucket = stage.uploaded
+        self.log = CommittedLog(self.cluster.hosts[0], _PATTERNS)
+        self.mesh.on_applied = self.log.on_applied
+        self.inspector = Inspector(self.mesh, self.log)
+        # The lag is a difference of two readings of the cluster's clock, so that must not jump.
+        self.inspector.checks_lag = all("clock" not in name for name in stage.drawn)
+        self.edge_nemesis = EdgeNemesis(self.inspector, self.kinds, seeds.random("faults"))
+        self.clients = EdgeClients(self.inspector, stage.namespaces, seeds.random("clients"))
+        self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))
+        self._random = seeds.random("sites")
+
+    def boot(self) -> None:
+        """Let the edges join and start."""
+        mesh, cluster, random = self.mesh, self.cluster, self._random
+        mesh.create_signing_key()
+        cluster.commit(CreateNamespace(_KEPT, cluster.account, "kept"))
+        for number, size in enumerate(random.choice(_SITES)):
+            site, patterns = f"site{number}" if size > 1 else None, random.choice(_PATTERNS[:2])
+            for _ in range(size):
+                name = f"e{len(mesh.edges) + 1}"
+                cluster.commit(mesh.join(name, site, patterns, is_writable=random.random() < 0.8))
+            if size > 2 and random.random() < 0.3:
+                self._take_uplink(mesh.edges[-1], mesh.edges[-size:-1])
+        cluster.reach("boot", 30.0, lambda: cluster.are_equal(cluster.alive()))
+        for edge in mesh.edges:
+            edge.oscillator = Oscillator(random.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX))
+            edge.clock_offset_ms = random.choice((0, 0, 0, -YEAR_MS, YEAR_MS))
+            edge.sync_ms = random.choice((0.5, 5.0, 50.0))
+            edge.cached = random.choice(CACHED)
+            edge.start()
+        self.counts["edges"] = len(mesh.edges)
+
+    @staticmethod
+    def _take_uplink(edge: EdgeHost, relays: list[EdgeHost]) -> None:
+        edge.has_uplink = False
+        enrolment = structs.replace(edge.summary().enrolment, relays=tuple(x.url for x in relays))
+        with edge.store.write() as txn:
+            txn.set_enrolment(enrolment)
+
+    def start(self) -> None:
+        self.clients.start()
+        self.readers.start()
+        self.edge_nemesis.start()
+
+    def stop(self) -> None:
+        self.clients.is_stopped = self.readers.is_stopped = True
+        self.edge_nemesis.stop()
+        self.counts["writes"] = self.clients.acked
+
+    def is_idle(self) -> bool:
+        return not self.clients.waiting
+
+    def recover(self) -> None:
+        self.cluster.commit(Put(_KEPT, b"after the faults", b"all edges get this"))
+        self.reach_current("although relays lie")
+        self._read_values()
+        self.edge_nemesis.stop_lies()
+        self.reach_current("without lies")
+        self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
+        self._converge_without_uplink()
+
+    def finish(self) -> None:
+        self.reach_current("at the end")
+
+    def effects(self) -> dict[str, int]:
+        fed = sum(edge.summary().state.position != VERSION_ZERO for edge in self.mesh.edges)
+        return {self.NAME: fed, **self.edge_nemesis.fired}
+
+    def reach_current(self, when: str) -> None:
+        """Wait until all honest edges have the rows of the members."""
+        self._reach_none(f"all edges are current {when}", CURRENT_S_MAX, self._behind)
+
+    def _read_values(self) -> None:
+        self.cluster.run_for(CACHE_WAIT_SECONDS)  # the fetches that began during the faults end
+        failures = self.readers.read_misses(self._served())
+
+        def find() -> Iterator[str]:
+            return (f"{name}: {failure}" for name, failure in failures.items())
+
+        self._reach_none("all edges read values that they miss", CURRENT_S_MAX, find)
+
+    def _reach_none(self, what: str, seconds: float, find: Callable[[], Iterator[str]]) -> None:
+        self.cluster.note(f"wait until {what}")
+        for _ in range(int(seconds)):
+            if next(find(), None) is None:
+                return
+            self.cluster.run_for(1.0)
+        raise NotReached(f"after {seconds:.0f} s it is not true that {what}: {'; '.join(find())}")
+
+    # --- what must become true
+
+    def _last_state(self) -> State:
+        with (self.cluster.leader() or self.cluster.hosts[0]).disk.store.read() as txn:
+            return self.log.states[txn.position]
+
+    def _served(self) -> list[EdgeHost]:
+        """Return the edges that the cluster must feed.
+
+        An edge whose signing key was lost with an abandoned epoch must join again. An edge without
+        an uplink needs a relay that does not lie.
+        """
+        admitted, signing = self._last_state().edges, self.mesh.signing_row()
+        assert signing is not None, "it was written before all faults"
+        edges = [one for one in self.mesh.edges if one.name in admitted and one.lie is None]
+        edges = [one for one in edges if one.machine.state.enrolment.key in signing.keys]
+        gates = {one.lan for one in edges if one.has_uplink}
+        return [one for one in edges if one.lan in gates]
+
+    def _behind(self) -> Iterator[str]:
+        state = self._last_state()
+        with (self.cluster.leader() or self.cluster.hosts[0]).disk.store.read() as member:
+            for edge in self._served():
+                held = state.matching(state.edges[edge.name].namespaces)
+                with edge.store.read() as txn:
+                    own, true = _live_rows(txn, None), _live_rows(member, held)
+                    is_whole = txn.edge_progress.is_complete and not any(txn.pending_rows())
+                    caching = txn.edge_progress.caching
+                cached = held & state.matching(edge.cached)
+                is_whole &= not caching.converting and held & {*caching.namespaces} == cached
+                different = sorted(x for x in own.keys() | true.keys() if own.get(x) != true.get(x))
+                if different or not is_whole or edge.lag_ms() or edge.machine.unready_reason():
+                    why = edge.machine.unready_reason() or edge.machine.link_problem()
+                    keys = [key[:24] for _, key in different[:3]]
+                    yield f"{edge.name} lags by {edge.lag_ms()} ms and differs in {keys} ({why})"
+
+    def _groups(self) -> list[list[EdgeHost]]:
+        """Return the edges of each site and stream."""
+        groups: dict[tuple[str, Patterns], list[EdgeHost]] = {}
+        for edge in self._served():
+            patterns = self._last_state().edges[edge.name].namespaces
+            groups.setdefault((edge.lan, patterns), []).append(edge)
+        return list(groups.values())
+
+    def _extra_uplinks(self) -> Iterator[str]:
+        for group in self._groups():
+            upstreams = [(one.name, one.machine.state.upstream) for one in group]
+            roots = [name for name, link in upstreams if link is None or link.is_member]
+            if len(roots) != 1:
+                yield f"the roots of {group[0].lan} are {roots}"
+
+    def _converge_without_uplink(self, attempts: int = 5) -> None:
+        """Let one edge of a site miss a write. Then cut the uplink, and let this edge return."""
+        group, network = max(self._groups(), key=len, default=[]), self.mesh.network
+        leaves = [
+            x for x in group if not any(y.subscribed_at for y in x.machine.state.links.values())
+        ]
+        if len(group) < 2 or not leaves:
+            return
+        late, others = leaves[0], [one for one in group if one is not leaves[0]]
+        late.crash(self.mesh.edges, is_silent=True)
+        version = self.cluster.commit(
+            Put(_KEPT, b"before the cut", b"one edge misses this")
+        ).version
+
+        def lacking(edges: list[EdgeHost]) -> Iterator[str]:
+            assert version is not None, "the write was acknowledged"
+            return (one.name for one in edges if one.machine.state.store.position < version)
+
+        def snapshots() -> int:
+            return sum(one.machine.state.counters.snapshots for one in others)
+
+        before = snapshots()
+        self._reach_none("a write spreads", CURRENT_S_MAX, lambda: lacking(others))
+        if snapshots() > before and attempts:
+            # The promise holds as far as the kept deltas reach back. So try it with another write.
+            late.start()
+            self.reach_current("again")
+            self._converge_without_uplink(attempts - 1)
+            return
+        network.cut(uplink_of(late.lan))
+        late.start()
+        self._reach_none("a site converges by itself", CUT_OFF_S_MAX, lambda: lacking(group))
+        network.heal(uplink_of(late.lan))
+
+
+def _live_rows(txn: ReadTransaction, held: set[NamespaceId] | None) -> dict[RowKey, bytes]:
+    """Return the values of a store. With `held`, only those that an edge with these should have.
+
+    Of a token it returns the version, because an edge has a shorter list of its namespaces.
+    """
+    found = {}
+    for namespace, key, row in txn.all_rows():
+        is_token = namespace == SYSTEM_NAMESPACE and key.startswith(TOKEN_PREFIX)
+        if is_value(row) and (held is None or _is_held(held, namespace, key, row)):
+            found[namespace, key] = row[12:32] if is_token else row
+    return found
+
+
+def _is_held(held: set[NamespaceId], namespace: NamespaceId, key: bytes, row: bytes) -> bool:
+    if namespace != SYSTEM_NAMESPACE:
+        return namespace in held
+    if key.startswith(TOKEN_PREFIX):
+        named = decode_token(key, row[ROW_HEAD_BYTES:]).namespaces
+        return bool(held if named is None else held & named)
+    return key.startswith(REVOKED_PREFIX) or namespace_of_key(key) in held

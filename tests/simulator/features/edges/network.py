@@ -1,0 +1,220 @@
+"""The links of edges: connections on a map, with delays, cuts and silent deaths.
+
+Decides: when a message arrives. The nodes of a LAN are close to each other. Between LANs, the delay
+grows with the distance on the map.
+Keeps true: the host's promises about links in `kvp2p/core/edges/events.py`. Every message passes
+through the real codec. A cut holds messages back, as TCP does. A dead link tells nobody.
+In and out: dials and messages in; `LinkOpened`, `Arrived` and `LinkEnded` out.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from hashlib import sha256
+from random import Random
+from typing import Final
+
+from kvp2p.core.edges.events import Arrived, Dial, LinkEnded, LinkOpened
+from kvp2p.core.edges.messages import EdgeMessage, Push, decode_message, encode
+from kvp2p.core.errors import RemoteProtocolError
+from tests.simulator.world.virtual_time import MS, Schedule
+
+LAN_MS: Final = 0.25  # in one direction, as all delays
+ACCESS_MS: Final = 5.0  # from a LAN to the Internet
+JITTER: Final = 0.1  # a message takes up to this share longer
+OPENING_TRIPS: Final = 3  # round trips of TCP, TLS 1.3 and the websocket's upgrade
+_TLS_RECORD_BYTES: Final = 16_384
+_TLS_OVERHEAD_BYTES: Final = 22  # of a record: head, type of content, and tag (RFC 8446)
+
+Place = tuple[float, float]  # on a map whose unit is a millisecond
+LinkEvent = LinkOpened | Arrived | LinkEnded
+
+
+def framed_bytes(size: int, *, is_masked: bool) -> int:
+    """Return the size of a message as a websocket frame (RFC 6455) in TLS records."""
+    frame = size + (2 if size < 126 else 4 if size < 65_536 else 10) + 4 * is_masked
+    return frame + _TLS_OVERHEAD_BYTES * math.ceil(frame / _TLS_RECORD_BYTES)
+
+
+class Endpoint:
+    """A process with links. `lan` is "" for a member. `ends` has its open links by number."""
+
+    def __init__(self, name: str, url: str, lan: str, place: Place) -> None:
+        self.name, self.url, self.lan, self.place = name, url, lan, place
+        self.tls_key = sha256(url.encode()).digest()
+        self.is_alive = False
+        self.has_uplink = True  # False: it reaches only its LAN
+        self.ends: dict[int, End] = {}
+        self.accepted = 0
+        self.traffic_bytes = 0  # sent and received
+        self.deliver: Callable[[LinkEvent], None] = lambda _: None
+
+
+@dataclass(slots=True, eq=False)
+class Link:
+    """A connection. `places` names all nodes and uplinks on its way."""
+
+    delay_ns: int
+    places: tuple[str, ...]
+    relay: Endpoint | None = None
+    is_dead: bool = False
+    held: list[tuple[End, LinkEvent]] = field(default_factory=list)
+
+
+@dataclass(slots=True, eq=False)
+class End:
+    """One end of a link. `peer` is None until the other end has accepted it."""
+
+    node: Endpoint
+    number: int
+    link: Link | None = None
+    peer: End | None = None
+    arrival_ns: int = 0  # of the last event that is on its way to this end
+
+    @property
+    def is_open(self) -> bool:
+        """Whether its process still uses this end."""
+        return self.node.ends.get(self.number) is self
+
+
+def uplink_of(lan: str) -> str:
+    """Return the name under which the uplink of a LAN is cut."""
+    return f"uplink of {lan}"
+
+
+def delay_ms(one: Endpoint, other: Endpoint) -> float:
+    """Return the shortest time that a message takes between two nodes."""
+    if one.lan and one.lan == other.lan:
+        return LAN_MS
+    return math.dist(one.place, other.place) + ACCESS_MS * (bool(one.lan) + bool(other.lan))
+
+
+class EdgeNetwork:
+    """All links of edges. `on_sent` sees each message, with its sender's end."""
+
+    def __init__(self, schedule: Schedule, random: Random) -> None:
+        self.listeners: dict[str, Endpoint] = {}
+        self.member_urls: list[str] = []
+        self.drop_chance = 0.0  # for each Push
+        self.on_sent: Callable[[End, EdgeMessage], None] = lambda _end, _message: None
+        self._schedule = schedule
+        self._random = random
+        self._cuts: list[str] = []
+        self._holding: dict[Link, None] = {}
+
+    # --- what hosts do
+
+    def dial(self, node: Endpoint, dial: Dial) -> None:
+        """Open a link. If nothing answers, the dial does not end."""
+        end = node.ends[dial.link] = End(node, dial.link)
+        target, relay = self.listeners.get(dial.url), None
+        if dial.is_tunnel and target is not None and target.is_alive and target.lan == node.lan:
+            relay, target = target, self.listeners.get(self._random.choice(self.member_urls))
+        elif dial.is_tunnel:
+            return
+        if target is None or (target.lan not in ("", node.lan)):
+            return
+        gate = relay or node
+        places = (node.url, gate.url, target.url, *(() if target.lan else (uplink_of(node.lan),)))
+        link = Link(int(delay_ms(node, target) * MS), places, relay)
+        if target.lan or gate.has_uplink:
+            after_ns = (2 * OPENING_TRIPS - 1) * link.delay_ns
+            self._schedule.after(after_ns, partial(self._accept, end, target, link))
+
+    def _accept(self, end: End, target: Endpoint, link: Link) -> None:
+        is_relayed = link.relay is None or link.relay.is_alive
+        if not (end.is_open and target.is_alive and is_relayed) or self._is_cut(link):
+            return
+        target.accepted += 1
+        peer = target.ends[target.accepted] = End(target, target.accepted, link, end)
+        end.link, end.peer = link, peer
+        self._carry(end, LinkOpened(end.number, target.tls_key))
+        target.deliver(LinkOpened(peer.number, target.tls_key, end.node.lan))
+
+    def transmit(self, node: Endpoint, numbers: Iterable[int], message: EdgeMessage) -> None:
+        """Send a message on some links of a node."""
+        data = encode(message)
+        try:
+            message = decode_message(data)
+        except RemoteProtocolError as error:
+            for number in numbers:
+                self.reset(node.ends[number], str(error))
+            return
+        for number in numbers:
+            end = node.ends.get(number)
+            if end is None or end.peer is None:
+                continue
+            if type(message) is Push and self._random.random() < self.drop_chance:
+                continue
+            size = framed_bytes(len(data), is_masked=number < 0)
+            node.traffic_bytes += size
+            end.peer.node.traffic_bytes += size
+            self.on_sent(end, message)
+            self._carry(end.peer, Arrived(end.peer.number, message))
+
+    def close(self, node: Endpoint, number: int) -> None:
+        """Close a link after the messages that are on their way."""
+        end = node.ends.pop(number, None)
+        if end is not None and end.peer is not None:
+            self._carry(end.peer, LinkEnded(end.peer.number, "closed"))
+
+    def _carry(self, end: End, event: LinkEvent) -> None:
+        link = end.link
+        assert link is not None, "the link was accepted"
+        if link.held or (self._cuts and self._is_cut(link)):
+            link.held.append((end, event))
+            self._holding[link] = None
+            return
+        delay_ns = int(link.delay_ns * (1 + JITTER * self._random.random()))
+        end.arrival_ns = max(end.arrival_ns, self._schedule.now_ns + delay_ns)
+        self._schedule.at(end.arrival_ns, partial(self._arrive, end, link, event))
+
+    @staticmethod
+    def _arrive(end: End, link: Link, event: LinkEvent) -> None:
+        if end.is_open and not link.is_dead:
+            if type(event) is LinkEnded:
+                del end.node.ends[end.number]
+            end.node.deliver(event)
+
+    # --- faults
+
+    def reset(self, end: End, reason: str = "reset") -> None:
+        """End a link, and tell both ends."""
+        if end.peer is not None:
+            for one in (end, end.peer):
+                self._carry(one, LinkEnded(one.number, reason))
+
+    def take_down(self, node: Endpoint, others: Iterable[Endpoint], *, is_silent: bool) -> None:
+        """End the links of a node, and those of `others` that it tunnels."""
+        node.is_alive = False
+        tunnels = [
+            end
+            for one in others
+            for end in one.ends.values()
+            if end.link and end.link.relay is node
+        ]
+        for end in (*node.ends.values(), *tunnels):
+            if end.link is not None and is_silent:
+                end.link.is_dead = True
+            else:
+                self.reset(end)
+        node.ends = {}
+
+    def cut(self, place: str) -> None:
+        """Hold back all that passes an uplink, or the node with this URL."""
+        self._cuts.append(place)
+
+    def heal(self, place: str) -> None:
+        """End one cut of a place."""
+        self._cuts.remove(place)
+        for link in [one for one in self._holding if not self._is_cut(one)]:
+            del self._holding[link]
+            held, link.held = link.held, []
+            for end, event in held:
+                self._carry(end, event)
+
+    def _is_cut(self, link: Link) -> bool:
+        return any(place in link.places for place in self._cuts)

@@ -1,0 +1,78 @@
+"""C22: one wrong clock destroys nothing. This module compares the nodes with true time.
+
+The other checkers judge expiry by the leaders' clocks. They cannot notice that these are wrong.
+
+Decides: how far the cluster's clock may be ahead. That is as far as the wall clocks of a majority
+of the voters have been since all nodes were last stopped, plus `leader_skew_ms_max`.
+In and out: the events and batches of hosts in; the texts of alarms out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvp2p.core.ids import NodeId, stamp_wall_ms
+from kvp2p.core.member.events import Event, Start
+from kvp2p.core.state.batches import Batch, ForkBatch, LogTrim
+from tests.simulator.world.host import EPOCH_MS, Host
+from tests.simulator.world.virtual_time import MS, SECOND, Schedule
+
+
+class TrueTime:
+    """Knows how wrong each wall clock has been."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self._schedule = schedule
+        self._hosts: dict[NodeId, Host] = {}
+        # The next two count since all nodes were last stopped.
+        self._ahead_ms_max: dict[NodeId, int] = {}
+        self._excused_ms = 0
+        self._ever_excused_ms = 0
+        self._has_alarmed = False
+
+    def on_event(self, host: Host, event: Event) -> None:
+        """Notice the first start after all nodes were stopped."""
+        if isinstance(event, Start):
+            self._hosts[host.node] = host
+            if not any(other.is_alive for other in self._hosts.values() if other is not host):
+                self._ahead_ms_max, self._excused_ms = {}, 0
+
+    def note_wall_clock(self, host: Host) -> None:
+        """Record how far the clock of a running node is ahead."""
+        if host.clock_offset_ms > self._ahead_ms_max.get(host.node, 0):
+            self._ahead_ms_max[host.node] = host.clock_offset_ms
+
+    def on_leader_clock(self, host: Host, clock_ms: int) -> Iterator[str]:
+        """Check the clock by which a leader judges, stamps and purges."""
+        assert host.machine is not None, "a leader runs"
+        if clock_ms <= self._latest_ms(self._excused_ms):
+            return
+        for voters in host.machine.shared.voters.sets:
+            ahead_ms = sorted(self._ahead_ms_max.get(voter.node, 0) for voter in voters)
+            self._excuse(ahead_ms[(len(voters) - 1) // 2])
+            # A restart cures the cluster's clock for certain only if all clocks were corrected.
+            self._excuse(min(self._ever_excused_ms, ahead_ms[-1]))
+        yield from self._check(host, "leads", clock_ms, self._excused_ms)
+
+    def on_applied(self, host: Host, batch: Batch) -> Iterator[str]:
+        """Check the time by which a node drops its log and its history."""
+        if isinstance(batch, ForkBatch):  # the node is the only voter now
+            self._excuse(self._ahead_ms_max.get(host.node, 0))
+        elif isinstance(batch, LogTrim):
+            clock_ms = stamp_wall_ms(batch.older_than) + host.settings.log_age_ms
+            yield from self._check(host, "trims its history", clock_ms, self._ever_excused_ms)
+
+    def _excuse(self, ahead_ms: int) -> None:
+        self._excused_ms = max(self._excused_ms, ahead_ms)
+        self._ever_excused_ms = max(self._ever_excused_ms, ahead_ms)
+
+    def _latest_ms(self, ahead_ms: int) -> int:
+        now_ns = self._schedule.now_ns
+        drift_ms = 1 + now_ns // SECOND  # more than any simulated clock drifts
+        return EPOCH_MS + now_ns // MS + drift_ms + ahead_ms
+
+    def _check(self, host: Host, action: str, clock_ms: int, excused_ms: int) -> Iterator[str]:
+        beyond_ms = clock_ms - self._latest_ms(excused_ms)
+        if beyond_ms > host.settings.leader_skew_ms_max and not self._has_alarmed:
+            self._has_alarmed = True  # each later event would repeat the alarm
+            yield f"{action} by a time {beyond_ms} ms beyond the clocks of a majority of the voters"

@@ -1,0 +1,177 @@
+"""Planted bugs: known mistakes that test the simulator.
+
+Only tests and `scripts/simulate --grade` use them.
+
+Decides: which bugs there are. Each bug is a subclass of `Host` that misuses the real machine, its
+disk, its links or its clients from outside. The product has no switch for them.
+In and out: the name of a bug in; the subclass of `Host` out. The first line of the subclass's
+docstring says what the bug does, and which rule it breaks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from tests.simulator.features.archive.hosts import ArchiverHost
+from tests.simulator.planted_bugs import (
+    archive_bugs,
+    backup_bugs,
+    bucket_bugs,
+    chunk_bugs,
+    commit_bugs,
+    condition_bugs,
+    damage_bugs,
+    disk_bugs,
+    edge_bugs,
+    election_bugs,
+    expiry_bugs,
+    forwarding_bugs,
+    judge_bugs,
+    purge_bugs,
+    reader_bugs,
+    repair_bugs,
+    voter_bugs,
+    watch_bugs,
+)
+from tests.simulator.planted_bugs.store_rules import host_with_rules
+from tests.simulator.world.host import Host
+
+PLANTED_BUGS: dict[str, type[Host]] = {
+    # commits
+    "entry shown before its commit": commit_bugs.ShownBeforeCommit,
+    "old term committed by counting": commit_bugs.OldTermCounted,
+    "conditions ignore the tail": commit_bugs.TailIgnored,
+    "restart drops the tail": commit_bugs.RestartDropsTail,
+    "committed entry drops the whole tail": host_with_rules(commit_bugs.CommitDropsTail()),
+    "linearizable read without the leader": commit_bugs.ReadWithoutLeader,
+    "log gap ignored": commit_bugs.GapIgnored,
+    # elections
+    "vote for an older log": election_bugs.VoteForOlderLog,
+    "two votes in one term": election_bugs.VotesTwice,
+    "restored disk votes twice": election_bugs.RestoredDiskVotes,
+    "deposed leader goes on": election_bugs.DeposedLeaderGoesOn,
+    "voter added before it can ack": voter_bugs.VoterAddedTooEarly,
+    "late voter counts as a spare one": voter_bugs.NothingIsOverdue,
+    # disks
+    "acknowledge before persist": disk_bugs.AcknowledgeBeforePersist,
+    "position stored before its rows": disk_bugs.PositionBeforeRows,
+    "restart loses tombstones": disk_bugs.TombstonesLost,
+    # writes
+    "unbounded queue to a slow peer": forwarding_bugs.UnboundedQueue,
+    "write applied in part": condition_bugs.PartialWrite,
+    "condition checked against a cache": condition_bugs.ConditionFromCache,
+    "condition checked by a replica": condition_bugs.ConditionFromReplica,
+    "title not checked by the leader": condition_bugs.TitleNotChecked,
+    "every deletion is recursive": condition_bugs.EmptinessNotChecked,
+    "reply with a version too low": condition_bugs.VersionLowered,
+    "write applied after its deadline": forwarding_bugs.DeadlineFromArrival,
+    "forwarded write retried as new": forwarding_bugs.RetriedAsNew,
+    "write reported visible too early": forwarding_bugs.VisibleTooEarly,
+    "relay refuses a write that it has sent": forwarding_bugs.RelayRefusesSentWrite,
+    "relay pushes nothing": forwarding_bugs.RelayPushesNothing,
+    "increment forgets its counter": judge_bugs.CounterForgotten,
+    "quota checked against an old usage": judge_bugs.UsageOfLastSecond,
+    # large values
+    "chunk freed while referenced": chunk_bugs.ChunkFreed,
+    "chunk counted twice": chunk_bugs.ChunkCountedTwice,
+    "value shown before its chunks arrive": chunk_bugs.ShownWithoutChunks,
+    "wait ends before the chunks arrive": chunk_bugs.WaitEndsEarly,
+    "ended upload keeps its chunks": chunk_bugs.UploadKeepsChunks,
+    # readers
+    "waiting reader never woken": reader_bugs.NeverWoken,
+    "waiting reader gets an old view": reader_bugs.OldView,
+    "one gateway shows the previous value": reader_bugs.PreviousValueShown,
+    "one gateway shows a deleted value": reader_bugs.DeletedValueShown,
+    "cursor skips a key after a delete": reader_bugs.CursorSkips,
+    "cursor repeats its key": reader_bugs.CursorRepeats,
+    # watches and atomic writes
+    "watch ignores the log start": watch_bugs.LogStartIgnored,
+    "watch ignores the history": watch_bugs.HistoryIgnored,
+    "watch ignores expiries": watch_bugs.ExpiriesIgnored,
+    "watch reports expiries early": watch_bugs.WatchClockAhead,
+    "watch repeats its events": watch_bugs.EventsRepeated,
+    "watch splits an atomic write": watch_bugs.GroupSplit,
+    "watch always resets": watch_bugs.AlwaysReset,
+    "entry cut inside an atomic write": watch_bugs.EntryCutInsideWrite,
+    # expiry, purging and snapshots
+    "expiry by the node's own clock": expiry_bugs.ExpiryByOwnClock,
+    "expiry five seconds late": expiry_bugs.ExpiryLate,
+    "clock trusted at the start": expiry_bugs.ClockTrustedAtStart,
+    "reset by an earlier Purge": watch_bugs.ResetByEarlierPurge,
+    "expiry ignored by a gateway": reader_bugs.ExpiryIgnored,
+    "value purged before it expires": purge_bugs.PurgedTooSoon,
+    "tombstones never purged": purge_bugs.NeverPurged,
+    "snapshot removes nothing": host_with_rules(purge_bugs.SnapshotRemovesNothing()),
+    "snapshot leaves the log start behind": host_with_rules(purge_bugs.LogStartLeftBySnapshot()),
+    "snapshot ends at its last position": host_with_rules(purge_bugs.SnapshotEndsAtLastPosition()),
+    # repair
+    "version without a checksum": damage_bugs.VersionIsNotChecked,
+    "value checked only by a scrub": damage_bugs.OnlyScrubChecksValues,
+    "repair keeps a greater version": host_with_rules(repair_bugs.RepairJoins()),
+    "repair from a peer without a majority": repair_bugs.OnePeerIsAMajority,
+}
+
+# Each of these is a subclass of `EdgeHost` or `PublisherHost`. With one, every seed has edges.
+PLANTED_EDGE_BUGS: dict[str, type] = {
+    "edge ignores signatures": edge_bugs.SignatureIgnored,
+    "edge ignores a gap": edge_bugs.GapIgnored,
+    "edge keeps purged rows": edge_bugs.SnapshotKeepsRows,
+    "edge keeps a revoked token": edge_bugs.RevocationIgnored,
+    "relay feeds a removed edge": edge_bugs.RemovedEdgeIsFed,
+    "renamed namespace stays in its stream": edge_bugs.LeavingNamespaceIsSent,
+    "lag counts from the restart": edge_bugs.LagFromStart,
+    "write judged by another token": edge_bugs.TokenOfEarlierWrite,
+    "edge trusts a slice": edge_bugs.SliceIsTrusted,
+    "cached rows stay without chunks": edge_bugs.CachedRowsStayEmpty,
+}
+
+# With one of these, every seed has an archive.
+PLANTED_ARCHIVE_BUGS: dict[str, type[ArchiverHost]] = {
+    "failed PUT repeated under its name": archive_bugs.NameRepeated,
+    "segment lacks a chunk": archive_bugs.ChunkLeftOut,
+    "segment has the newest row of a key": archive_bugs.NewestRowUploaded,
+    "failed PUT counts as stored": archive_bugs.FailureIgnored,
+    "retention removes the log of the floor": archive_bugs.FloorLogRemoved,
+    "retention ignores the setting": archive_bugs.RetentionShortened,
+}
+
+# With one of these, every seed has values in a bucket.
+PLANTED_BUCKET_BUGS: dict[str, type] = {
+    "leader ignores the cutoff": bucket_bugs.CutoffIgnored,
+    "hold without the history": bucket_bugs.HistoryForgotten,
+    "hold without the archive": bucket_bugs.RetentionIgnored,
+    "archive stop shortens the hold": bucket_bugs.StopShortensHold,
+    "hold by the wall clock": bucket_bugs.HoldByWallClock,
+    "sweep skips hidden namespaces": bucket_bugs.HiddenNamespacesSkipped,
+    "sweep from a stale store": bucket_bugs.StaleStoreScanned,
+    "copy removes its source": bucket_bugs.InheritedObjectRemoved,
+    "move without a condition": bucket_bugs.MoveWithoutCondition,
+    "move drops the expiry": bucket_bugs.MoveDropsExpiry,
+    "failed move counts as done": bucket_bugs.FailedMoveIgnored,
+}
+
+# With one of these, every seed has backups.
+PLANTED_BACKUP_BUGS: dict[str, type] = {
+    "backup while catching up": backup_bugs.CatchingUpIgnored,
+    "backup without all chunks": backup_bugs.MissingChunksIgnored,
+}
+
+ALL_PLANTED_BUGS: dict[str, type] = {
+    **PLANTED_BUGS,
+    **PLANTED_EDGE_BUGS,
+    **PLANTED_ARCHIVE_BUGS,
+    **PLANTED_BUCKET_BUGS,
+    **PLANTED_BACKUP_BUGS,
+}
+
+
+def needs_of(name: str) -> list[str]:
+    """Return the features and faults without which a bug cannot show."""
+    bugs: dict[str, Container[str]] = {
+        "edges": PLANTED_EDGE_BUGS,
+        "archive": PLANTED_ARCHIVE_BUGS,
+        "bucket": PLANTED_BUCKET_BUGS,
+        "backups": PLANTED_BACKUP_BUGS,
+        "flip_bits": ("version without a checksum", "value checked only by a scrub"),
+    }
+    return [needed for needed, names in bugs.items() if name in names]

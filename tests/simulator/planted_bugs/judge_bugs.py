@@ -1,0 +1,30 @@
+"""Planted bugs of counters and quotas. The leader judges a write by a wrong view of its data."""
+
+from __future__ import annotations
+
+from kvp2p.core.data.operations import Put
+from kvp2p.core.state.judge import Judgement, WriteGroup
+from kvp2p.core.state.store_port import ReadTransaction, Usage
+from tests.simulator.planted_bugs.bucket_bugs import changed_view
+from tests.simulator.world.host import Host
+
+
+class CounterForgotten(Host):
+    """An increment begins at zero unless the tail has its counter [C9]."""
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        puts = [put for write in group.writes for put in write if isinstance(put, Put)]
+        counters = {put[:2] for put in puts if put.is_increment}
+        view = changed_view(txn, row=lambda *at: None if at in counters else txn.row(*at))
+        return super().judge(view, group)
+
+
+class UsageOfLastSecond(Host):
+    """A leader checks quotas against a usage that is up to a second old [I5]."""
+
+    _second, _usage = 0, Usage()
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        if self._second != group.wall_ms // 1_000:
+            self._second, self._usage = group.wall_ms // 1_000, txn.usage(txn.identity.account)
+        return super().judge(changed_view(txn, usage=lambda _: self._usage), group)

@@ -1,0 +1,37 @@
+"""Planted bugs of the repair of damaged rows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvp2p.core.data.row import join_rows
+from kvp2p.core.member.events import Event, Start
+from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.batches import Batch, BatchResult, RepairBatch
+from kvp2p.core.state.store_port import WriteTransaction
+from tests.simulator.planted_bugs.store_rules import StoreRules
+from tests.simulator.world.host import Host
+
+
+class RepairJoins(StoreRules):
+    """A repair joins rows, so a damaged row with a greater version stays [I7]."""
+
+    def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
+        if isinstance(batch, RepairBatch):
+            rows = tuple(
+                (*one[:2], join_rows(txn.row(*one[:2]), one[2])) for one in batch.part.rows
+            )
+            batch = replace(batch, part=replace(batch.part, rows=rows))
+        return apply_batch(txn, batch, is_full=is_full)
+
+
+class OnePeerIsAMajority(Host):
+    """A node takes the hash of one peer that differs for that of the majority [I7]."""
+
+    def deliver(self, event: Event) -> None:
+        super().deliver(event)
+        if isinstance(event, Start):
+            assert isinstance(self.machine, ReplicaMachine), "the process has started"
+            hashes = self.machine.repair.hashes
+            hashes.majority = lambda: max(hashes.offsets.values(), default=None)  # type: ignore[method-assign]

@@ -1,0 +1,97 @@
+"""Histories in which writes stop, or `status` promises too much."""
+
+from dataclasses import replace
+
+from tests.simulator.checkers import Checker
+from tests.simulator.checkers.availability import (
+    check_status_promises_only_safe_losses,
+    check_status_reports_failing_writes,
+    check_writes_go_on,
+)
+from tests.simulator.history import Health, Record, StatusShown
+from tests.simulator.tests.checkers.record_builders import RED, ended, invoked, put
+from tests.simulator.world.virtual_time import SECOND
+
+THREE = ("n1", "n2", "n3")
+HEALTHY = Health(0, (THREE,))
+TWO_BEHIND = replace(HEALTHY, behind=("n2", "n3"))
+POOR_LINK = replace(HEALTHY, poor_links=(("n1", "n2"),))
+WELL = StatusShown(0, THREE, is_well=True)
+PROMISE = replace(WELL, voters=THREE, survives=1)
+
+
+def each_second(record: Health | StatusShown, first: int = 1, last: int = 10) -> list[Record]:
+    return [replace(record, at_ns=second * SECOND) for second in range(first, last + 1)]
+
+
+def refused_writes(code: str = "no_leader") -> list[Record]:
+    """Return one refused write at n1 for each of ten seconds."""
+    records: list[Record] = []
+    for second in range(1, 11):
+        records.append(replace(invoked(second, put(RED)), at_ns=second * SECOND, node="n1"))
+        records.append(replace(ended(second, "refused"), at_ns=second * SECOND + 1, code=code))
+    return records
+
+
+FAILING = refused_writes()
+BAD: list[tuple[Checker, str, list[Record]]] = [
+    (check_writes_go_on, "n1, n2 had been", FAILING + each_second(replace(HEALTHY, down=("n3",)))),
+    # A link that stays poor is one fault. A stall of a link to a non-voter excuses nothing.
+    (
+        check_writes_go_on,
+        "n1, n3 had been",
+        FAILING + each_second(replace(POOR_LINK, new_stalls=(("n1", "n4"),))),
+    ),
+    # The cluster itself has chosen voters that are behind.
+    (
+        check_writes_go_on,
+        "although n1 had been",
+        [*FAILING, replace(TWO_BEHIND, voters=(("n1",),)), *each_second(TWO_BEHIND)],
+    ),
+    (check_status_reports_failing_writes, "exited with 0", FAILING + each_second(WELL)),
+    # A new fault excuses nothing while most voters stay down.
+    (
+        check_status_reports_failing_writes,
+        "exited with 0",
+        [
+            *FAILING,
+            *(
+                replace(
+                    HEALTHY, at_ns=at_s * SECOND, down=("n2", "n3"), troubled=("n1",) * (at_s % 2)
+                )
+                for at_s in range(1, 11)
+            ),
+            *each_second(WELL),
+        ],
+    ),
+    # A fault excuses `status` only for the time that it needs to notice it.
+    (
+        check_status_reports_failing_writes,
+        "exited with 0 at 4.000 s",
+        FAILING + each_second(replace(HEALTHY, down=("n2", "n3"))) + each_second(WELL),
+    ),
+    (
+        check_status_promises_only_safe_losses,
+        "['n3'] could not ack",
+        each_second(replace(HEALTHY, far_behind=("n3",))) + each_second(PROMISE),
+    ),
+    (
+        check_status_promises_only_safe_losses,
+        "the loss of n1",
+        each_second(replace(HEALTHY, cut_links=(("n2", "n3"),))) + each_second(PROMISE),
+    ),
+]
+HARMLESS: list[list[Record]] = [
+    each_second(HEALTHY) + each_second(PROMISE),  # no client writes
+    refused_writes("bad_request") + each_second(HEALTHY) + each_second(WELL),
+    FAILING + each_second(TWO_BEHIND) + each_second(replace(WELL, is_well=False)),
+    [*FAILING, HEALTHY, *each_second(replace(HEALTHY, down=("n2", "n3")))],
+    FAILING + each_second(replace(HEALTHY, down=("n3",), poor_links=(("n1", "n2"),))),
+    # After a new fault, the cluster has its time again.
+    FAILING + each_second(HEALTHY, last=5) + each_second(replace(HEALTHY, down=("n3",)), first=6),
+    FAILING
+    + each_second(POOR_LINK, last=5)
+    + each_second(replace(POOR_LINK, new_stalls=POOR_LINK.poor_links), first=6, last=6)
+    + each_second(POOR_LINK, first=7),
+    [HEALTHY, *each_second(replace(HEALTHY, down=("n3",)), first=9), *each_second(PROMISE)],
+]

@@ -1,0 +1,51 @@
+"""Runs with values in a bucket keep their promises, and find each planted bug of the bucket."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulator.clients.workload import WorkloadPlan
+from tests.simulator.faults.all_faults import FAULTS
+from tests.simulator.faults.nemesis import FaultPlan
+from tests.simulator.features.bucket.hosts import KeeperHost
+from tests.simulator.planted_bugs import PLANTED_BUCKET_BUGS
+from tests.simulator.run_plan import RunPlan
+from tests.simulator.simulation import Report, Simulation
+from tests.simulator.world.cluster import ClusterPlan
+
+pytestmark = pytest.mark.slow
+
+FAULT_OF_BUG = {
+    "hold by the wall clock": "clock",
+    "copy removes its source": "force_leader",
+    "failed move counts as done": "bucket_outage",
+    "move without a condition": "bucket_slow",
+}
+
+
+def short_run(seed: int, bug: type = KeeperHost, fault: str = "calm") -> Report:
+    """Run one member, or three if it takes that for the fault."""
+    nodes = 3 if fault == "force_leader" else 1
+    faults = (FaultPlan(fault, 6.0),) if fault in FAULTS else ()
+    cluster, clients = (
+        ClusterPlan(nodes=nodes, voters=nodes),
+        WorkloadPlan(sessions=1, think_ms=1_000.0),
+    )
+    plan = RunPlan(cluster, clients, faults, 30.0, ("bucket", fault))
+    return Simulation(seed, plan=plan, host_type=bug).run()
+
+
+def test_forced_leader_copies_moves_and_removes_objects_and_breaks_no_promise() -> None:
+    report = short_run(1, fault="force_leader")
+    assert report.violations == ()
+    assert (
+        min(report.features["bucket"][what] for what in ("copies", "moved values", "removals")) > 0
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", PLANTED_BUCKET_BUGS)
+def test_planted_bug_of_the_bucket_breaks_its_promise(name: str) -> None:
+    bug, fault = PLANTED_BUCKET_BUGS[name], FAULT_OF_BUG.get(name, "calm")
+    claims = (one.claim for seed in range(30) for one in short_run(seed, bug, fault).violations)
+    assert any((bug.__doc__ or "").endswith(f"[{claim}].") for claim in claims)

@@ -1,0 +1,50 @@
+"""The ledger notices a store that applies an entry too early, or one of another log."""
+
+from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.operations import Put
+from kvp2p.core.ids import DiskId, EpochId, version_term
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, ForkBatch
+from kvp2p.core.state.judge import WriteGroup, judge
+from tests.simulator.history import Alarm
+from tests.simulator.tests.simulated_cluster import NAMESPACE, SimulatedCluster
+from tests.simulator.world.host import EPOCH_MS, Host
+
+
+def next_entries(host: Host, terms_later: int = 0) -> tuple[LogEntry, ...]:
+    with host.disk.store.read() as txn:
+        term, write = version_term(txn.position) + terms_later, (Put(NAMESPACE, b"k", b"v"),)
+        return judge(txn, WriteGroup(term, txn.tail, (write,), EPOCH_MS)).entries
+
+
+def alarms(sim: SimulatedCluster) -> str:
+    return "; ".join(one.text for one in sim.cluster.history if isinstance(one, Alarm))
+
+
+def test_entry_on_a_majority_may_be_applied() -> None:
+    sim = SimulatedCluster(voters=3)
+    entries = next_entries(sim.node(1))
+    sim.node(2).disk.apply(AppendBatch(entries, may_use_reserve=False))
+    sim.node(1).disk.apply(ApplyBatch(entries, may_use_reserve=False))
+    assert not alarms(sim)
+
+
+def test_entry_on_one_voter_and_a_non_voter_must_not_be_applied() -> None:
+    sim = SimulatedCluster(4, voters=3)
+    entries = next_entries(sim.node(1))
+    sim.node(4).disk.apply(AppendBatch(entries, may_use_reserve=False))
+    sim.node(1).disk.apply(ApplyBatch(entries, may_use_reserve=False))
+    assert "before a majority had it" in alarms(sim)
+
+
+def test_two_stores_of_an_epoch_must_not_apply_different_entries() -> None:
+    sim = SimulatedCluster()
+    for number in (1, 2):
+        entries = next_entries(sim.node(number), terms_later=number)
+        sim.node(number).disk.apply(ApplyBatch(entries, may_use_reserve=False))
+    assert "but the log of its epoch went to" in alarms(sim)
+
+
+def test_epoch_must_not_begin_without_a_reason() -> None:
+    sim = SimulatedCluster()
+    sim.node(2).disk.apply(ForkBatch(EpochId(b"next"), DiskId(b"new disk"), EPOCH_MS))
+    assert "began an epoch without" in alarms(sim)

@@ -1,0 +1,24 @@
+"""When the leader of many members dies, they do not try each other's old routes for long."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulator.seeds import Seeds
+from tests.simulator.world.cluster import Cluster, ClusterPlan
+
+MEMBERS = 24
+
+
+@pytest.mark.long
+def test_failover_among_many_members_takes_few_rounds_of_digests() -> None:
+    cluster = Cluster(Seeds(0), ClusterPlan(nodes=MEMBERS, voters=3))
+    cluster.start()
+    cluster.run_for(4)
+    leader, counts = cluster.running_leader(), cluster.network.counts
+    assert leader is not None
+    sent_max = counts["sent"] + 20 * MEMBERS * MEMBERS
+    cluster.crash(leader)
+    cluster.run_for(4, lambda: counts["sent"] > sent_max)
+    assert counts["sent"] <= sent_max
+    assert any(host.serves for host in cluster.alive())

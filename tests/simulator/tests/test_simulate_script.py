@@ -1,0 +1,135 @@
+"""`scripts/simulate`: what it prints, and its exit status."""
+
+import shlex
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from scripts.programs import ROOT
+from tests.simulator.checkers import Violation, check
+from tests.simulator.command import run_weeks
+from tests.simulator.command.main import main
+from tests.simulator.features.all_features import FEATURES
+from tests.simulator.history import from_line
+from tests.simulator.long_simulation import LongReport
+from tests.simulator.run_plan import draw_plan
+from tests.simulator.seeds import Seeds
+from tests.simulator.tests.bug_runs import short_seeds
+
+pytestmark = pytest.mark.slow
+BUG = "watch repeats its events"  # every run shows it
+SEED = next(short_seeds(nodes=1))
+
+
+class Program:
+    """Runs `scripts/simulate` in this process, and returns its exit status and its output."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+        self._monkeypatch = monkeypatch
+        self._capsys = capsys
+
+    def __call__(self, *arguments: str) -> tuple[int, str]:
+        self._monkeypatch.setattr(sys, "argv", ["simulate", *arguments])
+        return main(), self._capsys.readouterr().out
+
+    def wrong_usage(self, *arguments: str) -> str:
+        """Return the error message of a wrong command line."""
+        with pytest.raises(SystemExit) as ended:
+            self(*arguments)
+        assert ended.value.code == 2
+        return self._capsys.readouterr().err
+
+
+@pytest.fixture
+def simulate(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Program:
+    return Program(monkeypatch, capsys)
+
+
+def test_good_seed_ends_with_totals_and_status_0(simulate: Program, tmp_path: Path) -> None:
+    file = tmp_path / "history"
+    status, output = simulate("--seeds", f"{SEED}..{SEED}", "--history", str(file))
+    assert status == 0, output
+    assert f"1 ({SEED} to {SEED}), 0 with violations" in output
+    assert "cluster-hours" in output
+    assert check([from_line(line) for line in file.read_text().splitlines()]) == []
+
+
+@pytest.mark.long
+def test_violation_ends_with_its_seed_its_claim_and_status_1(simulate: Program) -> None:
+    status, output = simulate("--seed", str(SEED), "--planted", BUG)
+    assert status == 1, output
+    assert f"seed {SEED} violates " in output
+    assert "(commit " in output
+    assert "the last events:" in output
+    assert f"reproduce: scripts/simulate --seed {SEED} --planted '{BUG}' --trace" in output
+
+
+@pytest.mark.long
+def test_trace_has_a_line_for_every_event_and_ends_in_silence_without_a_reader() -> None:
+    program = f"{shlex.quote(sys.executable)} -m tests.simulator.command.main"
+    done = subprocess.run(
+        ["sh", "-c", f"{program} --seed 2 --trace | head -n 1000"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert "n1 < Start" in done.stdout
+    assert len(done.stdout.splitlines()) == 1_000
+    assert done.stderr == ""
+
+
+@pytest.mark.long
+def test_minutes_begin_with_the_first_seed(simulate: Program) -> None:
+    assert (
+        f"({SEED} to {SEED})"
+        in simulate("--minutes", "0.001", "--first", str(SEED), "--jobs", "1")[1]
+    )
+
+
+@pytest.mark.long
+def test_processes_share_seeds_and_report_them_in_order(simulate: Program) -> None:
+    status, output = simulate("--seeds", f"{SEED}..{SEED + 1}", "--jobs", "2", "--planted", BUG)
+    assert status == 1, output
+    failed = [int(line.split()[1]) for line in output.splitlines() if " violates " in line]
+    assert failed
+    assert failed == sorted(failed)
+    assert f"2 ({SEED} to {SEED + 1})" in output
+    assert " never met" in output
+
+
+@pytest.mark.long
+def test_seed_gives_the_same_run_with_different_hash_seeds(simulate: Program) -> None:
+    seed = next(seed for seed in range(10_000) if draw_plan(Seeds(seed)).names.issuperset(FEATURES))
+    status, output = simulate("--seed", str(seed), "--twice")
+    assert status == 0, output
+    assert f"seed {seed}: the same twice, " in output
+    assert output.endswith("0 differ\n")
+
+
+def test_weeks_are_reported_with_their_faults_and_violations(
+    simulate: Program, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    good = LongReport(1, (), 3, 7.1, 40, {"restart_leader": 2}, 1.0, "", ())
+    bad = replace(good, seed=2, violations=(Violation("C2", "a write is lost"),), lines=("event",))
+    reports = {1: good, 2: bad}
+    monkeypatch.setattr(run_weeks, "run_life", lambda weeks, planted, seed, printer: reports[seed])
+    status, output = simulate("--weeks", "1", "--seeds", "1..2", "--jobs", "1")
+    assert status == 1
+    assert "seed 1: 7 days of 3 nodes in 1 s, 40 writes; 2 restart_leader; 0 violations" in output
+    assert "  C2: a write is lost" in output
+    assert "reproduce: scripts/simulate --weeks 1 --seed 2 --trace" in output
+    assert "2, 1 of them with violations" in output
+
+
+def test_wrong_command_lines_end_with_status_2(simulate: Program) -> None:
+    simulate.wrong_usage("--seeds", "9..1")
+    simulate.wrong_usage("--seed", "1", "--minutes", "1")
+    assert "--real cannot be combined" in simulate.wrong_usage("--real", "--seed", "1", "--twice")
+    driver_bug = "batches reported in reverse order"
+    assert "needs --real" in simulate.wrong_usage("--seed", "1", "--planted", driver_bug)
+    assert "--weeks cannot be combined" in simulate.wrong_usage("--weeks", "1", "--grade")

@@ -1,0 +1,156 @@
+"""Run a cluster under steady load, and find out what grows.
+
+Clients write, delete and read at a steady rate; most values expire after a minute. One node stops
+and starts again and again. Everything that is added is removed at the same pace. So after the first
+values have expired, nothing may grow: not the memory, open files and threads of any process, not
+the tasks of nodes and gateways, not the store's file, values, tombstones, log and history. For each
+of these the report shows the growth per hour, its confidence interval (Theil and Sen), and a
+verdict:
+
+  flat       the whole interval is below the bound
+  unclear    the bound is inside the interval; a longer run may decide
+  grows      the whole interval is above the bound
+  too short  the process or the run did not live long enough
+
+The bounds are in tests/soak/samples.py. For memory the bound is 64 bytes for each write.
+DIR/samples.jsonl has all samples. The first half of a run is a warm-up, which is not judged. A run
+of half an hour shows what leaks with each write; slower leaks take hours.
+
+Exit status: 0 nothing grows, and all nodes are equal at the end; 1 otherwise, or when nothing could
+be judged; 2 wrong usage.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from kvp2p import Client
+from kvp2p.cli.standard_streams import run_program
+from scripts.programs.cluster.node_status import wait_until_equal
+from scripts.programs.cluster.start_nodes import start_cluster
+from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster_trial import make_parser, run_trial
+from scripts.programs.progress import elapsed, progress
+from tests.soak.samples import Samples
+from tests.soak.slopes import MINUTES_MIN, WARM_UP_SHARE
+from tests.soak.soak_report import describe, print_table
+from tests.soak.steady_use import SteadyUse
+
+# With these settings, nodes purge deleted and expired values within half a minute. With the default
+# settings it would take an hour, longer than most soaks.
+SETTINGS: Final = {
+    "replica.purge_after_ms": 20_000,
+    "replica.purge_interval_ms": 2_000,
+    "replica.log_age_ms": 30_000,
+}
+SAMPLES_MAX: Final = 1_000  # the most samples in each series; longer runs take them less often
+SAMPLE_SECONDS_MIN: Final = 3.0
+EQUAL_SECONDS_MAX: Final = 30.0
+
+
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
+    parser = make_parser("soak", __doc__)
+    parser.add_argument(
+        "--minutes",
+        type=float,
+        default=30,
+        metavar="M",
+        help=f"how many minutes the load lasts, {MINUTES_MIN} or more (default: 30)",
+    )
+    parser.add_argument(
+        "--nodes",
+        type=int,
+        default=4,
+        metavar="N",
+        help="the number of nodes, 3 or more (default: 4)",
+    )
+    parser.add_argument(
+        "--rate", type=float, default=40, metavar="R", help="writes per second (default: 40)"
+    )
+    parser.add_argument(
+        "--seed",
+        type=int,
+        metavar="X",
+        help="the seed of all random choices (default: a random seed)",
+    )
+    parsed = parser.parse_args(arguments)
+    if parsed.nodes < 3 or parsed.minutes * parsed.rate * 60 < 1:
+        parser.error("--nodes must be 3 or more, --minutes and --rate above 0")
+    return parsed
+
+
+def _keep_deleted_namespaces_briefly(directory: Path) -> None:
+    """With the default time, the deleted namespaces would grow for a week."""
+    state = read_state(directory)
+    with Client([node.data_url for node in state.nodes], state.admin_token) as client:
+        client.admin("PUT", "/settings", {"keep_deleted_s": 1})
+
+
+async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dict[str, Any]:
+    """Run a soak on a new cluster in `directory`, write samples.jsonl beside it, and return the
+    results.
+    """
+    start = partial(start_cluster, directory, arguments.nodes, gateways=1, settings=SETTINGS)
+    await trio.to_thread.run_sync(start)
+    await trio.to_thread.run_sync(_keep_deleted_namespaces_briefly, directory)
+    seconds = arguments.minutes * 60
+    samples = Samples()
+    use = SteadyUse(directory, arguments.rate, random.Random(seed))
+    began = trio.current_time()
+    with progress("soak") as shown:
+        passed, counts = elapsed(seconds), use.counts
+        shown.begin(
+            lambda: (
+                f"seed {seed}, {passed()}, {counts['begun']} writes, {counts['leavings']} stops of "
+                "a node"
+            )
+        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take_samples, samples, directory, began, seconds)
+            await use.run(seconds)
+            nursery.cancel_scope.cancel()
+        await take_sample(samples, directory, began)
+        wait = partial(wait_until_equal, directory, EQUAL_SECONDS_MAX)
+        equal_after_s = await trio.to_thread.run_sync(wait)
+    path = trio.Path(directory.parent / "samples.jsonl")
+    await path.write_text(samples.lines(), encoding="utf-8")
+    series = list(samples.longest(WARM_UP_SHARE * seconds))
+    return {
+        "seed": seed,
+        "minutes": arguments.minutes,
+        **describe(series, use, seconds, equal_after_s),
+    }
+
+
+async def take_samples(samples: Samples, directory: Path, began: float, seconds: float) -> None:
+    """Take samples until cancelled."""
+    while True:
+        await take_sample(samples, directory, began)
+        await trio.sleep(max(SAMPLE_SECONDS_MIN, seconds / SAMPLES_MAX))
+
+
+async def take_sample(samples: Samples, directory: Path, began: float) -> None:
+    """Take a sample of every running node. The run began at `began`, a time of the trio clock."""
+    at_s = trio.current_time() - began
+    await trio.to_thread.run_sync(samples.take, read_state(directory), at_s)
+
+
+def main() -> int:
+    arguments = parse(sys.argv[1:])
+    if arguments.minutes < MINUTES_MIN:
+        text = f"{arguments.minutes:g} minutes are too short for any verdict"
+        print(f"soak: {text}; {MINUTES_MIN} are needed", file=sys.stderr)
+    seed = arguments.seed if arguments.seed is not None else random.randrange(1 << 32)
+    return run_trial("soak", arguments, partial(soak, arguments, seed), print_table)
+
+
+if __name__ == "__main__":
+    run_program("soak", main)
