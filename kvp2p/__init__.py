@@ -2,12 +2,13 @@
 
 from typing import TYPE_CHECKING
 
+from kvp2p.version import __version__
+
 if TYPE_CHECKING:
     from kvp2p.client.client import AsyncClient, Client
     from kvp2p.store.reads.replica import Replica
 
 __all__ = ["AsyncClient", "Client", "Replica", "__version__"]
-__version__ = "0.1.0"
 
 
 def __getattr__(name: str) -> object:

@@ -161,7 +161,7 @@ def imported_modules(path: str, text: str) -> Iterator[tuple[int, str]]:
 def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
     """Find imports that PACKAGES, MAY_NOT_IMPORT or NOT_IN_CORE forbids."""
     top, package, *rest = path.split("/")
-    if top != "kvp2p" or package in ("__init__.py", "__main__.py"):
+    if top != "kvp2p" or package in ("__init__.py", "__main__.py", "version.py"):
         return
     if package not in PACKAGES:
         yield f"{path} is in none of the packages {', '.join(PACKAGES)}"
@@ -360,6 +360,10 @@ def test_modules_have_no_circular_imports() -> None:
     assert import_cycle(package_imports()) == []
 
 
+def test_no_module_imports_the_top_of_the_package() -> None:
+    assert [module for module, names in package_imports().items() if "kvp2p" in names] == []
+
+
 def test_each_class_name_of_the_package_means_one_thing() -> None:
     names = Counter(
         node.name
@@ -434,7 +438,7 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_outside_its_layer, "kvp2p/core/wire/a.py", "import cbor2, kvp2p.core.ids\n", 0),
     (import_outside_its_layer, "kvp2p/core/data/a.py", "from kvp2p.core import member\n", 1),
     (import_outside_its_layer, "kvp2p/server/a.py", "from kvp2p import cli, client\n", 1),
-    (import_outside_its_layer, "kvp2p/server/a.py", "from kvp2p import __version__\n", 0),
+    (import_outside_its_layer, "kvp2p/server/a.py", "import kvp2p.version\n", 0),
     (import_outside_its_layer, "kvp2p/http/api/a.py", "import kvp2p.http.gateway.main\n", 1),
     (import_outside_its_layer, "kvp2p/cli/a.py", "from scripts import simulator\n", 1),
     (import_outside_its_layer, "kvp2p/limits.py", "", 1),

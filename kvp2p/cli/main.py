@@ -211,9 +211,9 @@ _add_command(group, "rotate-ca", cluster.rotate_authority)
 
 def _print_version(asked: bool) -> None:
     if asked:
-        from kvp2p import __version__
         from kvp2p.core.wire.mesh_format import WIRE_VERSION
         from kvp2p.store.tables.meta import FORMAT_VERSION
+        from kvp2p.version import __version__
 
         formats = f"wire version {WIRE_VERSION}, store format {FORMAT_VERSION}"
         sys.stdout.write(f"kvp2p {__version__} ({formats})\n")

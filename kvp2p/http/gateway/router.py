@@ -14,7 +14,6 @@ from typing import Final
 
 import msgspec
 
-from kvp2p import __version__
 from kvp2p.client.admin_documents import Health
 from kvp2p.core.errors import RequestError
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
@@ -45,6 +44,7 @@ from kvp2p.http.gateway.workers_binding.handler import BindingHandler
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.audit_log import DELETE_KEY, GET_KEY, LIST_KEYS, PUT_KEY, Operation
 from kvp2p.runtime.config import NodeConfig
+from kvp2p.version import __version__
 
 # A handler returns the response, or None if it comes later. It raises one of REFUSALS.
 Handler = Callable[[Exchange], Response | None]

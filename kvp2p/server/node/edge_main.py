@@ -19,7 +19,6 @@ from typing import Final
 import structlog
 import trio
 
-import kvp2p
 from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
 from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.edges.events import Resync, Wake
@@ -46,6 +45,7 @@ from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
 from kvp2p.server.node.ipc_server import LocalConnection, LocalServer
 from kvp2p.server.node.member_driver import MS
 from kvp2p.server.node.status import ProcessFacts, node_process
+from kvp2p.version import __version__
 
 _WARNING_NS: Final = 60_000 * MS  # between two warnings that no member is reached; guess
 _OWN_COUNTERS: Final = -1  # in place of a connection: this process reads the cache for neighbours
@@ -222,7 +222,7 @@ class Reports:
             node_id=identity.node.hex(),
             cluster_id=identity.cluster.hex(),
             account_id=identity.account.hex(),
-            version=kvp2p.__version__,
+            version=__version__,
             wire_version=WIRE_VERSION,
             role="edge",
             takes_writes=not refusal,

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 import structlog
 import trio
 
-import kvp2p
 from kvp2p.client.admin_documents import (
     EncryptionStatus,
     LinkedMember,
@@ -58,6 +57,7 @@ from kvp2p.server.node.member_driver import ReplicaDriver, Store
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.version import __version__
 
 # The reason why a node is not ready names at most this many URLs that it cannot dial. Guess.
 _FAILED_DIALS_SHOWN_MAX = 3
@@ -317,7 +317,7 @@ def status_document(
         node_id=identity.node.hex(),
         cluster_id=identity.cluster.hex(),
         account_id=identity.account.hex(),
-        version=kvp2p.__version__,
+        version=__version__,
         wire_version=WIRE_VERSION,
         leader=shared.leads,
         role=str(machine.election.role),

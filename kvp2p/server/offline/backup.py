@@ -33,7 +33,6 @@ from typing import IO, Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
-import kvp2p
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError
@@ -45,6 +44,7 @@ from kvp2p.store.encryption.whole_store import encryption_state
 from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.version import __version__
 
 BACKUP_FORMAT: Final = 2
 MANIFEST_FILE: Final = "manifest.json"
@@ -230,7 +230,7 @@ def _manifest(file_copy: FileCopy, settings: bytes, store: StoredFile) -> Manife
     digest = hashlib.blake2b(settings, digest_size=DIGEST_BYTES).hexdigest()
     files = {CONFIG_FILE: StoredFile(bytes=len(settings), blake2b=digest), STORE_FILE: store}
     made_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(file_copy.begun_at))
-    return describe_store(file_copy.reader, made_by=kvp2p.__version__, made_at=made_at, files=files)
+    return describe_store(file_copy.reader, made_by=__version__, made_at=made_at, files=files)
 
 
 def _small_file(path: Path) -> bytes:

@@ -14,7 +14,6 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from kvp2p import __version__
 from kvp2p.core import ids
 from kvp2p.core.data.admission import Credentials, decode_credentials, encode_credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
@@ -26,6 +25,7 @@ from kvp2p.core.state.store_port import Identity, LostRange, Purged, Recount, Te
 from kvp2p.store.tables.history import HistoryTotals
 from kvp2p.store.tables.layout import META, TOTALS_BYTES, decode_totals, encode_totals, split_key
 from kvp2p.store.tables.records import intact_value
+from kvp2p.version import __version__
 
 T = TypeVar("T")
 

@@ -12,7 +12,6 @@ from typing import Final, assert_never
 
 from msgspec import structs
 
-from kvp2p import __version__
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, REPORT_NS, Allowance
@@ -50,6 +49,7 @@ from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import Random
 from kvp2p.core.state.batches import LogTrim
+from kvp2p.version import __version__
 
 _REPORT_NS_MIN: Final = 1_000 * MS  # between the reports of changes; guess
 _FULL_RETRY_NS: Final = 2_000 * MS  # guess

@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvp2p import __version__
 from kvp2p.client import admin_documents as admin
 from kvp2p.http.api.admin.archive import ArchiveRequest
 from kvp2p.http.api.admin.authority import RotationRequest
@@ -27,6 +26,7 @@ from kvp2p.http.api.admin.join_tokens import JoinTokenRequest
 from kvp2p.http.api.admin.other_nodes import RELAYED
 from kvp2p.http.api.openapi import schemas
 from kvp2p.http.api.openapi.schemas import PARAMETERS, Fields
+from kvp2p.version import __version__
 
 
 class RequestForm(NamedTuple):
