@@ -291,7 +291,7 @@ URL_CHARS_MAX: Final = 512  # guess: scheme, host name of 253 characters, port
 # The links of a member: one to each other member, and one to a removed member that is leaving.
 PEERS_MAX: Final = MEMBERS_MAX
 # Relays between a member and the leader. Each can make a deadline up to 0.6 s earlier. Guess.
-RELAYS_MAX: Final = 6
+TRANSIT_HOPS_MAX: Final = 6
 # Connections to the mesh port that have not finished their handshake. Members have as many
 # places again for themselves. Guess.
 UNAUTHENTICATED_LINKS_MAX: Final = 64

@@ -100,7 +100,7 @@ from kvp2p.core.member.events import (
     TimerFired,
     Write,
 )
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, summarize, write_alone
 from kvp2p.core.state.batches import Batch, BatchResult
@@ -362,7 +362,7 @@ def recounted_hash(store: MemoryStore) -> int:
 
 
 class Node:
-    """One `ReplicaMachine` with its store, and a record of the effects that it has returned."""
+    """One `MemberMachine` with its store, and a record of the effects that it has returned."""
 
     def __init__(
         self, cluster: Cluster, name: str, store: MemoryStore, settings: ReplicaSettings
@@ -388,7 +388,7 @@ class Node:
         assert self.replies[request].created
 
     def start(self, seeds: tuple[str, ...] = (), me: Member | None = None) -> None:
-        self.machine = ReplicaMachine(self.settings, self.cluster.random, PART_BYTES)
+        self.machine = MemberMachine(self.settings, self.cluster.random, PART_BYTES)
         self.documents: dict[int, bytes] = {}
         self.replies: dict[int, Outcome] = {}
         self.notices: list[str] = []

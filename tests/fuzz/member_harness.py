@@ -58,7 +58,7 @@ from kvp2p.core.member.events import (
     TimerFired,
     Write,
 )
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, mark_restored, summarize, write_alone
 from kvp2p.core.state.judge import judge
@@ -155,7 +155,7 @@ class ReplicaHarness:
 
     def _start(self) -> None:
         """Start a new machine with the data of the store, as when the process of a node starts."""
-        self.machine = ReplicaMachine(self.settings, self.random, 256)
+        self.machine = MemberMachine(self.settings, self.random, 256)
         self.peers: dict[NodeId, None] = {}
         self.timers: dict[int, int] = {}
         self.disk: deque[Persist] = deque()

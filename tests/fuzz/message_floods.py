@@ -36,14 +36,14 @@ from kvp2p.core.ids import (
     version_term,
 )
 from kvp2p.core.limits import ROSTER_ROWS_MAX, STAMP_MAX, TERM_MAX
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 
 _SPACE: Final = NamespaceId(b"F" * 16)
 _NAMESAKES: Final = ROSTER_ROWS_MAX  # the number of members in one roster
 
 
-def _next_entry(machine: ReplicaMachine, value: bytes) -> LogEntry | None:
+def _next_entry(machine: MemberMachine, value: bytes) -> LogEntry | None:
     """Return an entry that continues the machine's log, or None if no stamp is left."""
     after = machine.log.last
     stamp, term = Stamp(version_stamp(after) + 1), max(machine.shared.term, version_term(after))
@@ -54,11 +54,11 @@ def _next_entry(machine: ReplicaMachine, value: bytes) -> LogEntry | None:
     return entry_of(after, position, {stamp: (_SPACE, b"key", row)})
 
 
-def _entries(_: int, machine: ReplicaMachine) -> Message:
+def _entries(_: int, machine: MemberMachine) -> Message:
     return _next_entry(machine, b"") or Digest()
 
 
-def _appends(number: int, machine: ReplicaMachine) -> Message:
+def _appends(number: int, machine: MemberMachine) -> Message:
     """Return an Append that is never committed."""
     entry = _next_entry(machine, bytes(100_000))
     if entry is None:
@@ -66,13 +66,13 @@ def _appends(number: int, machine: ReplicaMachine) -> Message:
     return Append(version_term(entry.position), number + 1, VERSION_ZERO, entry)
 
 
-def _votes(number: int, machine: ReplicaMachine) -> Message:
+def _votes(number: int, machine: MemberMachine) -> Message:
     """Return a vote or a pre-vote from a new disk."""
     term = min(TERM_MAX, machine.shared.term + number % 2)
     return Vote(term, DiskId(number.to_bytes(7, "big") + b"!"), is_pre_vote=number % 2 == 1)
 
 
-def _acks(number: int, machine: ReplicaMachine) -> Message:
+def _acks(number: int, machine: MemberMachine) -> Message:
     """Return an ack from a new disk."""
     return Ack(machine.shared.term, DiskId(number.to_bytes(8, "big")), machine.log.last, 1)
 
@@ -83,11 +83,11 @@ def _chunks(number: int) -> tuple[ChunkId, ...]:
     )
 
 
-def _stagings(number: int, _: ReplicaMachine) -> Message:
+def _stagings(number: int, _: MemberMachine) -> Message:
     return StageChunks(number, _chunks(number))
 
 
-def _rosters(number: int, _: ReplicaMachine) -> Message:
+def _rosters(number: int, _: MemberMachine) -> Message:
     members = 60
     nodes = [
         NodeId(b"flood" + (number * members + index).to_bytes(11, "big"))
@@ -97,7 +97,7 @@ def _rosters(number: int, _: ReplicaMachine) -> Message:
     return Roster(tuple(Member(node, 1, f"n{node.hex()}", *urls) for node in nodes))
 
 
-def _namesakes(number: int, _: ReplicaMachine) -> Message:
+def _namesakes(number: int, _: MemberMachine) -> Message:
     nodes = [
         NodeId(b"names" + (number * _NAMESAKES + index).to_bytes(11, "big"))
         for index in range(_NAMESAKES)
@@ -105,18 +105,18 @@ def _namesakes(number: int, _: ReplicaMachine) -> Message:
     return Roster(tuple(Member(node, 1, "one name for all", "", "") for node in nodes))
 
 
-def _large_writes(number: int, machine: ReplicaMachine) -> Message:
+def _large_writes(number: int, machine: MemberMachine) -> Message:
     value = encode_chunk_list(ChunkList(100 * 256, 256, _chunks(number)))
     put = Put(_SPACE, b"key", value, is_chunked=True)
     return Forward(number, machine.shared.term, (1 << 63) - 1, (put,))
 
 
-def _writes(number: int, machine: ReplicaMachine) -> Message:
+def _writes(number: int, machine: MemberMachine) -> Message:
     put = Put(SYSTEM_NAMESPACE, b"key", b"")
     return Forward(number, machine.shared.term, (1 << 63) - 1, (put,))
 
 
-KINDS: Final[dict[str, Callable[[int, ReplicaMachine], Message]]] = {
+KINDS: Final[dict[str, Callable[[int, MemberMachine], Message]]] = {
     "acks": _acks,
     "appends": _appends,
     "entries": _entries,
@@ -129,7 +129,7 @@ KINDS: Final[dict[str, Callable[[int, ReplicaMachine], Message]]] = {
 }
 
 
-def flood(kind: str, count: int, machine: ReplicaMachine) -> Iterator[bytes]:
+def flood(kind: str, count: int, machine: MemberMachine) -> Iterator[bytes]:
     """Yield `count` encoded messages of one kind. Each fits the machine's state at that moment."""
     for number in range(count):
         yield pack([encode_message(KINDS[kind](number, machine))])

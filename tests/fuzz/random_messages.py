@@ -57,7 +57,7 @@ from kvp2p.core.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.core.limits import PULL_BYTES_MAX, RELAYS_MAX, ROSTER_ROWS_MAX, WALL_MS_MAX
+from kvp2p.core.limits import PULL_BYTES_MAX, ROSTER_ROWS_MAX, TRANSIT_HOPS_MAX, WALL_MS_MAX
 from kvp2p.core.member.raft.election import Role
 from kvp2p.core.state.row_runs import run_digest
 from kvp2p.core.state.serving.snapshots import runs_after
@@ -217,7 +217,7 @@ class MessageGenerator(ValueGenerator):
             wall_ms=self.one_of(0, WALL_MS_MAX) if self.chance(0.1) else wall_ms,
             clock_ms=self.one_of(0, 1, WALL_MS_MAX) if self.chance(0.2) else wall_ms,
             relays=self.one_of(
-                None, (), (), (self.node(),), (shared.me.node,), (peer,) * RELAYS_MAX
+                None, (), (), (self.node(),), (shared.me.node,), (peer,) * TRANSIT_HOPS_MAX
             ),
             lag_ms=self.one_of(0, 0, 3_000, WALL_MS_MAX),
             ackable=self.one_of(position, position, VERSION_ZERO, self.version()),
@@ -258,7 +258,9 @@ class MessageGenerator(ValueGenerator):
         request = int(self.random.random() * 50)
         tokens = self.one_of((), (), (), (bytes(32),))
         write = (self.operations(), acknowledge, tokens)
-        return Forward(request, self.term(), deadline_ns, *write, self.one_of(0, 1, RELAYS_MAX))
+        return Forward(
+            request, self.term(), deadline_ns, *write, self.one_of(0, 1, TRANSIT_HOPS_MAX)
+        )
 
     def _outcome(self) -> Message:
         request = int(self.random.random() * max(2, self.harness.next_request))

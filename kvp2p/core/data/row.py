@@ -3,8 +3,8 @@
 Decides: the byte layout and the checksum of a row, the number that it adds to the state hash, the
 ids of chunks, and which of two rows with the same key is kept.
 Keeps true: I1: `join_rows` is commutative, associative and idempotent.
-In and out: an `Entry` in, the bytes of its row out, and the reverse. The layout is the same in the
-store and on the wire.
+In and out: an `DecodedRow` in, the bytes of its row out, and the reverse. The layout is the same in
+the store and on the wire.
 
 Layout of a row, big-endian. The first 48 bytes are its head:
 
@@ -102,7 +102,7 @@ class ValueObject(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class DecodedRow:
     """The newest write of a key: a value or a tombstone.
 
     `expires_at` is in unix seconds, 0 for never. For a value in chunks or in an object, `value` is
@@ -130,12 +130,12 @@ def encode_row(
     return head + version + xxh3_128_digest(head + body) + body
 
 
-def decode_row(namespace: NamespaceId, key: bytes, row: bytes) -> Entry:
+def decode_row(namespace: NamespaceId, key: bytes, row: bytes) -> DecodedRow:
     """Decode a row that comes from the store, or that `check_row` has accepted."""
     kind, flags, metadata_bytes, expires_at = ROW_START.unpack_from(row)
     value_at = ROW_HEAD_BYTES + metadata_bytes
     metadata = row[ROW_HEAD_BYTES:value_at] if flags & FLAG_METADATA else None
-    return Entry(
+    return DecodedRow(
         namespace, key, Kind(kind), row[value_at:], metadata, expires_at, Version(row[12:32])
     )
 

@@ -48,7 +48,7 @@ from kvp2p.core.member.writes.write_queue import SubmittedWrite, submitted
 from kvp2p.core.state.batches import BatchResult, NamespaceSweep
 
 
-class ReplicaMachine:
+class MemberMachine:
     """The replication of one node. The first event is `Start`."""
 
     def __init__(

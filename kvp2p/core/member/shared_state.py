@@ -31,7 +31,7 @@ Item = TypeVar("Item")
 
 
 class Timer(Enum):
-    """The timers of the machine. `ReplicaMachine` says which part handles each."""
+    """The timers of the machine. `MemberMachine` says which part handles each."""
 
     ELECTION = auto()  # ask for votes
     HEARTBEAT = auto()

@@ -257,7 +257,7 @@ def _decode_digest(fields: _Fields) -> messages.Digest:
         relays=(
             None
             if relays is None
-            else tuple(map(_node, items(relays, "relays", limits.RELAYS_MAX)))
+            else tuple(map(_node, items(relays, "relays", limits.TRANSIT_HOPS_MAX)))
         ),
         lag_ms=number(lag_ms, "lag_ms", limits.WALL_MS_MAX),
         ackable=_position(ackable, "ackable"),
@@ -380,7 +380,7 @@ def _decode_forward(fields: _Fields) -> Forward:
         decode_operations(operations),
         decode_acknowledge(acknowledge),
         decode_tokens(tokens),
-        number(relays, "relays", limits.RELAYS_MAX),
+        number(relays, "relays", limits.TRANSIT_HOPS_MAX),
     )
 
 

@@ -67,7 +67,7 @@ from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.config import CA_FILE, NodeConfig
 from kvp2p.runtime.ipc.node_client import OutcomeWaiter
 from kvp2p.server.node.admissions import Admissions
-from kvp2p.server.node.member_driver import MS, ReplicaDriver
+from kvp2p.server.node.member_driver import MS, MemberDriver
 from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.store.lmdb_store import LmdbStore
 
@@ -128,7 +128,7 @@ class Certificates:
         self._clock = clock
         self._identity = identity
         self._admissions = Admissions(store, clock, audit, self._submit)
-        self.driver: ReplicaDriver | None = None  # set by the node before the mesh starts
+        self.driver: MemberDriver | None = None  # set by the node before the mesh starts
         with store.read() as txn:
             self._has_rows = _has_rows(txn)
             self.credentials = _credentials_of(txn, config)

@@ -66,7 +66,7 @@ from kvp2p.runtime.ipc.messages import (
 )
 from kvp2p.runtime.ipc.stream import UnixStream
 from kvp2p.runtime.listeners import open_unix_listener
-from kvp2p.server.node.member_driver import MS, OutcomeCallback, ReplicaDriver
+from kvp2p.server.node.member_driver import MS, MemberDriver, OutcomeCallback
 from kvp2p.server.node.status import CounterSums, put_refusal
 from kvp2p.server.node.token_recovery import TokenRecovery
 
@@ -303,12 +303,12 @@ class LocalServer(Generic[_D]):
         return number
 
 
-class MemberServer(LocalServer[ReplicaDriver]):
+class MemberServer(LocalServer[MemberDriver]):
     """Serves the unix socket of a member."""
 
     def __init__(
         self,
-        driver: ReplicaDriver,
+        driver: MemberDriver,
         counters: CounterSums,
         documents: Mapping[str, Callable[[], object]],
         on_process_gone: Callable[[], None],

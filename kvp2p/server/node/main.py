@@ -30,7 +30,7 @@ from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.ipc_server import MemberServer
-from kvp2p.server.node.member_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.status import ProcessFacts, node_process, readiness
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
@@ -63,7 +63,7 @@ async def _serve(
     me = Member(identity.node, incarnation, identity.name, config.mesh_url, config.data_url)
     moved_from = stored.mesh_url if stored and stored.mesh_url != me.mesh_url else ""
     certificates = Certificates(store, identity, config, clock, audit)
-    driver = ReplicaDriver(store, config.replica, me, config.join, clock)
+    driver = MemberDriver(store, config.replica, me, config.join, clock)
     mesh = Mesh(
         cluster=identity.cluster,
         node=identity.node,
@@ -142,7 +142,7 @@ async def _start_processes_when_needed(store: LmdbStore, archive: int, bucket: i
 class LeadershipRecord:
     """Records in the audit log when this node begins to lead, and when it stops."""
 
-    def __init__(self, driver: ReplicaDriver, audit: AuditLog) -> None:
+    def __init__(self, driver: MemberDriver, audit: AuditLog) -> None:
         self._driver = driver
         self._audit = audit
         self._term = 0  # the term in which this node leads, or 0

@@ -83,7 +83,7 @@ from kvp2p.core.member.events import (
     TimerFired,
     Write,
 )
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, summarize
 from kvp2p.core.state.batches import Batch, BatchResult
@@ -132,7 +132,7 @@ class MeshPort(Protocol):
     def disconnect(self, peer: NodeId, reason: str) -> None: ...
 
 
-class ReplicaDriver:
+class MemberDriver:
     """Runs the replica machine of one node, and performs its effects.
 
     A simulation replaces `machine`, `writer` and `monotonic_clock` before it calls `run`.
@@ -149,7 +149,7 @@ class ReplicaDriver:
         self.store = store
         self.wall_clock = wall_clock or WallClock()
         self.monotonic_clock: MonotonicClock = MONOTONIC_CLOCK
-        self.machine = ReplicaMachine(settings, random.SystemRandom())
+        self.machine = MemberMachine(settings, random.SystemRandom())
         self.writer: Writer = StoreWriter(store, apply_batch, self._on_results)
         self.dialler: MeshPort | None = None  # set by the node before `run`
         # Called after each batch of events. In one batch the machine handles up to _EVENT_BATCH_MAX

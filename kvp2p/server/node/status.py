@@ -37,7 +37,7 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.member.gossip.repair import RepairState
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.store_port import Identity
@@ -53,7 +53,7 @@ from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
 from kvp2p.runtime.listeners import has_lost_address
 from kvp2p.runtime.log_output import logged_problems, problem_samples
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
-from kvp2p.server.node.member_driver import ReplicaDriver, Store
+from kvp2p.server.node.member_driver import MemberDriver, Store
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
@@ -80,7 +80,7 @@ FailedDials = Mapping[NodeId | str, FailedDial]  # see `Mesh.failed_dials`
 
 
 def readiness(
-    driver: ReplicaDriver, lag_ms_max: int | None, failed_dials: FailedDials
+    driver: MemberDriver, lag_ms_max: int | None, failed_dials: FailedDials
 ) -> tuple[bool, str]:
     """Return whether this node is ready, and if not, the reason. For a ready node, the text is a
     warning for the operator, or "".
@@ -123,7 +123,7 @@ def readiness(
     return True, other_version or _clock_warning(driver)
 
 
-def _other_version(machine: ReplicaMachine, failed_dials: FailedDials) -> tuple[bool, str]:
+def _other_version(machine: MemberMachine, failed_dials: FailedDials) -> tuple[bool, str]:
     """Return whether the cluster goes on without this node, with another wire version. Also return
     a text with both versions, unless this node works together with other nodes.
 
@@ -151,7 +151,7 @@ def _other_version(machine: ReplicaMachine, failed_dials: FailedDials) -> tuple[
     )
 
 
-def write_refusal(machine: ReplicaMachine) -> str:
+def write_refusal(machine: MemberMachine) -> str:
     """Return why this node accepts no writes now, or "" if it accepts them."""
     shared = machine.shared
     if shared.exclusion:
@@ -171,7 +171,7 @@ def _needs_all(shared: SharedState) -> bool:
     return shared.cluster_settings.acknowledge is Acknowledge.ALL
 
 
-def _stall(machine: ReplicaMachine) -> str:
+def _stall(machine: MemberMachine) -> str:
     """Return why this node leads, but acknowledges no writes, or ""."""
     shared, leader = machine.shared, machine.election.leader
     if leader is None:
@@ -188,7 +188,7 @@ def _stall(machine: ReplicaMachine) -> str:
     return "the leader's disk has not stored the last writes. Check this disk"
 
 
-def has_room(machine: ReplicaMachine) -> bool:
+def has_room(machine: MemberMachine) -> bool:
     """Return False if the leader refuses puts, because its disk or a majority of the voters are
     full.
     """
@@ -198,12 +198,12 @@ def has_room(machine: ReplicaMachine) -> bool:
     return shared.leader_has_room()
 
 
-def put_refusal(machine: ReplicaMachine) -> str:
+def put_refusal(machine: MemberMachine) -> str:
     """Return why this node accepts no puts now, or "" if it accepts them."""
     return write_refusal(machine) or ("" if has_room(machine) else _NO_ROOM)
 
 
-def late_voters(machine: ReplicaMachine) -> set[NodeId]:
+def late_voters(machine: MemberMachine) -> set[NodeId]:
     """Return the voters that would not ack a put now. Only the leader knows them."""
     leader = machine.election.leader
     if leader is None:
@@ -212,7 +212,7 @@ def late_voters(machine: ReplicaMachine) -> set[NodeId]:
     return {voter_id.node for voter_id in late}
 
 
-def spare_voters(machine: ReplicaMachine) -> int:
+def spare_voters(machine: MemberMachine) -> int:
     """Return how many more voters may fail before the others are no majority.
 
     A voter counts only if this node has a link to it, and if it still has its disk. A number
@@ -225,7 +225,7 @@ def spare_voters(machine: ReplicaMachine) -> int:
     return max(0, shared.voters.spare(leader.replication.able_voters()))
 
 
-def other_epochs(machine: ReplicaMachine) -> list[OtherEpoch]:
+def other_epochs(machine: MemberMachine) -> list[OtherEpoch]:
     """Return the linked peers that have data in another epoch."""
     return [
         OtherEpoch(
@@ -239,7 +239,7 @@ def other_epochs(machine: ReplicaMachine) -> list[OtherEpoch]:
     ]
 
 
-def _clock_warning(driver: ReplicaDriver) -> str:
+def _clock_warning(driver: MemberDriver) -> str:
     """Return what is wrong with the clock by which values expire, or "". Only the leader knows."""
     shared = driver.machine.shared
     ahead_ms = shared.leader_clock_ahead_ms()
@@ -290,7 +290,7 @@ def audit_log_problem(samples: Mapping[str, float]) -> str:
 
 
 def status_document(
-    driver: ReplicaDriver,
+    driver: MemberDriver,
     identity: Identity,
     lag_ms_max: int | None,
     failed_dials: FailedDials,
@@ -519,7 +519,7 @@ def _is_gauge(name: str) -> bool:
     return not base.endswith(("_total", "_bucket", "_count", "_sum"))
 
 
-def own_counters(driver: ReplicaDriver, status: NodeStatus) -> dict[str, float]:
+def own_counters(driver: MemberDriver, status: NodeStatus) -> dict[str, float]:
     """Return the counters and gauges of the node process. `status` is its present status."""
     machine = driver.machine
     large_values = machine.large_values

@@ -28,7 +28,7 @@ from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import Identity
 from kvp2p.runtime.audit.audit_log import OUTCOMES, RECOVER_TOKEN, REVOKE_TOKEN, AuditLog
 from kvp2p.runtime.ipc.messages import RecoverToken
-from kvp2p.server.node.member_driver import MS, ReplicaDriver
+from kvp2p.server.node.member_driver import MS, MemberDriver
 
 TOKEN_NAME: Final = "recovered admin token"
 
@@ -36,7 +36,7 @@ TOKEN_NAME: Final = "recovered admin token"
 class TokenRecovery:
     """Creates admin tokens for the first account of the cluster."""
 
-    def __init__(self, driver: ReplicaDriver, identity: Identity, audit: AuditLog) -> None:
+    def __init__(self, driver: MemberDriver, identity: Identity, audit: AuditLog) -> None:
         self._driver = driver
         self._identity = identity
         self._audit = audit

@@ -49,9 +49,9 @@ from kvp2p.core.member.events import (
     Reply,
     Write,
 )
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.state.batches import ApplyBatch
-from kvp2p.server.node.member_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import MemberDriver
 
 SPANS_SECONDS = 5  # ample, because a measurement calls `take` several times a second
 
@@ -61,14 +61,14 @@ _Mark = tuple[str, int, *tuple[str | int, ...]]
 class WriteTracer:
     """Collects the marks of one node."""
 
-    def __init__(self, driver: ReplicaDriver) -> None:
+    def __init__(self, driver: MemberDriver) -> None:
         self._driver = driver
         self._marks: deque[_Mark] = deque(maxlen=SPAN_MARKS_MAX)
         self._recorded = 0  # number of marks since the last `take`, including lost ones
         # When the store received each ApplyBatch that it has not finished, by ticket.
         self._at_store: dict[int, int] = {}
         self._formed_ns = 0  # when the group that is being judged was formed
-        self._machine_before: ReplicaMachine | None = None
+        self._machine_before: MemberMachine | None = None
         self._until_ns = 0
 
     def take(self) -> dict[str, Any]:
@@ -76,9 +76,7 @@ class WriteTracer:
         self._until_ns = time.monotonic_ns() + SPANS_SECONDS * 10**9
         if self._machine_before is None:
             self._machine_before = self._driver.machine
-            self._driver.machine = cast(
-                "ReplicaMachine", _TracedMachine(self._machine_before, self)
-            )
+            self._driver.machine = cast("MemberMachine", _TracedMachine(self._machine_before, self))
         document = {"marks": list(self._marks), "lost": self._recorded - len(self._marks)}
         self._marks.clear()
         self._recorded = 0
@@ -141,7 +139,7 @@ class WriteTracer:
 class _TracedMachine:
     """Wraps the machine, and reports its events and effects to the tracer."""
 
-    def __init__(self, machine: ReplicaMachine, tracer: WriteTracer) -> None:
+    def __init__(self, machine: MemberMachine, tracer: WriteTracer) -> None:
         self._machine = machine
         self._tracer = tracer
 

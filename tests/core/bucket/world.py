@@ -29,7 +29,7 @@ from kvp2p.core.data.bucket_row import (
 )
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import (
-    Entry,
+    DecodedRow,
     ValueObject,
     decode_object,
     decode_row,
@@ -156,7 +156,7 @@ class World:
 
     # --- questions
 
-    def entry(self, key: bytes, namespace: NamespaceId = SPACE) -> Entry:
+    def entry(self, key: bytes, namespace: NamespaceId = SPACE) -> DecodedRow:
         with self.log.store.read() as txn:
             return decode_row(namespace, key, txn.row(namespace, key) or b"")
 

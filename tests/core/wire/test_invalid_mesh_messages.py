@@ -19,12 +19,12 @@ from kvp2p.core.limits import (
     KEY_BYTES_MAX,
     OPS_PER_WRITE_MAX,
     PULL_BYTES_MAX,
-    RELAYS_MAX,
     ROW_METADATA_BYTES_MAX,
     ROW_VALUE_BYTES_MAX,
     RUNS_MAX,
     SNAPSHOT_PARTS_MAX,
     STAMP_MAX,
+    TRANSIT_HOPS_MAX,
     WALL_MS_MAX,
 )
 from kvp2p.core.wire.mesh_decoder import unpack_link
@@ -213,8 +213,11 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "put by an empty title": (forward([15, "", *put()]), "title"),
     "put by two titles": (forward([15, "a", 15, "b", *put()]), "an operation"),
     "forward with three tokens": ([7, 1, 1, 1, [], 0, [bytes(32)] * 3, 0], "tokens must"),
-    "forward with too many relays": ([7, 1, 1, 1, [], 0, [], RELAYS_MAX + 1], "relays must"),
-    "digest with too many relays": (digest(relays=[bytes(16)] * (RELAYS_MAX + 1)), "relays must"),
+    "forward with too many relays": ([7, 1, 1, 1, [], 0, [], TRANSIT_HOPS_MAX + 1], "relays must"),
+    "digest with too many relays": (
+        digest(relays=[bytes(16)] * (TRANSIT_HOPS_MAX + 1)),
+        "relays must",
+    ),
     "digest with a short relay": (digest(relays=[bytes(8)]), "node must"),
     "list of one put": (forward([7, NAMESPACE, b"k", b"v"]), "two or more keys"),
     "list of puts with an empty key": (forward([7, NAMESPACE, b"", b"v", b"l", b"v"]), "key must"),

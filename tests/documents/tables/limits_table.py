@@ -94,7 +94,7 @@ SECTIONS: Final = {
         "LARGE_WRITES_MAX": "large writes that wait at the leader",
     },
     "The cluster": {
-        "RELAYS_MAX": "relays between a member and the leader",
+        "TRANSIT_HOPS_MAX": "relays between a member and the leader",
         "MEMBERS_MAX": "members",
         "AUTHORITY_NAMES_MAX": "names of the certificate authority",
         "AUTHORITY_NAMES_CHARS_MAX": "all names of the certificate authority together",

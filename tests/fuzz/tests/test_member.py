@@ -6,7 +6,7 @@ import pytest
 
 from kvp2p.core.data.messages import Digest, Vote
 from kvp2p.core.ids import FIRST_DISK
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.wire.mesh_encoder import encode_message, pack
 from tests.fuzz.container_limits import LIMITS
 from tests.fuzz.member_harness import ReplicaHarness
@@ -41,11 +41,11 @@ def test_seed_gives_the_same_case_twice_and_its_file_gives_the_same_result() -> 
 
 
 def test_failing_case_is_reported_and_shortened(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(machine: ReplicaMachine) -> None:
+    def fail(machine: MemberMachine) -> None:
         if len(machine.shared.peers) > 1:
             raise AssertionError("two peers are too many")
 
-    monkeypatch.setattr(ReplicaMachine, "check", fail)
+    monkeypatch.setattr(MemberMachine, "check", fail)
     case = [HEAD, ["up", 0], ["pass", 250], ["disk", 1], ["up", 1], ["pass", 250]]
     failure = run_case(case)
     assert failure == "PeerUp: AssertionError: two peers are too many"

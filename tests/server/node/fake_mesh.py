@@ -38,7 +38,7 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.store_port import Identity
-from kvp2p.server.node.member_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from tests.simulator.observers.store_inspection import chunk_states
@@ -135,7 +135,7 @@ def in_ms(milliseconds: int) -> int:
 
 
 async def write(
-    driver: ReplicaDriver, operations: tuple[Operation, ...], deadline_ms: int = 5_000
+    driver: MemberDriver, operations: tuple[Operation, ...], deadline_ms: int = 5_000
 ) -> Outcome:
     """Write, and return the outcome. A write with several outcomes fails the test."""
     ended = trio.Event()
@@ -151,7 +151,7 @@ async def write(
     return outcomes[0]
 
 
-async def make_namespace(driver: ReplicaDriver) -> Outcome:
+async def make_namespace(driver: MemberDriver) -> Outcome:
     """Wait until the node leads and may write, then create the test namespace."""
     await until(lambda: driver.machine.election.serves)
     return await write(driver, (CreateNamespace(NAMESPACE, ACCOUNT, "things"),))
@@ -216,7 +216,7 @@ class FakeLink:
 
 
 @asynccontextmanager
-async def running(driver: ReplicaDriver) -> AsyncIterator[None]:
+async def running(driver: MemberDriver) -> AsyncIterator[None]:
     async with trio.open_nursery() as nursery:
         await nursery.start(driver.run)
         yield
@@ -236,7 +236,7 @@ class Node:
     ) -> None:
         self.node = node
         self.store = store
-        self.driver = ReplicaDriver(store, settings, member_of(node), seeds)
+        self.driver = MemberDriver(store, settings, member_of(node), seeds)
         self.driver.dialler = _NodeDialler(mesh, self)
         self.scope = trio.CancelScope()
         self.is_up = False
@@ -381,7 +381,7 @@ def chunked_put(
     return (Put(NAMESPACE, key, body, is_chunked=True),), chunks
 
 
-async def upload(driver: ReplicaDriver, chunks: list[tuple[ChunkId, bytes]]) -> int:
+async def upload(driver: MemberDriver, chunks: list[tuple[ChunkId, bytes]]) -> int:
     """Store the chunks of a value one at a time, as a gateway does. Return the upload's number."""
     number = driver.new_upload()
     for chunk, content in chunks:
@@ -401,7 +401,7 @@ async def upload(driver: ReplicaDriver, chunks: list[tuple[ChunkId, bytes]]) -> 
 
 
 async def write_large(
-    driver: ReplicaDriver, key: bytes, value: bytes, deadline_ms: int = 30_000
+    driver: MemberDriver, key: bytes, value: bytes, deadline_ms: int = 30_000
 ) -> Outcome:
     operations, chunks = chunked_put(key, value, CHUNK_BYTES)
     number = await upload(driver, chunks)

@@ -49,7 +49,7 @@ async def test_acknowledgement_and_tokens_of_a_write_reach_the_machine(
         _deadline_ns: int,
         callback: Callable[[Outcome], None],
         *options: object,
-    ) -> None:  # async is required by ReplicaDriver
+    ) -> None:  # async is required by MemberDriver
         wanted.extend(options)
         callback(Outcome(Ending.ACKED))
 

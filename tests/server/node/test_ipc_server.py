@@ -59,7 +59,7 @@ from kvp2p.runtime.ipc.node_client import AdminCommand
 from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.server.node import ipc_server as node_server
 from kvp2p.server.node.ipc_server import MemberServer
-from kvp2p.server.node.member_driver import MS, ReplicaDriver
+from kvp2p.server.node.member_driver import MS, MemberDriver
 from kvp2p.server.node.status import (
     CounterSums,
     FailedDials,
@@ -143,7 +143,7 @@ class LocalProcess:
 @dataclass
 class LocalNode:
     path: Path
-    driver: ReplicaDriver
+    driver: MemberDriver
     counters: CounterSums
     server: MemberServer
     gone: list[None] = field(default_factory=list)
@@ -164,7 +164,7 @@ def store(tmp_path: Path) -> Iterator[GatedStore]:
     made.close()
 
 
-def metrics_of(driver: ReplicaDriver) -> dict[str, float]:
+def metrics_of(driver: MemberDriver) -> dict[str, float]:
     return own_counters(driver, status_document(driver, identity_of(NODE), None, {}))
 
 
@@ -173,7 +173,7 @@ async def serving(
     store: GatedStore, path: Path, clock: WallClock | None = None, *, has_namespace: bool = True
 ) -> AsyncIterator[LocalNode]:
     """Run a node that leads alone and has a namespace. A node that follows cannot create one."""
-    driver = ReplicaDriver(store, QUICK, member_of(NODE), (), clock)
+    driver = MemberDriver(store, QUICK, member_of(NODE), (), clock)
     driver.dialler = FakeDialler()
     counters = CounterSums()
     gone: list[None] = []
@@ -424,7 +424,7 @@ async def test_write_without_operations_returns_the_position(
 async def test_status_shows_that_a_restored_leader_waits_for_a_peer(store: GatedStore) -> None:
     with store.write() as txn:
         mark_restored(txn, DiskId(b"d" * 8))
-    driver = ReplicaDriver(store, QUICK, member_of(NODE), ())
+    driver = MemberDriver(store, QUICK, member_of(NODE), ())
     driver.dialler = FakeDialler()
     peer = NodeId(b"p" * 16)
     async with running(driver):
@@ -702,7 +702,7 @@ async def test_node_without_all_chunks_is_not_ready(tmp_path: Path) -> None:
     at = moved_version(after, 1)
     row = encode_row(Kind.CHUNKED, operation.value, None, 0, at)
     entry = entry_of(after, at, {version_stamp(at): (NAMESPACE, b"k", row)})
-    driver = ReplicaDriver(follower, QUICK, member_of(NODE), (member_of(peer).mesh_url,))
+    driver = MemberDriver(follower, QUICK, member_of(NODE), (member_of(peer).mesh_url,))
     driver.dialler = FakeDialler()
     async with running(driver):
         await driver.on_link_up(peer, FakeLink())

@@ -55,9 +55,9 @@ from kvp2p.core.member.events import (
     Start,
     TimerFired,
 )
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.net.clocks import MonotonicClock
-from kvp2p.server.node.member_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import MemberDriver
 from tests.server.node.fake_mesh import (
     NAMESPACE,
     QUICK,
@@ -93,8 +93,8 @@ class ScriptedMachine:
         self.times.append(now)
         return self._answer(event, now)
 
-    def install(self, driver: ReplicaDriver) -> None:
-        driver.machine = cast("ReplicaMachine", self)
+    def install(self, driver: MemberDriver) -> None:
+        driver.machine = cast("MemberMachine", self)
 
 
 @pytest.fixture
@@ -111,8 +111,8 @@ def follower_store(tmp_path: Path) -> Iterator[GatedStore]:
     made.close()
 
 
-def make_driver(store: GatedStore) -> tuple[ReplicaDriver, FakeDialler]:
-    driver = ReplicaDriver(store, QUICK, member_of(NODE), ())
+def make_driver(store: GatedStore) -> tuple[MemberDriver, FakeDialler]:
+    driver = MemberDriver(store, QUICK, member_of(NODE), ())
     dialler = FakeDialler()
     driver.dialler = dialler
     return driver, dialler
@@ -123,7 +123,7 @@ def a_digest(leader: NodeId) -> Digest:
     return Digest(term=1, leader=leader, serves=leader == PEER)
 
 
-async def link_peer(driver: ReplicaDriver, link: FakeLink) -> None:
+async def link_peer(driver: MemberDriver, link: FakeLink) -> None:
     """Link PEER as a follower. The machine serves only peers whose digest it has."""
     await driver.on_link_up(PEER, link)
     await driver.on_messages(PEER, [Digest()])

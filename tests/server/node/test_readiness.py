@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from kvp2p.net.members.link_opening import FailedDial
-from kvp2p.server.node.member_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.status import FailedDials, readiness, skew_problem
 from tests.core.harness import Cluster, Node
 
@@ -19,7 +19,7 @@ def reason_of(node: Node) -> str:
     """Return what `readiness` says about a node, which must be ready."""
     node.machine.shared.now = node.now()
     is_ready, reason = readiness(
-        cast(ReplicaDriver, SimpleNamespace(machine=node.machine)), None, {}
+        cast(MemberDriver, SimpleNamespace(machine=node.machine)), None, {}
     )
     assert is_ready
     return reason
@@ -98,5 +98,5 @@ def test_node_is_unready_only_if_most_voters_and_members_have_one_other_wire_ver
         nodes[name].machine.shared.me.node: FailedDial("", "", (one, one) if one else None)
         for name, one in versions.items()
     }
-    found, reason = readiness(cast(ReplicaDriver, SimpleNamespace(machine=machine)), None, failed)
+    found, reason = readiness(cast(MemberDriver, SimpleNamespace(machine=machine)), None, failed)
     assert (found, "wire version 99" in reason) == (is_ready, not is_ready)

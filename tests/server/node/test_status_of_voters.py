@@ -9,7 +9,7 @@ from kvp2p.client.status.report import State, remarks_about, state_of
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.net.clocks import WallClock
-from kvp2p.server.node.member_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.status import status_document
 from tests.core.harness import Cluster
 from tests.core.plays import configure, fill_disk, started, stored, write_without_chunks_at
@@ -24,7 +24,7 @@ def assert_status(cluster: Cluster, state: State, text: str) -> None:
         )
         with node.store.read() as txn:
             identity = txn.identity
-        status = status_document(cast(ReplicaDriver, driver), identity, None, {})
+        status = status_document(cast(MemberDriver, driver), identity, None, {})
         reports.append(with_status(ListedMember(node_id=node.id.hex(), name=node.name), status))
     assert text in " ".join(remark.text for remark in remarks_about(reports))
     assert state_of(reports) is state

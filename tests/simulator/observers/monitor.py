@@ -29,7 +29,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.member.raft.log import chunks_of_entry
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.net.clocks import WallClock
-from kvp2p.server.node.member_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.status import status_document
 from tests.simulator.checkers.availability import healthy_majority
 from tests.simulator.history import NOTICE_MS_MAX, PAUSE_MS_MAX, Health, StatusShown
@@ -225,7 +225,7 @@ class Monitor:
         )
         with store.read() as txn:
             identity = txn.identity
-        status = status_document(cast(ReplicaDriver, driver), identity, None, {})
+        status = status_document(cast(MemberDriver, driver), identity, None, {})
         self._cluster.recorder.note_clock(host)  # a leader has just read its clock
         return status
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from kvp2p.core.data.row import join_rows
 from kvp2p.core.member.events import Event, Start
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import Batch, BatchResult, RepairBatch
 from kvp2p.core.state.store_port import WriteTransaction
@@ -32,6 +32,6 @@ class OnePeerIsAMajority(Host):
     def deliver(self, event: Event) -> None:
         super().deliver(event)
         if isinstance(event, Start):
-            assert isinstance(self.machine, ReplicaMachine), "the process has started"
+            assert isinstance(self.machine, MemberMachine), "the process has started"
             hashes = self.machine.repair.hashes
             hashes.majority = lambda: max(hashes.offsets.values(), default=None)  # type: ignore[method-assign]

@@ -33,13 +33,13 @@ from kvp2p.core.member.events import (
     Reply,
     Start,
 )
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.state.batches import Batch
 from kvp2p.net.clocks import MonotonicClock, WallClock
 from kvp2p.net.members.mesh import Mesh
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.server.node import member_driver as runtime
-from kvp2p.server.node.member_driver import ReplicaDriver
+from kvp2p.server.node.member_driver import MemberDriver
 from tests.simulator.real_nodes.byte_network import ByteNetwork, HostSockets
 from tests.simulator.real_nodes.deterministic_trio import OWNER
 from tests.simulator.real_nodes.trio_schedule import TrioSchedule
@@ -49,7 +49,7 @@ from tests.simulator.world.host import CHECK_EVERY, Host, MachineFailed
 PORT = 8789
 
 
-class SimulatedDriver(ReplicaDriver):
+class SimulatedDriver(MemberDriver):
     """The real driver. In addition, it accepts any event from clients, and records the greatest
     length of its inbox.
     """
@@ -80,14 +80,14 @@ class RealHost(Host):
 
     _process: _Process | None = None
 
-    def make_machine(self) -> ReplicaMachine:
+    def make_machine(self) -> MemberMachine:
         """Return a machine that adds what it does to the trace."""
         return _WatchedMachine(self)
 
     def deliver(self, event: Event) -> None:
         """Start the process if the event is `Start`. Pass all other events to the driver."""
         if isinstance(event, Start):
-            self._process = _Process(self, event, cast("ReplicaMachine", self.machine))
+            self._process = _Process(self, event, cast("MemberMachine", self.machine))
             # The machine has no state until it handles its first event. Then it sets
             # `self.machine`.
             self.machine = None
@@ -134,7 +134,7 @@ class RealHost(Host):
 class _Process:
     """One process of a node, from its start to its end."""
 
-    def __init__(self, host: RealHost, start: Start, machine: ReplicaMachine) -> None:
+    def __init__(self, host: RealHost, start: Start, machine: MemberMachine) -> None:
         self.scope = trio.CancelScope()
         self._host = host
         clock = _HostClock(host)
@@ -199,7 +199,7 @@ class _Process:
             self._context.run(self._nursery.start_soon, request)
 
 
-class _WatchedMachine(ReplicaMachine):
+class _WatchedMachine(MemberMachine):
     """The real machine. It also adds a line to the trace for each event.
 
     After the end of its process it does nothing.
@@ -247,7 +247,7 @@ class _DiskWriter:
 class _Links:
     """Passes the calls of the mesh to the driver, and tells the network which links are up."""
 
-    def __init__(self, driver: ReplicaDriver, network: ByteNetwork, node: NodeId) -> None:
+    def __init__(self, driver: MemberDriver, network: ByteNetwork, node: NodeId) -> None:
         self._driver = driver
         self._network = network
         self._node = node

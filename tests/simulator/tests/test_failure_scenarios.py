@@ -6,7 +6,7 @@ import pytest
 
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Ending, Outcome, Put
 from kvp2p.core.ids import DISK_BYTES, DiskId
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.state.apply import mark_restored
 from kvp2p.store.tables import history
 from tests.simulator.checkers import check
@@ -288,7 +288,7 @@ def large_put(key: bytes, seed: int = 1) -> Put:
 
 
 def pulled(host: Host) -> int:
-    assert isinstance(host.machine, ReplicaMachine)
+    assert isinstance(host.machine, MemberMachine)
     return host.machine.large_values.pulls.pulled
 
 

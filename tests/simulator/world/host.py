@@ -43,7 +43,7 @@ from kvp2p.core.member.events import (
     StopDialling,
     TimerFired,
 )
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.raft.election import Election
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import SharedState
@@ -193,7 +193,7 @@ class Host:
         self.deliver(Start(summary, self.member, self.seeds))
 
     def make_machine(self) -> Machine:
-        return ReplicaMachine(self.settings, self.random, self.chunk_part_bytes)
+        return MemberMachine(self.settings, self.random, self.chunk_part_bytes)
 
     def crash(self, share_kept: float, notice_ms: float) -> None:
         """End the process at once.

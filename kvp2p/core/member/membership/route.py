@@ -8,7 +8,7 @@ Decides: which peer is this node's relay, and which peers get the entries that t
 Keeps true
 * A route has no loop, because a node takes no route that contains itself.
 * A node has one relay at a time, so each entry is pushed to it once.
-* I9. A route has at most RELAYS_MAX relays.
+* I9. A route has at most TRANSIT_HOPS_MAX relays.
 In and out: digests and applied entries in; `shared.relay`, `shared.relays` and entries out.
 Source: path vectors, as in BGP (RFC 4271). When a leader dies, nodes that tried each other's old
 routes would send very many digests (Labovitz et al. 2000). So a node that loses its route forgets
@@ -25,7 +25,7 @@ from kvp2p.core.data.edges import SIGNING_KEY
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
-from kvp2p.core.limits import LEADERLESS_MS_MAX, RELAYS_MAX
+from kvp2p.core.limits import LEADERLESS_MS_MAX, TRANSIT_HOPS_MAX
 from kvp2p.core.member.raft.election import Election
 from kvp2p.core.member.shared_state import MS, Peer, SharedState, Timer
 
@@ -119,7 +119,7 @@ class LeaderRoute:
             and digest.leader not in (None, shared.me.node)
             and not self._is_linked(digest.leader)
             and shared.me.node not in relays
-            and len(relays) < RELAYS_MAX
+            and len(relays) < TRANSIT_HOPS_MAX
             and not (node in self._outdated or peer.is_refused or self._is_silent(peer))
         )
 

@@ -31,7 +31,7 @@ from kvp2p.core.member.shared_state import Deadlines, SharedState, Timer
 from kvp2p.core.member.writes.write_queue import SubmittedWrite
 
 # The host counts the requests of local clients from 1, and both kinds share a link.
-FIRST_RELAYED_REQUEST: Final = 1 << 62
+FIRST_TRANSIT_REQUEST: Final = 1 << 62
 _NO_ROUTE: Final = not_applied("no_leader", "the node that received the write takes no writes now")
 _LATE: Final = not_applied("deadline_passed", "the write's deadline passed at a relay")
 _OVERLOADED: Final = not_applied("overloaded", "too many writes wait at a relay")
@@ -60,7 +60,7 @@ class Relay:
         self._staged: dict[int, Staging] = {}  # the chunks of the large writes among them
         self._unanswerable: set[int] = set()  # sent over a link that has closed
         self._last_hop: NodeId | None = None
-        self._requests = count(FIRST_RELAYED_REQUEST)
+        self._requests = count(FIRST_TRANSIT_REQUEST)
         self._deadlines = Deadlines(shared, Timer.RELAY, self._open.__contains__)
 
     def __len__(self) -> int:

@@ -22,7 +22,7 @@ from kvp2p.core.data.row import encode_plain_row
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, NamespaceId, NodeId, Now
 from kvp2p.core.member import events
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, summarize, write_alone
 from kvp2p.core.state.judge import judge
@@ -131,7 +131,7 @@ class _Cluster:
 
     def __init__(self, stores: dict[NodeId, LmdbStore]) -> None:
         self._stores = stores
-        self._machines = {node: ReplicaMachine(ReplicaSettings(), Random(node)) for node in stores}
+        self._machines = {node: MemberMachine(ReplicaSettings(), Random(node)) for node in stores}
         self._inbox: deque[tuple[NodeId, events.Event]] = deque()
         self._timers: list[tuple[int, int, NodeId, int]] = []
         self._order = count()

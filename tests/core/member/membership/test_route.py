@@ -13,7 +13,7 @@ from kvp2p.core.data.messages import Digest, Pull
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.limits import LEADERLESS_MS_MAX, RELAYS_MAX
+from kvp2p.core.limits import LEADERLESS_MS_MAX, TRANSIT_HOPS_MAX
 from kvp2p.core.member.gossip.anti_entropy import GOSSIP_PEERS
 from tests.core.harness import (
     SETTINGS,
@@ -151,9 +151,9 @@ def test_silent_relay_is_given_up_before_its_link_closes() -> None:
 def test_route_through_this_node_or_too_many_relays_is_not_taken() -> None:
     a = Cluster().add("a")
     a.connect_peer("y", offer("xa"))
-    a.connect_peer("x", offer("p" * RELAYS_MAX))
+    a.connect_peer("x", offer("p" * TRANSIT_HOPS_MAX))
     assert relay_of(a) == ""
-    a.receive("x", offer("p" * (RELAYS_MAX - 1)))
+    a.receive("x", offer("p" * (TRANSIT_HOPS_MAX - 1)))
     assert relay_of(a) == "x"
 
 

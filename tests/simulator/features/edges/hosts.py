@@ -34,7 +34,7 @@ from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import Now
 from kvp2p.core.member.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
-from kvp2p.core.member.machine import ReplicaMachine
+from kvp2p.core.member.machine import MemberMachine
 from tests.simulator.features.edges.caches import SLICE_WAIT_MS, Cache
 from tests.simulator.features.edges.network import EdgeNetwork, Endpoint, Place
 from tests.simulator.trace import show_outcome
@@ -342,7 +342,7 @@ class PublisherHost(_Process):
     def clock(self) -> MemberClock:
         """Return what the member knows of the cluster's clock, and of its own lag."""
         machine, now = self.member.machine, self.member.now()
-        assert isinstance(machine, ReplicaMachine), "the member runs"
+        assert isinstance(machine, MemberMachine), "the member runs"
         machine.shared.now = now
         if not machine.shared.clock.is_known:
             return MemberClock(0)
