@@ -34,10 +34,13 @@ class StallFreeClock(trio.abc.Clock):
         """Do nothing: the clock already runs."""
 
     def current_time(self) -> float:
-        read_at, computed_s = time.monotonic(), time.process_time()
+        read_at = time.monotonic()
+        computed_s = time.process_time()
         expected_s = self._sleep_s + computed_s - self._computed_s
         self._now += min(read_at - self._read_at, expected_s + _STEP_S_MAX)
-        self._read_at, self._computed_s, self._sleep_s = read_at, computed_s, 0.0
+        self._read_at = read_at
+        self._computed_s = computed_s
+        self._sleep_s = 0.0
         return self._now
 
     def deadline_to_sleep_time(self, deadline: float) -> float:

@@ -1,6 +1,6 @@
-"""How tests wait: for a condition, and never for a time in which it should have come true.
+"""Tests wait for a condition, never for a fixed time.
 
-Only a test that fails reaches the deadline. So the deadline is long enough for any busy machine.
+Only a failing test reaches the deadline. So the deadline can be long enough for any busy machine.
 """
 
 import time

@@ -71,9 +71,9 @@ class Tally:
 
     `last_key` is the key of the write that was started last. Once `is_over` is true, the workers
     start no more writes. `cut_short` is an error that every other write would get, too, such as a
-    missing namespace. `left_alone` has the keys that did not meet their conditions. A write that is
-    skipped because it is `expiring` counts neither in `total` nor as `begun`. If it `replaces` a
-    value, its key is `deleted_instead`.
+    missing namespace. `left_alone` has the keys that did not meet their conditions. `expiring`
+    counts the puts that were skipped because they expire too soon; `total` and `begun` leave them
+    out. `deleted_instead` counts such puts that have deleted their keys.
     """
 
     total: int
@@ -95,7 +95,7 @@ class Tally:
 
 
 def expires_too_soon(expires_at: int | None) -> bool:
-    """Return whether a node will probably refuse this expiry. Its own clock decides."""
+    """Return whether a node will probably refuse this expiry. The node uses its own clock."""
     return expires_at is not None and expires_at < time.time() + TTL_SECONDS_MIN
 
 
@@ -105,10 +105,10 @@ def write_all(
     """Send the writes in their order, and show the progress.
 
     Writes that delete or replace values may make room within a quota. If there are any, each write
-    that the quota refuses is sent once more at the end. So is each write that has overloaded the
-    leader, as many large flags do, but one at a time.
+    that the quota refuses is sent once more at the end. Writes that were refused as `overloaded`
+    are also sent once more, one at a time. Many large flags can cause that refusal.
     """
-    may_make_room = any(one.value is None or one.replaces for one in writes)
+    may_make_room = any(write.value is None or write.replaces for write in writes)
     tally = Tally(len(writes))
     failed_max = FAILURES_MAX + parallel * (len(session.urls) - 1)
 
@@ -256,7 +256,8 @@ def report_tally(
     """Print the result, with the fields of `document` for --json. Raises Failure unless every write
     was acknowledged. `what` names the work, and `advice` says how to complete it.
     """
-    total, cut_short = tally.total, tally.cut_short
+    total = tally.total
+    cut_short = tally.cut_short
     document = document | {
         "total": total,
         "acked": tally.acked,
@@ -285,9 +286,11 @@ def report_tally(
         return
     if tally.last_key is not None:
         say(f"The last key that was sent: {shown(tally.last_key)}")
-    for one in tally.failures[:FAILURES_MAX]:
-        say(f"  {one}")
-    status, code, message = REFUSED, "incomplete", f"the {what} is not complete"
+    for failure in tally.failures[:FAILURES_MAX]:
+        say(f"  {failure}")
+    status = REFUSED
+    code = "incomplete"
+    message = f"the {what} is not complete"
     if cut_short is not None:
         status, code = cut_short.status, cut_short.code
         if not tally.begun:
@@ -301,8 +304,8 @@ def existing_keys(session: Session, namespace: str, prefix: str) -> list[str]:
     """Return all keys with a prefix, also those that the asked node does not show yet."""
     names = []
     with session.client() as client, count_progress("listing", None) as advance:
-        for one in client.list(namespace, prefix, linearizable=True):
-            names.append(one.name)
+        for key in client.list(namespace, prefix, linearizable=True):
+            names.append(key.name)
             advance()
     return names
 

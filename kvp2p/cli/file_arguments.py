@@ -76,5 +76,6 @@ class _PartReader(RawIOBase):
     def readinto(self, buffer: Any, /) -> int:
         rest = self._rest or memoryview(next(self._parts, b""))
         count = min(len(rest), len(buffer))
-        buffer[:count], self._rest = rest[:count], rest[count:]
+        buffer[:count] = rest[:count]
+        self._rest = rest[count:]
         return count

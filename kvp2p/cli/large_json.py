@@ -2,7 +2,7 @@
 
 An *entry* is an element of the document, or of an array that is a field of the document.
 Keeps true: it accepts what `json.loads` accepts, except a field that an object has twice.
-In and out: a stream in; the document out, with each entry replaced by what `shrink` makes of it.
+In and out: a stream in; the document out, with each entry replaced by the result of `shrink`.
 Errors are ValueError, RecursionError and those of the stream.
 """
 
@@ -58,7 +58,8 @@ class _JsonText:
         self._stream = stream
         self._unicode = codecs.getincrementaldecoder(json.detect_encoding(head))("surrogatepass")
         self._json = json.JSONDecoder(object_pairs_hook=_object_of)
-        self._text, self._at = self._unicode.decode(head), 0
+        self._text = self._unicode.decode(head)
+        self._at = 0
         self._dropped_chars = self._dropped_lines = 0
 
     def peek(self) -> str:
@@ -114,7 +115,7 @@ class _JsonText:
         self._at += 1
 
     def _read_more(self) -> bool:
-        """Read about as much again as is unread. At the end, change nothing and return False."""
+        """Roughly double the unread text. At the end of the stream, only return False."""
         unread = len(self._text) - self._at
         if unread > _ENTRY_CHARS_MAX:
             self.fail(f"An entry exceeds the limit of {_ENTRY_CHARS_MAX} characters")

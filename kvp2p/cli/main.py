@@ -49,7 +49,7 @@ from kvp2p.cli.standard_streams import run_program
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.net.addresses import URL_DEFAULT
 
-# By command and parameter. Here an empty text names one thing: a value, or the lack of a site.
+# The pairs of command and parameter that accept "": an empty value, or the edges without a site.
 _MAY_BE_EMPTY: Final = {("put", "value"), ("list", "site")}
 
 
@@ -75,7 +75,7 @@ class _Command(TyperCommand):
     """Any command."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        for parameter in self.params:  # an empty join token must not found a new cluster
+        for parameter in self.params:  # an empty join token must not create a new cluster
             if isinstance(parameter.envvar, str) and os.environ.get(parameter.envvar) == "":
                 usage(f"the variable {parameter.envvar} is empty; give it a value, or unset it")
         _reject_empty_arguments(ctx, args)
@@ -114,7 +114,7 @@ def _add_command(
     """Add a command. Its help text is the docstring of `function`."""
     first, *others = (inspect.getdoc(function) or "").split("\n\n")
     # Start each paragraph with a backspace, so that the help formatter keeps its line breaks.
-    text = "\n\n".join([first, *(f"\b\n{one}" for one in others)])
+    text = "\n\n".join([first, *(f"\b\n{paragraph}" for paragraph in others)])
     to.command(name, cls=_Command if only_reads else _ChangingCommand, help=text)(function)
 
 
@@ -179,7 +179,7 @@ _add_command(group, "recover", tokens.recover)
 _add_command(group, "url", tokens.url_token, only_reads=True)
 
 group = _add_group(
-    "leader", "Move the leadership, choose voters, and repair the cluster after nodes were lost."
+    "leader", "Move the leadership, choose voters, and repair the cluster after losing members."
 )
 _add_command(group, "move", leader.move)
 _add_command(group, "force", leader.force)
@@ -188,7 +188,7 @@ _add_command(group, "journal", journal.journal)
 _add_command(group, "voters", leader.voters)
 _add_command(group, "acknowledge", leader.acknowledge)
 
-group = _add_group("member", "List and remove the nodes of the cluster.")
+group = _add_group("member", "List and remove the members of the cluster.")
 _add_command(group, "list", cluster.list_members, only_reads=True)
 _add_command(group, "remove", cluster.remove_member)
 

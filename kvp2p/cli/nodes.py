@@ -1,8 +1,8 @@
-"""The nodes of the cluster, for commands that are about nodes.
+"""Finds and reaches the members that a command is about.
 
-Decides: which node an argument names, and how to reach it.
-One node lists the members, and gets the status of all. A command for one member goes to its
-advertised address. Behind a proxy, the node that gets the command sends it on.
+Decides: which member an argument names, and how to reach it.
+One member lists the members, and gets the status of all. A command for one member goes to its
+advertised address. Behind a proxy, the member that gets the command sends it on.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from kvp2p.net.addresses import is_loopback
 from kvp2p.net.linux import create_memory_file
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
-MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the node may hang; guess
+MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the member may hang; guess
 
 M = TypeVar("M", bound=MemberInfo)
-Node = Annotated[str, typer.Argument(help="Name or id of a node, from `kvp2p status`.")]
+Node = Annotated[str, typer.Argument(help="Name or id of a member, from `kvp2p status`.")]
 
 
 class _Reports(Struct):
@@ -47,16 +47,16 @@ def find_member(members: Sequence[M], text: str) -> M:
 
     Raises Failure if there is no such member, or more than one.
     """
-    found = [one for one in members if one.name == text] or [
-        one
-        for one in members
-        if len(text) >= SHORT_ID_CHARS and one.node_id.startswith(text.lower())
+    found = [member for member in members if member.name == text] or [
+        member
+        for member in members
+        if len(text) >= SHORT_ID_CHARS and member.node_id.startswith(text.lower())
     ]
     if not found:
-        known = ", ".join(one.name for one in members)
+        known = ", ".join(member.name for member in members)
         usage(f"no member has the name or id {text!r}; the members are {known}")
     if len(found) > 1:
-        ids = " or ".join(one.node_id[:SHORT_ID_CHARS] for one in found)
+        ids = " or ".join(member.node_id[:SHORT_ID_CHARS] for member in found)
         usage(f"{len(found)} members have the name {text}; use the id: {ids}")
     return found[0]
 
@@ -111,12 +111,12 @@ def url_of(session: Session, member: MemberInfo) -> str:
 def session_with(session: Session, member: MemberInfo) -> Session:
     """Return a session with one member. Raises Failure if it does not answer."""
     if session.is_behind_proxy:
-        found = replace(session, relay_to=member.node_id)
+        found = replace(session, proxy_to=member.node_id)
     else:
         session = trusting_members(session, [member.data_url])
         found = replace(session, urls=(url_of(session, member),))
     try:
-        _ = found.members() if found.relay_to else found.health
+        _ = found.members() if found.proxy_to else found.health
     except Failure as failure:
         raise Failure(
             REFUSED, "not_sent", f"{member.name} does not answer: {failure.message}"
@@ -146,7 +146,9 @@ def ask_cluster(session: Session) -> tuple[list[MemberReport], EdgeTotals]:
     """Return what `ask_members` returns, and the numbers of the edges."""
     asked = replace(session, timeout_s=ANSWER_TIMEOUT_S + MEMBERS_TIMEOUT_S)
     reports = asked.ask(_Reports, "GET", "/cluster")
-    members = [with_status(one, one.status or one.error or "") for one in reports.members]
+    members = [
+        with_status(report, report.status or report.error or "") for report in reports.members
+    ]
     return members, reports.edges
 
 

@@ -22,12 +22,13 @@ from kvp2p.client.steps import OnProgress
 def shown(text: str) -> str:
     """Return a name with all unprintable characters escaped."""
     return "".join(
-        one if one.isprintable() else one.encode("unicode_escape").decode("ascii") for one in text
+        character if character.isprintable() else character.encode("unicode_escape").decode("ascii")
+        for character in text
     )
 
 
 def shown_lines(text: str) -> str:
-    """Return a message as `shown` does, but keep its lines. An edge may have worded it."""
+    """Return a message as `shown` does, but keep its lines. It may come from an edge."""
     return "\n".join(map(shown, text.split("\n")))
 
 
@@ -87,7 +88,7 @@ def print_table(
     for column in columns:
         table.add_column(column, overflow="fold", no_wrap=column != folds)
     for row in rows:
-        table.add_row(*(Text(shown(one)) for one in row))
+        table.add_row(*(Text(shown(cell)) for cell in row))
     Console(highlight=False).print(table)
 
 

@@ -29,8 +29,8 @@ from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
 
 if TYPE_CHECKING:
-    from kvp2p import Client
     from kvp2p.client.bulk_client import BulkClient
+    from kvp2p.client.client import Client
 
 TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write
 
@@ -66,7 +66,7 @@ class Session:
     """The addresses and the token that a command uses.
 
     `timeout_s` limits each request. For HTTPS, the certificates in `ca_file` are trusted, besides
-    those of this machine. With `relay_to`, the id of a member, the node at the address sends the
+    those of this machine. With `proxy_to`, the id of a member, the node at the address sends the
     requests for administration on to that member.
     """
 
@@ -75,12 +75,12 @@ class Session:
     as_json: bool
     timeout_s: float = TIMEOUT_S
     ca_file: str | None = None
-    relay_to: str = ""
+    proxy_to: str = ""
 
     @contextmanager
     def client(self) -> Iterator[Client]:
-        """Open a client. A call tries each node once. Its errors leave the block as failures."""
-        from kvp2p import Client
+        """Open a client. A call tries each node once. Client errors are raised as Failure."""
+        from kvp2p.client.client import Client
 
         with Client(
             self.urls,
@@ -101,7 +101,8 @@ class Session:
     def namespace_id(self, namespace: str, *, linearizable: bool = True) -> str:
         """Look a title up once, so that all requests of a command go to one namespace.
 
-        A command that writes needs `linearizable`: the leader cannot check the title of an id.
+        A command that writes needs `linearizable`. Its writes name only the id, so the leader would
+        not notice that the title now belongs to another namespace.
         """
         with self.client() as client:
             return client.namespace_id(namespace, linearizable=linearizable)
@@ -125,7 +126,7 @@ class Session:
 
     @staticmethod
     def run(work: Callable[[], Awaitable[T]]) -> T:
-        """Run an async function. Errors of the client and Ctrl-C leave it as failures."""
+        """Run an async function. Client errors and Ctrl-C are raised as Failure."""
         import trio
 
         try:
@@ -150,19 +151,19 @@ class Session:
 
     @property
     def url(self) -> str:
-        """The address of the first node that answers. A single address is not tried."""
+        """The address of the first node that answers. A single address is returned unchecked."""
         return self._first_answer[1] if len(self.urls) > 1 else self.urls[0]
 
     @property
     def is_behind_proxy(self) -> bool:
-        """Whether the address is that of a proxy. Then the nodes' own may be out of reach."""
+        """Whether the address is that of a proxy. The nodes may then be unreachable directly."""
         return bool(parse_data_url(self.url)[2]) or self.health.through_proxy
 
     def api(self, method: str, path: str, document: object = None) -> dict[str, Any]:
         """Send a request to /admin/v1 plus `path`, at the first node that can serve it."""
-        relay = f"/nodes/{self.relay_to}" if self.relay_to else ""
+        prefix = f"/nodes/{self.proxy_to}" if self.proxy_to else ""
         with self._client_from_url() as client:
-            return client.admin(method, relay + path, document)
+            return client.admin(method, prefix + path, document)
 
     def ask(self, kind: type[T], method: str, path: str, document: object = None) -> T:
         """Send a request as `api` does, and return the response as a document of this type."""
@@ -175,21 +176,21 @@ class Session:
 
     def status(self) -> NodeStatus:
         """Return the status of the first node that can report it."""
-        if self.relay_to:
+        if self.proxy_to:
             return self.ask(NodeStatus, "GET", "/status")
         with self._client_from_url() as client:
             return client.status()
 
     def members(self) -> list[ListedMember]:
         """Return the members that a node knows, ordered by name."""
-        if self.relay_to:
+        if self.proxy_to:
             members = self.ask(dict[str, list[ListedMember]], "GET", "/members")["members"]
-            return sorted(members, key=lambda one: (one.name, one.node_id))
+            return sorted(members, key=lambda member: (member.name, member.node_id))
         with self._client_from_url() as client:
             return client.members()
 
     def _client_from_url(self) -> AbstractContextManager[Client]:
-        """Open a client that begins at `url`, so that a command waits for a silent node once."""
+        """Open a client that skips the addresses before `url`, because they did not answer."""
         return replace(self, urls=self.urls[self.urls.index(self.url) :]).client()
 
     def advertised(self, url: str) -> str:
@@ -198,7 +199,7 @@ class Session:
         If the user has chosen HTTPS, other nodes must not get the token without encryption. A port
         that answers HTTP also answers HTTPS.
         """
-        is_encrypted = any(one.startswith("https:") for one in self.urls)
+        is_encrypted = any(url.startswith("https:") for url in self.urls)
         return url.replace("http:", "https:", 1) if is_encrypted else url
 
 
@@ -235,7 +236,7 @@ def session_of(
     """Return the session of this command. Raises Failure for an invalid address or token."""
     root: Session = context.find_root().obj
     session = Session(
-        tuple(_address("--url", one.strip()) for one in (url.split(",") if url else root.urls)),
+        tuple(_address("--url", part.strip()) for part in (url.split(",") if url else root.urls)),
         token or root.token,
         as_json or root.as_json,
         ca_file=root.ca_file,
@@ -264,7 +265,9 @@ def with_session(command: Callable[..., None]) -> Callable[..., None]:
     # typer reads the signature: the context, the command's own parameters, then the options above
     context, *options, _ = inspect.signature(run, eval_str=True).parameters.values()
     _, *own = inspect.signature(command, eval_str=True).parameters.values()
-    named = [one.replace(kind=one.KEYWORD_ONLY) for one in (context, *own, *options)]
+    named = [
+        parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in (context, *own, *options)
+    ]
     run.__signature__ = inspect.Signature(named)  # type: ignore[attr-defined]
     run.__doc__ = command.__doc__
     return run

@@ -82,7 +82,7 @@ def parts_of(stream: IO[bytes]) -> Iterator[bytes]:
     """Yield the bytes of a file, pipe or terminal as they arrive. A terminal yields lines.
 
     Python runs a signal handler only between system calls. A blocking `read` that starts just after
-    Ctrl-C would therefore wait on, so this function waits in short turns. Raises OSError.
+    Ctrl-C would keep waiting, so this function polls with a short timeout. Raises OSError.
     """
     while True:
         if select.select([stream], [], [], SIGNAL_CHECK_SECONDS)[0]:
@@ -113,7 +113,8 @@ def run_program(name: str, run: Callable[[], int]) -> NoReturn:
     message about lost output begins with `name`.
     """
     _open_closed_descriptors()
-    stdout, stderr = Stdout(1, "w", closefd=False), Stderr(2, "w", closefd=False)
+    stdout = Stdout(1, "w", closefd=False)
+    stderr = Stderr(2, "w", closefd=False)
     before = sys.stdout, sys.stderr
     sys.stdout = utf8_text(BufferedWriter(stdout), is_line_buffered=stdout.isatty())
     sys.stderr = utf8_text(BufferedWriter(stderr), is_line_buffered=True)
@@ -156,12 +157,14 @@ def exiting_on_signals() -> Iterator[None]:
     """Turn SIGTERM and SIGHUP into an exception, so that the block removes its temporary files."""
     # A signal that is ignored, as under nohup, must stay ignored.
     deadly = [
-        one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) is signal.SIG_DFL
+        signal_number
+        for signal_number in (signal.SIGTERM, signal.SIGHUP)
+        if signal.getsignal(signal_number) is signal.SIG_DFL
     ]
-    for one in deadly:
-        signal.signal(one, lambda number, _: sys.exit(128 + number))
+    for signal_number in deadly:
+        signal.signal(signal_number, lambda number, _: sys.exit(128 + number))
     try:
         yield
     finally:
-        for one in deadly:
-            signal.signal(one, signal.SIG_DFL)
+        for signal_number in deadly:
+            signal.signal(signal_number, signal.SIG_DFL)

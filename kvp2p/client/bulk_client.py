@@ -18,7 +18,7 @@ from kvp2p.client.failover import target_of
 from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from kvp2p.client.steps import ConnectionLost, NotSent, Response, SendRequest, Unanswered
 
-# After a failed connect, the tasks that waited for it do not each try again. Guess.
+# For this long after a failed connect, other tasks get the same error without trying again. Guess.
 _REST_S = 1.0
 _READS_MAX = 64  # values requested at a time; they arrive one after the other
 
@@ -67,7 +67,8 @@ class BulkClient(AsyncClient):
         assert isinstance(step.body, bytes)
         try:
             connection = await self._connection(step.url)
-            method, target = step.method.encode(), step.target.encode()
+            method = step.method.encode()
+            target = step.target.encode()
             return await connection.request(method, target, step.headers, step.body)
         except Unanswered as lost:
             return Unanswered(f"no answer from {step.url}: {lost.reason}")

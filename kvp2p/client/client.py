@@ -115,7 +115,7 @@ class _Base(Generic[Http]):
         """
         url = (os.environ.get("KVP2P_URL") or URL_DEFAULT) if url is None else url
         urls = [
-            _checked_url(one.strip()) for one in (url.split(",") if isinstance(url, str) else url)
+            _checked_url(part.strip()) for part in (url.split(",") if isinstance(url, str) else url)
         ]
         if not urls:
             raise ConfigError("url is an empty list; name at least one node")
@@ -123,7 +123,8 @@ class _Base(Generic[Http]):
         if not _TOKEN.fullmatch(token):
             raise ConfigError("the token has invalid characters, such as a space or a line break")
         ca_file = os.environ.get("KVP2P_CA_FILE") if ca_file is None else os.fspath(ca_file)
-        self._token, self._ca_file = token or None, ca_file or None
+        self._token = token or None
+        self._ca_file = ca_file or None
         self._nodes = Nodes(urls, timeout_s, retry_s)
         self._calls = Calls(self._nodes, acknowledge)
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
@@ -232,7 +233,8 @@ class _Run:
             if not step.is_stream:
                 return _response(response := self._client._http.send(request), response.content)
             self._cleanup.close()
-            self._streamed, self._process = step, os.getpid()
+            self._streamed = step
+            self._process = os.getpid()
             response = self._client._http.send(request, stream=True)
             self._cleanup.callback(response.close)
             if response.status_code == httpx.codes.OK:
@@ -428,7 +430,7 @@ class Client(_Base[httpx.Client]):
 
         @asynccontextmanager
         async def feeding(mirror: Mirror) -> AsyncIterator[None]:
-            async with inner, source.feeding(mirror, lambda one: _AsyncRun(inner).items(one)):
+            async with inner, source.feeding(mirror, lambda plan: _AsyncRun(inner).items(plan)):
                 yield
 
         mirror = ThreadMirror(feeding, lambda closed: self._mirrors.pop(id(closed), None))
@@ -499,7 +501,7 @@ class AsyncClient(_Base[httpx.AsyncClient]):
         """The same as `Client.mirror`, for `async with`. A task keeps the mirror current."""
         path = None if file is None else Path(file).absolute()
         source = MirrorSource(self._nodes, namespace, prefix, path, bytes_max)
-        return source.feeding(Mirror(), lambda one: _AsyncRun(self).items(one))
+        return source.feeding(Mirror(), lambda plan: _AsyncRun(self).items(plan))
 
     async def _exchange(self, step: SendRequest) -> Response | ConnectionLost:
         return _response(response := await self._http.send(self._request(step)), response.content)

@@ -256,13 +256,22 @@ class PageAt:
 def page_at(document: dict[str, Any]) -> PageAt:
     """Return the page in the response to `?at=`."""
 
-    def value(one: dict[str, Any] | None) -> ValueInfo | None:
-        if one is None:
+    def value(fields: dict[str, Any] | None) -> ValueInfo | None:
+        if fields is None:
             return None
-        rest = (one.get("metadata"), one.get("expiration"), one.get("has_value", True))
-        return ValueInfo(one["version"], one["size"], *rest, one.get("headers", {}))
+        return ValueInfo(
+            version=fields["version"],
+            size=fields["size"],
+            metadata=fields.get("metadata"),
+            expires_at=fields.get("expiration"),
+            has_value=fields.get("has_value", True),
+            headers=fields.get("headers", {}),
+        )
 
-    keys = (KeyAt(k["name"], value(k.get("then")), value(k.get("now"))) for k in document["keys"])
+    keys = (
+        KeyAt(key["name"], value(key.get("then")), value(key.get("now")))
+        for key in document["keys"]
+    )
     return PageAt(tuple(keys), document.get("cursor"), document["version"])
 
 
@@ -298,7 +307,7 @@ def operation_document(operation: AtomicOperation) -> dict[str, Any]:
             "expires_in": operation.expires_in_s,
             "expires_at": operation.expires_at,
         }
-    return {name: one for name, one in document.items() if one is not None}
+    return {name: value for name, value in document.items() if value is not None}
 
 
 def change_of(

@@ -47,7 +47,7 @@ class RequestFailed(KvError):
 
     @property
     def is_missing_namespace(self) -> bool:
-        """Whether no namespace has the name. While titles are swapped, that lasts for a moment."""
+        """Whether no namespace has the name. This also happens briefly while titles are swapped."""
         return self.code in {"namespace_not_found", "namespace_not_held"}
 
 
@@ -68,7 +68,8 @@ class OutcomeUnknown(KvError):
     """The write may or may not have been applied. To learn which, wait for `wait_s` seconds, and
     then read the key with `linearizable=True`.
 
-    `wait_s` is 0 after the 504 of a node. Without one, the write may be applied until its deadline.
+    `wait_s` is 0 after the 504 of a node. Without that response, the write may still be applied
+    until its deadline.
     """
 
     applied = "unknown"
@@ -95,7 +96,8 @@ def failure_of(
         if is_write:
             return OutcomeUnknown(result.reason, wait_s)
         return Unavailable("connection_lost", result.reason)
-    status, error = result.status, _error_of(result)
+    status = result.status
+    error = _error_of(result)
     code = error.get("code") or f"http_{status}"
     message = error.get("message") or f"{url} answered {status}, but not like a kvp2p node"
     applied = error.get("applied", "")

@@ -1,8 +1,8 @@
 """Which node gets a request, and when the request is sent again.
 
 Decides: a client stays with one node until this node fails, and then moves to the next. A request
-goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`. What
-an edge cannot serve goes to the next node, but the client stays with the edge.
+goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`. A
+request that an edge cannot serve goes to the next node, but the client stays with the edge.
 Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
 the newest version that this client has written, so it shows that write at any node. If a recovery
 has dropped this version, the client forgets it.
@@ -138,7 +138,7 @@ class Rounds:
         self._node = nodes.current
         self.start_again(retry_s)
         self._failures = 0
-        self._answer: RequestFailed | None = None  # the failure that says most
+        self._answer: RequestFailed | None = None  # the most informative failure so far
 
     def start_again(self, retry_s: float) -> None:
         """Allow retries for `retry_s` from now. The next failure ends a round, with the shortest
@@ -159,7 +159,7 @@ class Rounds:
 
     def move_on(self, failure: RequestFailed) -> Plan[None]:
         """Move to the next node. When all nodes have failed, pause first, or raise a failure if the
-        time for retries is over. The answer of a node says more than a failed connection.
+        time for retries is over. Prefer a node's error response to a failed connection.
 
         Raise a refusal at once, unless another node may serve the request.
         """

@@ -2,8 +2,9 @@
 
 Decides: when readers get the events, when a mirror starts from its file, and when it saves that.
 Keeps true
-* Readers see only states that the log has had, without the values that have expired. Events change
-  a *draft*. Readers get it when the watch is ready, no group is open, and no key is `skipped`.
+* Readers see only committed states of the cluster, without the values that have expired. Events
+  change a *draft*. Readers get it when the watch is ready, no group is open, and no key is
+  `skipped`.
 * A mirror that has started never ends by itself. After a failure it keeps its state, and retries.
 * I9. The draft has at most `bytes_max`.
 In and out: the events of a watch in; reads, callbacks and a file out. `js/kvp2p.js` has the same
@@ -57,7 +58,7 @@ MIRROR_BYTES_MAX: Final = 64 << 20
 KEY_OVERHEAD_BYTES: Final = 400  # the objects of one key
 FILE_AFTER_S: Final = 2.0  # a start waits this long for a node, and then uses the file
 REFUSED_PAUSE_S: Final = 30.0  # a refusal lasts until a person acts
-SAVE_AGE_S: Final = 600.0  # a file without changes gets its new age this often
+SAVE_AGE_S: Final = 600.0  # an unchanged file is saved this often, to update its age
 
 Callback = TypeVar("Callback", bound=Callable[[dict[str, bytes | None]], object])
 Perform = Callable[[Series[Change]], AsyncGenerator[Change, None]]
@@ -98,10 +99,11 @@ class Mirror(Mapping[str, bytes]):
         return put if put and _expiry(put) > time.time() else None
 
     def snapshot(self) -> dict[str, bytes]:
-        """Return a copy of one moment. Two separate reads may fall on both sides of a write."""
+        """Return a copy of one moment. Between two separate reads, a write may arrive."""
         self._before_read()
         with _lock:
-            puts, now = list(self._puts.values()), time.time()
+            puts = list(self._puts.values())
+            now = time.time()
         return {put.key: put.value or b"" for put in puts if _expiry(put) > now}
 
     def on_change(self, callback: Callback) -> Callback:
@@ -141,7 +143,8 @@ class Mirror(Mapping[str, bytes]):
 
     def _show(self, puts: Mapping[str, Change | None], expired_upto: float = 0) -> None:
         """Apply changes in one step, drop the expired values, and call back."""
-        now, shown = max(time.time(), expired_upto), self._puts
+        now = max(time.time(), expired_upto)
+        shown = self._puts
         changes: dict[str, bytes | None] = {}
         with _lock:
             if self._next_expiry <= now:
@@ -180,7 +183,8 @@ class _Draft:
     """The state after all events of one watch."""
 
     def __init__(self, mirror: Mirror, bytes_max: int) -> None:
-        self._mirror, self._bytes_max = mirror, bytes_max
+        self._mirror = mirror
+        self._bytes_max = bytes_max
         self._lag_s = 0.0
         self._reset()
 
@@ -206,10 +210,12 @@ class _Draft:
             if change.event == "ready" or self._mirror.error or not self._mirror._current_at:
                 self._confirm()
             self._mirror._show(puts, self._expired_upto)
-            self._unshown, self._expired_upto = set(), 0
+            self._unshown = set()
+            self._expired_upto = 0
 
     def _change_key(self, change: Change) -> None:
-        key, old = change.key, self._events.pop(change.key, None)
+        key = change.key
+        old = self._events.pop(change.key, None)
         if change.event in ("put", "skipped"):
             self._events[key] = change
         elif change.event == "expired" and old and old.version == change.version:
@@ -226,7 +232,7 @@ class _Draft:
             )
 
     def note_lag(self, lag_s: float) -> None:
-        """Take the lag that a node reports with its response, and with each heartbeat."""
+        """Record the lag that a node reports with its response, and with each heartbeat."""
         self._lag_s = lag_s
         if self.is_ready and not self._skipped:
             self._confirm()
@@ -235,7 +241,8 @@ class _Draft:
         self._is_quiet = True
 
     def _confirm(self) -> None:
-        self._mirror._current_at, self._mirror.error = time.time() - self._lag_s, None
+        self._mirror._current_at = time.time() - self._lag_s
+        self._mirror.error = None
 
 
 @dataclass(slots=True)
@@ -286,12 +293,14 @@ class MirrorSource:
                 self.namespace, watch=True, values=True, prefix=self.prefix, after=position
             )
 
-        loaded_at, deadline = mirror._current_at, math.inf
+        loaded_at = mirror._current_at
+        deadline = math.inf
 
         def note_failure(failure: Unavailable) -> None:
-            # A watch that has begun retries for ever, but a start must end.
+            # A running watch retries for ever, but the start of a mirror has a time limit.
             nonlocal deadline
-            mirror.error, deadline = failure, min(deadline, time.monotonic() + self.nodes.retry_s)
+            mirror.error = failure
+            deadline = min(deadline, time.monotonic() + self.nodes.retry_s)
             if time.monotonic() >= deadline:
                 has_answer.set()
 
@@ -331,9 +340,11 @@ class MirrorSource:
             return
         try:
             saved = json.loads(self.file.read_bytes())
-            source, current_at = (saved["namespace"], saved["prefix"]), float(saved["current_at"])
+            source = (saved["namespace"], saved["prefix"])
+            current_at = float(saved["current_at"])
             puts = {
-                one["key"]: change_of("put", one, None, has_more=False) for one in saved["keys"]
+                fields["key"]: change_of("put", fields, None, has_more=False)
+                for fields in saved["keys"]
             }
             if source == (self.namespace, self.prefix):
                 mirror._show(puts)
@@ -347,16 +358,19 @@ class MirrorSource:
     async def _save(self, mirror: Mirror) -> None:
         is_due = not mirror._is_saved or mirror._current_at > self._saved_at + SAVE_AGE_S
         if self.file and mirror._current_at and is_due:
-            puts, current_at = list(mirror._puts.values()), mirror._current_at
+            puts = list(mirror._puts.values())
+            current_at = mirror._current_at
             mirror._is_saved = True
             try:
                 with anyio.CancelScope(shield=True):
                     await anyio.to_thread.run_sync(self._write, self.file, puts, current_at)
-                self._saved_at, self._save_error = current_at, None
+                self._saved_at = current_at
+                self._save_error = None
             except OSError as error:
                 if error.errno != self._save_error:
                     _LOG.warning("the mirror cannot save %s, and retries: %s", self.file, error)
-                mirror._is_saved, self._save_error = False, error.errno
+                mirror._is_saved = False
+                self._save_error = error.errno
 
     def _write(self, file: Path, puts: list[Change], current_at: float) -> None:
         """Replace the file in one step. Only its owner may read it."""
@@ -398,7 +412,8 @@ class ThreadMirror(Mirror):
         on_close: Callable[[Mirror], object],
     ) -> None:
         super().__init__()
-        self._feeding, self._on_close = feeding, on_close
+        self._feeding = feeding
+        self._on_close = on_close
         self._is_closed = False
         started = self._start_thread()
         try:
@@ -420,7 +435,8 @@ class ThreadMirror(Mirror):
         self._stop: Future[Callable[[], None]] = Future()
 
         async def run() -> None:
-            scope, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+            scope = trio.CancelScope()
+            token = trio.lowlevel.current_trio_token()
             self._stop.set_result(partial(token.run_sync_soon, scope.cancel))
             try:
                 with scope:

@@ -404,7 +404,8 @@ class PipelinedConnection:
 
     def _take_batch(self) -> bytes:
         """Move the requests that may be sent now out of the queue, and return their bytes."""
-        queue, in_flight = self._queue, self._in_flight
+        queue = self._queue
+        in_flight = self._in_flight
         room = self._config.pipeline_depth_max - len(in_flight)
         if not queue or room <= 0 or (in_flight and in_flight[0].is_head):
             return b""

@@ -28,7 +28,7 @@ LARGE_S_PER_MIB: Final = 2.0
 
 
 def large_s(request_bytes: int) -> float:
-    """Return how many seconds the response to a request of this size may take in addition."""
+    """Return the extra seconds to wait for the response to a request of this size."""
     is_large = request_bytes > LARGE_BYTES
     return LARGE_WAIT_S + -(-request_bytes // 2**20) * LARGE_S_PER_MIB if is_large else 0.0
 
@@ -55,7 +55,8 @@ class FileBody:
     """
 
     def __init__(self, file: IO[bytes], on_progress: OnProgress | None) -> None:
-        self._file, self._on_progress = file, on_progress
+        self._file = file
+        self._on_progress = on_progress
         self._start = file.tell()
         self._value_bytes = file.seek(0, SEEK_END) - self._start
         self.is_complete = False

@@ -141,13 +141,13 @@ class EventStream:
 
 
 class ValueFetcher:
-    """Reads the values that nodes leave out of their events. None is part of an atomic write.
+    """Reads the large values that nodes leave out of events. Atomic writes have no such values.
 
     * The large values of the existing keys are read last. A node disconnects a client that is slow
-      to read its stream, and then the existing keys would start again, perhaps for ever.
-    * If a key has changed since its event, another one follows. A change becomes `skipped`, and an
-      existing key is left out. `ready` waits for the next event, or the caller would take the key
-      for a deleted one.
+      to read its stream, and then sends all existing keys again, perhaps for ever.
+    * If a key has changed since its event, another event follows. A change becomes `skipped`, and
+      an existing key is left out. `ready` waits for the next event, or the caller would take the
+      key for a deleted one.
     """
 
     def __init__(
@@ -173,7 +173,8 @@ class ValueFetcher:
         if change.event != "skipped":
             self._owed.pop(change.key, None)
         if change.event == "reset":
-            self._owed, self._owes_ready = {}, False
+            self._owed = {}
+            self._owes_ready = False
         if change.event == "ready":
             self._owes_ready = True
             for put in list(self._owed.values()):
@@ -183,8 +184,9 @@ class ValueFetcher:
             if change.position != _INCOMPLETE:
                 yield from self._deliver_with_value(change)
                 if change.key in self._owed:
-                    key, version, position = change.key, change.version, change.position
-                    yield Deliver(Change("skipped", key, version, position=position))
+                    yield Deliver(
+                        Change("skipped", change.key, change.version, position=change.position)
+                    )
         else:
             yield Deliver(change)
         if self._owes_ready and not (self._owed or change.has_more):

@@ -176,7 +176,7 @@ class RowsLost(StoreCorrupt):
 
 
 class StoreBeyondRepair(StoreCorrupt):
-    """Something is damaged that no peer has. The node must not go on."""
+    """Data that only this node has, such as its vote, is damaged. The node must stop."""
 
     def __init__(self, what: str) -> None:
         super().__init__(

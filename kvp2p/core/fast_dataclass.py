@@ -1,11 +1,11 @@
 """`@fast_dataclass`: a dataclass whose fields must not change. Only the type checker enforces this.
 
-Decides: how messages, events and effects are declared.
+Decides: how events and effects are declared.
 Keeps true: instances are compared and hashed by their fields. mypy rejects assignments to fields,
 as it does with `frozen=True`.
 
 A frozen dataclass sets each field through `object.__setattr__`, which takes five times as long as a
-plain assignment. A node creates about a dozen messages, events and effects for each write. When
+plain assignment. A node creates about a dozen events and effects for each write. When
 they were frozen dataclasses, creating them took a tenth of the node's time. Objects that are
 created rarely (settings, identities) are ordinary frozen dataclasses.
 """

@@ -42,7 +42,7 @@ class Places(Generic[_Holder]):
         return len(self._taken)
 
     def take(self, holder: _Holder, address: str, now_seconds: float = 0) -> _Holder | None:
-        """Add a connection. Return the one that has no place now, which may be `holder`."""
+        """Add a connection. Return the connection to close, if any. It may be `holder`."""
         self._taken[holder] = _Place(_networks_of(address), now_seconds)
         if len(self._taken) <= self._count_max:
             return None

@@ -25,8 +25,8 @@ _LONG_RUN: Final = re.compile(rb"([0-9]{2})[0-9]+|([ \t\n\r])[ \t\n\r]+")
 _SCALAR_BYTES_MAX: Final = 16  # ` -11.11e+11 `, after _LONG_RUN has shortened it
 _SHALLOW_BYTES: Final = 256  # a text of this size has few enough levels for msgspec
 _CLOSING: Final = bytes.maketrans(b"[{", b"]}")
-# By the innermost open bracket and the last bracket, comma or colon: a text that leads to this
-# place, and one that leads from there to where the bracket may be closed.
+# A key is the innermost open bracket, followed by the last bracket, comma or colon. Its value has
+# two JSON fragments: the first leads to this place, and after the second the bracket may be closed.
 _PLACES: Final = {
     b"": (b"", b"0"),
     b"]": (b"[]", b""),
@@ -137,7 +137,8 @@ class JsonCheck:
             raise ValueError("a comma or a colon is misplaced, or there are too many levels")
         before = reopened[:-1].replace(b"{", b'{"":') + _PLACES[self._place][0]
         _require_json(before + text + _PLACES[place][1] + still_open[::-1].translate(_CLOSING))
-        self._open[kept:], self._place = opened, place
+        self._open[kept:] = opened
+        self._place = place
 
 
 def _unmatched_brackets(text: bytes) -> tuple[int, bytes]:

@@ -1,7 +1,7 @@
 """The certificate of the data port, and whether the port also answers plain HTTP.
 
-Decides: which certificate the port uses: the files of the operator, or else the one that the
-cluster's authority has issued to this node.
+Decides: which certificate the port uses: the files of the operator, or else the certificate in this
+node's store.
 Keeps true: a renewed certificate is used within a second, without a restart. If the operator's new
 files cannot be used, the port keeps the old certificate, and the log says why.
 In and out: settings and the node's store in, a TLS context out. The gateways serve with the
@@ -63,7 +63,7 @@ class PortCertificate:
     def _refresh_from_files(self, certificate: Path, key: Path) -> None:
         try:
             # The time of the last change of a file also rises when its permissions change.
-            seen = [(one.stat().st_ctime_ns, one.stat().st_ino) for one in (certificate, key)]
+            seen = [(path.stat().st_ctime_ns, path.stat().st_ino) for path in (certificate, key)]
         except OSError as error:
             seen = [error.errno]  # type: ignore[list-item]  # only compared
         if seen == self._seen:
@@ -73,7 +73,8 @@ class PortCertificate:
             # Try it first: after an error, a context has lost its old certificate.
             load_certificate_files(client_port_context(), certificate, key)
             load_certificate_files(self.context, certificate, key)
-            self.is_loaded, self.problem = True, ""
+            self.is_loaded = True
+            self.problem = ""
             self._operators = certificate.read_bytes()
         except (ConfigError, OSError) as error:
             self.problem = str(error)

@@ -29,7 +29,7 @@ _DEFAULTS: Final = {
     ("content-encoding", "identity"),
 }
 _PRINTABLE: Final = re.compile(r"[\x20-\x7e]*")
-# Without `+xml`, and without a second type behind a comma.
+# Audio and video types, without `+xml` and without a second type after a comma.
 _MEDIA: Final = re.compile(r'(audio|video)/[\w.-]+(; ?codecs=[\w., "-]+)?')
 _CACHED_MAX: Final = 256  # guess: most values of a cluster share a few combinations of headers
 
@@ -92,7 +92,7 @@ def served_lines(lines: bytes) -> bytes:
 
 
 def raw_lines(lines: bytes) -> bytes:
-    """The same for a GET with `?raw`. No HTTP library, proxy or browser acts on these headers."""
+    """Return the lines for a GET with `?raw`. No HTTP library, proxy or browser acts on them."""
     return b"%bKV-Headers: %b\r\n" % (DEFAULT_LINES, headers_json(lines))
 
 

@@ -4,9 +4,9 @@ Keeps true: when the supervisor ends, even by SIGKILL, its children end within a
 reads from a pipe whose writing end only the supervisor holds. So the child reads end of file when
 the supervisor has ended. A separate thread reads from the pipe, so this also works while the event
 loop is blocked. (`PR_SET_PDEATHSIG` is unsuitable: it signals the end of the *thread* that forked.)
-In and out: after the fork, `supervisor/supervisor.py` creates a `ChildProcess` in the child and
-calls `watch_parent`. The child then does its work inside `supervised()`, and calls `announce_ready`
-when it is ready to serve.
+In and out: after the fork, `server/supervisor/supervisor.py` creates a `ChildProcess` in the child
+and calls `watch_parent`. The child then does its work inside `supervised()`, and calls
+`announce_ready` when it is ready to serve.
 """
 
 from __future__ import annotations

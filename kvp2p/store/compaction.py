@@ -130,10 +130,13 @@ def _copy(store: LmdbStore, new: Path, on_progress: Callable[[int, int], object]
                 lib_version=LIB_VERSION,
             ) as target,
         ):
-            done, total = 0, source.bytes_in_use(reading)
+            done = 0
+            total = source.bytes_in_use(reading)
             for name, table in source.tables.items():
-                copy, copied = target.open_db(name.encode()), 0
-                entries, before = reading.stat(table)["entries"], done
+                copy = target.open_db(name.encode())
+                copied = 0
+                entries = reading.stat(table)["entries"]
+                before = done
                 for items in _slices(reading.cursor(table).iternext()):
                     target.set_mapsize(new.stat().st_size + _SPARE_MAP_BYTES)
                     with target.begin(write=True) as writing:

@@ -87,7 +87,7 @@ def access_error(directory: Path, code: int) -> StoreError:
         )
     if code in (errno.EACCES, errno.EPERM):
         places = (directory / DATA_FILE, directory, *directory.parents)
-        owner = next(one for one in places if os.access(one, os.F_OK)).stat().st_uid
+        owner = next(place for place in places if os.access(place, os.F_OK)).stat().st_uid
         return StoreAccessError(
             f"the user {os.geteuid()} may not use the store in {directory}. Run this program as the"
             f" user of the node ({owner}), who needs write access. {why}"

@@ -218,10 +218,14 @@ _lock = threading.Lock()
 
 
 def _before_fork() -> None:
-    """Take the spare transaction of each file that is open for reading. A child would free the
-    reader slot of a spare transaction when it drops the file, but not that of an open one.
+    """Begin a transaction in each file that is open for reading, until the fork is over.
+
+    py-lmdb keeps a spare transaction for reuse. A child that drops the file would free the parent's
+    reader slot if that transaction were spare, but not if it is open.
     """
-    _held_during_fork.extend([one.handle.begin() for one in _open.values() if one.is_readonly])
+    _held_during_fork.extend(
+        [environment.handle.begin() for environment in _open.values() if environment.is_readonly]
+    )
 
 
 def _forget_inherited_files() -> None:
@@ -229,12 +233,13 @@ def _forget_inherited_files() -> None:
 
     Their reader slots belong to the parent. If the child used them, they would be freed when the
     parent ends, and the node would overwrite pages that the child is reading. If the child closed
-    a file, it would free the slots of the parent. py-lmdb drops an inherited file without that.
+    a file, it would free the slots of the parent. py-lmdb drops an inherited file without closing
+    it.
     """
     global _lock
     _lock = threading.Lock()  # a thread of the parent may have held it
     _held_during_fork.clear()
-    for environment in [one for one in _open.values() if one.is_readonly]:
+    for environment in [environment for environment in _open.values() if environment.is_readonly]:
         del _open[environment.file], environment.handle
         environment.tables.clear()
         os.close(environment.lock)  # the parent's copy keeps its lock
@@ -401,7 +406,8 @@ def _open_error(directory: Path, error: OSError | lmdb.Error, *, readonly: bool)
 
 
 def _open_tables(environment: Environment) -> None:
-    handle, where = environment.handle, str(environment.directory)
+    handle = environment.handle
+    where = str(environment.directory)
     try:
         if not handle.stat()["entries"]:
             raise _not_complete(environment.directory)

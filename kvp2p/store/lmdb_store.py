@@ -158,7 +158,7 @@ class LmdbStore:
             ring = LmdbTables(transaction, self.environment).get(META, RING_NAME)
             return ring and bytes(ring)
         except StoreCorrupt as error:
-            # Another key may be the damaged one, and a salvage needs the ring to remove it.
+            # The damage may be in another record. Scan for the ring, because a salvage needs it.
             for key, stored in transaction.cursor(self.environment.tables[META]):
                 if key == RING_NAME or is_key_intact(META, RING_NAME, stored):
                     if (ring := intact_value(META, key, stored)) is None:
@@ -292,8 +292,8 @@ class LmdbStore:
         if free >= STORE_RESERVE_BYTES:
             return False
         # LMDB cannot reuse free pages while an old read transaction may need them. Then the file
-        # grows. So half of the reserve must be free on the disk itself. The map never gets space
-        # back, so there this holds only while such a reader is open.
+        # grows. So half of the reserve must be free on the disk itself. If the map is the limit, no
+        # space can be freed. Then the rule applies only while such a reader is open.
         half = STORE_RESERVE_BYTES // 2
         if free < half and (self._bytes_below_map() > free or self._has_grown_for_a_reader()):
             return True
@@ -303,10 +303,11 @@ class LmdbStore:
         """Return whether a reader is open that began before the file last grew."""
         facts = self.environment.handle.info()
         if facts["last_pgno"] > self._last_page:
-            self._last_page, self._grown_in = facts["last_pgno"], facts["last_txnid"]
+            self._last_page = facts["last_pgno"]
+            self._grown_in = facts["last_txnid"]
         # After a heading, each line has a process, a thread, and a commit number or "-".
         commits = (line.split()[-1] for line in self.environment.handle.readers().splitlines())
-        return any(one.isdecimal() and int(one) < self._grown_in for one in commits)
+        return any(commit.isdecimal() and int(commit) < self._grown_in for commit in commits)
 
     def bytes_in_use(self) -> int:
         """Return the size of all pages that are in use now."""

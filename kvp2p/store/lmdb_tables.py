@@ -171,13 +171,15 @@ class LmdbTables:
 
     def damaged_records(self, table: str, *, removes: bool = False) -> Iterator[DamagedRecord]:
         """Iterate over the damaged records of a table. This makes no search, so it finds all."""
-        cursor, after = self._cursor(table), None
+        cursor = self._cursor(table)
+        after = None
         waiting: list[DamagedRecord] = []  # for the next intact key
         cursor.first()
         while key := cursor.key():
             if self.is_intact(table, key, stored := cursor.value()):
                 yield from (record._replace(before=key) for record in waiting)
-                after, waiting = key, []
+                after = key
+                waiting = []
                 cursor.next()
             else:
                 waiting.append(DamagedRecord(table, key, stored, after))
@@ -189,9 +191,11 @@ class LmdbTables:
 
         The table must have no damaged records. Raises StoreBeyondRepair.
         """
-        transaction, handle = self._transaction, self._handles[table]
+        transaction = self._transaction
+        handle = self._handles[table]
         for _ in range(_REORDER_PASSES_MAX):
-            cursor, hidden = self._cursor(table), []
+            cursor = self._cursor(table)
+            hidden = []
             cursor.first()
             while key := cursor.key():
                 if transaction.get(key, None, handle) is None:

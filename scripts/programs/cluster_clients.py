@@ -47,7 +47,7 @@ async def create_namespace(title: str, clients: Sequence[OutcomeClient]) -> str:
         for client in clients:
             # Poll, because the response to `create_namespace` has no version that a read could wait
             # for.
-            while made.id not in {one.id for one in await client.list_namespaces()}:  # noqa: ASYNC110
+            while made.id not in {namespace.id for namespace in await client.list_namespaces()}:  # noqa: ASYNC110
                 await trio.sleep(0.02)
         return made.id
     raise CannotError(f"not all nodes know a new namespace after {KNOWN_SECONDS_MAX:g} s")

@@ -70,7 +70,8 @@ class Progress:
 @contextmanager
 def progress(name: str) -> Iterator[Progress]:
     """Show the progress of a program during the block."""
-    shown, over = Progress(name), threading.Event()
+    shown = Progress(name)
+    over = threading.Event()
     thread = threading.Thread(target=shown.run, args=(over,), daemon=True)
     thread.start()
     try:

@@ -68,7 +68,7 @@ async def wait_for_final_state(
     states: list[StoreState] = []
     with trio.move_on_after(WAIT_SECONDS_MAX):
         # A Purge may change some stores while they are read. Then read all of them again.
-        while len({(one.position, one.gc_horizon) for one in states}) != 1:
+        while len({(state.position, state.gc_horizon) for state in states}) != 1:
             at_ns = time.monotonic_ns()
             states = [
                 replace(await in_thread(_read_store, target, name, at_ns), leads=name == leader)
@@ -132,7 +132,7 @@ async def _wait_until(
             statuses = [await target.status(name) for name in target.names]
         return True
     fields = ("name", "ready", "state_hash", "epoch", "position", "pending_values", "purge")
-    found = [[one.get(field) for field in fields] for one in statuses]
+    found = [[status.get(field) for field in fields] for status in statuses]
     text = f"nodes are not {what} {WAIT_SECONDS_MAX:.0f} s after the last repair: {found}"
     target.journal.add_alarm("the cluster", "L", text)
     return False

@@ -96,7 +96,8 @@ class HealthMonitor:
     """Looks at a cluster, and runs `kvp2p status`, again and again."""
 
     def __init__(self, target: TargetCluster, probes: Probes) -> None:
-        self._target, self._probes = target, probes
+        self._target = target
+        self._probes = probes
         self._statuses: Statuses = {}
         self._committed = ""
 
@@ -115,7 +116,8 @@ class HealthMonitor:
                         nursery.start_soon(self._probes.write_once, name)
 
     async def _ask_members(self) -> None:
-        state, statuses = read_state(self._target.directory), {}
+        state = read_state(self._target.directory)
+        statuses = {}
 
         async def ask(name: str) -> None:
             with trio.move_on_after(_LOOK_SECONDS):
@@ -130,7 +132,8 @@ class HealthMonitor:
         self._committed = max([self._committed, *(status["position"] for status in earlier)])
 
     def _record_health(self) -> None:
-        target, since = self._target, trio.current_time() - SETTLE_SECONDS
+        target = self._target
+        since = trio.current_time() - SETTLE_SECONDS
         nodes = read_state(target.directory).nodes
         health = health_of(
             target.journal.now_ns(),

@@ -136,7 +136,7 @@ def test_restore_gives_the_last_state_or_that_of_a_time(
     assert values_in(tmp_path / "then") == (b"dark", LARGE)
     with Replica(tmp_path / "then") as replica, replica.store.read() as txn:
         assert (encryption_state(txn).is_encrypted, archive_of(txn)) == (True, None)
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["last", "then"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["last", "then"]
 
 
 def test_restore_reaches_a_time_of_a_clock_that_was_ahead(
@@ -225,10 +225,10 @@ def test_restore_asks_which_of_two_epochs_is_meant(
         drill.stop()  # the last write is uploaded now
     asked = kvp2p("restore", url, f"{short_tmp_path}/a", *archived.key)
     assert asked.status == 3
-    for one, theme in (("00000000", b"light"), (epoch, b"of the drill")):
-        assert f"\n  --epoch {one}  from 20" in asked.err
-        kvp2p("restore", url, f"{short_tmp_path}/{one}", *archived.key, "--epoch", one)
-        assert values_in(short_tmp_path / one) == (theme, None)
+    for epoch_id, theme in (("00000000", b"light"), (epoch, b"of the drill")):
+        assert f"\n  --epoch {epoch_id}  from 20" in asked.err
+        kvp2p("restore", url, f"{short_tmp_path}/{epoch_id}", *archived.key, "--epoch", epoch_id)
+        assert values_in(short_tmp_path / epoch_id) == (theme, None)
 
 
 @pytest.mark.parametrize("fault", ["bucket", "disk", "last step"])

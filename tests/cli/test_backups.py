@@ -80,7 +80,7 @@ def test_restore_of_a_member_explains_that_it_catches_up_first(
         writer.set_members((Member(NodeId(b"2" * 16), 1, "n2", "", ""),))
     kvp2p("backup", str(directory), str(tmp_path / "b"))
     told = kvp2p("restore", str(tmp_path / "b"), str(tmp_path / "again")).err
-    assert "until it has caught up with another node" in told
+    assert "until it has caught up with another member" in told
     assert "--lead-alone" not in told
 
 
@@ -167,7 +167,7 @@ def test_scrub_reports_a_truncated_file_that_crashes_its_reader(
     assert result.status == 1
     assert "the file is truncated or has damaged pages" in result.out.decode()
     document = kvp2p("scrub", str(directory), "--json").document
-    assert ([one["what"] for one in document["damage"]], document["rows"]) == (["file"], None)
+    assert ([damage["what"] for damage in document["damage"]], document["rows"]) == (["file"], None)
 
 
 def test_scrub_refuses_a_directory_without_a_store(

@@ -37,7 +37,7 @@ def add(cli: Cli, *edges: SampleEdge) -> None:
     """Admit edges, let them report, and wait until n2 shows the reports."""
     admit(cli.cluster.node("n1"), edges)
     report(cli.cluster.state.nodes, edges)
-    wait_until(lambda: all(one["version"] for one in listed(cli, "--site", str(edges[0].site))))
+    wait_until(lambda: all(edge["version"] for edge in listed(cli, "--site", str(edges[0].site))))
 
 
 def listed(cli: Cli, *options: str) -> Any:
@@ -68,7 +68,7 @@ def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cl
 
 
 def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli: Cli) -> None:
-    add(cli, *(SampleEdge(f"oslo-{one}", "oslo", "n1", "n1") for one in "abc"))
+    add(cli, *(SampleEdge(f"oslo-{letter}", "oslo", "n1", "n1") for letter in "abc"))
     changed = cli(
         "edge", "set", "oslo-a", "--namespace", "x*", "--writable", "--forget-after", "600"
     )
@@ -84,7 +84,7 @@ def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli:
     assert "nothing was removed" in cli("edge", "remove", "oslo-a", "oslo-z", "--yes").err
     assert len(listed(cli, "--site", "oslo")) == 3
     assert cli("edge", "remove", "oslo-a", "oslo-c", "oslo-a", "--yes").status == 0
-    assert [one["name"] for one in listed(cli, "--site", "oslo")] == ["oslo-b"]
+    assert [edge["name"] for edge in listed(cli, "--site", "oslo")] == ["oslo-b"]
 
 
 def test_status_names_a_copy_that_reports_to_another_member(cli: Cli) -> None:
@@ -126,10 +126,12 @@ def test_adopt_changes_nothing_in_a_cluster_that_was_not_restored(cli: Cli) -> N
 
 def test_edges_with_the_longest_texts_do_not_hide_the_others(cli: Cli) -> None:
     noise = random.Random(1)
-    letters = [chr(one) for one in range(0x20000, 0x2A000)]
+    letters = [chr(code_point) for code_point in range(0x20000, 0x2A000)]
     texts = ["".join(noise.choices(letters, k=900)) for _ in range(120)]
-    add(cli, *(SampleEdge(f"z{n:062}", "z", "n1", "", problem=one) for n, one in enumerate(texts)))
-    assert [one["problems"] for one in listed(cli, "--site", "z")] == [
+    add(
+        cli, *(SampleEdge(f"z{n:062}", "z", "n1", "", problem=text) for n, text in enumerate(texts))
+    )
+    assert [edge["problems"] for edge in listed(cli, "--site", "z")] == [
         [f"it reports {text!r}"] for text in texts
     ]
 
@@ -140,6 +142,6 @@ def test_member_whose_publisher_hangs_is_named(cli: Cli) -> None:
     os.kill(publisher, signal.SIGSTOP)
     try:
         wait_until(lambda: "The reports that reach n1 are missing." in cli("status").err)
-        assert [one["state"] for one in listed(cli, "--site", "vienna")] == ["unknown"]
+        assert [edge["state"] for edge in listed(cli, "--site", "vienna")] == ["unknown"]
     finally:
         os.kill(publisher, signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""An empty argument, as a shell makes it of a variable that is not set, never means everything."""
+"""An empty argument, as from an unset shell variable, is never read as "everything"."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path

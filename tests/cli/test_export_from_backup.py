@@ -105,7 +105,7 @@ def test_encrypted_backup_needs_the_right_master_key(
     monkeypatch.setenv("WRONG_KEY", secrets.token_hex(32))
     arguments = ("export", "settings", "--from-backup", backups.encrypted)
     for options, reason in [((), "cannot be read"), (("environment:WRONG_KEY",), "is not the key")]:
-        result = run_command(*arguments, *(f"--master-key={one}" for one in options))
+        result = run_command(*arguments, *(f"--master-key={option}" for option in options))
         assert (result.status, result.out) == (3, b"")
         assert f"{backups.encrypted} is encrypted" in result.err
         assert reason in result.err

@@ -45,9 +45,9 @@ def directory(tmp_path: Path) -> str:
 def parameters(group: typer.Typer) -> Iterator[tuple[str, inspect.Parameter]]:
     """Yield the parameters of all commands, each with the name of its command."""
     commands: list[Any] = [group.registered_callback, *group.registered_commands]
-    for one in filter(None, commands):
-        for parameter in inspect.signature(one.callback, eval_str=True).parameters.values():
-            yield str(one.name), parameter
+    for command in filter(None, commands):
+        for parameter in inspect.signature(command.callback, eval_str=True).parameters.values():
+            yield str(command.name), parameter
     for below in group.registered_groups:
         assert below.typer_instance is not None
         yield from parameters(below.typer_instance)
@@ -60,7 +60,7 @@ def test_every_path_argument_decides_what_a_dash_means() -> None:
         if (annotated := get_args(parameter.annotation)) and annotated[0] in (Path, Path | None)
     ]
     assert {"backup file", "get output", "recover directory"} < dict(parsers).keys()
-    assert [name for name, one in parsers if one not in (file_or_dash, path_only)] == []
+    assert [name for name, parser in parsers if parser not in (file_or_dash, path_only)] == []
 
 
 @pytest.mark.slow
@@ -92,7 +92,7 @@ def test_backup_on_stdin_is_exported_and_refused_if_it_is_incomplete(
     made = kvp2p("backup", directory, "-")
     assert made.err.startswith("Wrote to stdout: node n1")
     exported = kvp2p("export", "things", "--from-backup", "-", "--output", "-", stdin=made.out)
-    assert [one["key"] for one in exported.document] == sorted(VALUES)
+    assert [entry["key"] for entry in exported.document] == sorted(VALUES)
     for length in (0, 600, len(made.out) // 2):
         refused = kvp2p("restore", "-", "again", stdin=made.out[:length])
         assert (refused.status, "stdin is " in refused.err) == (3, True)

@@ -40,7 +40,7 @@ def test_import_of_an_export_restores_the_same_data(kvp2p: Run, node: Node, tmp_
     result = kvp2p("export", "settings", "--output", str(exported))
     assert (result.status, result.err) == (0, "303 keys\n")
     entries = json.loads(exported.read_bytes())
-    assert [one["key"].encode() for one in entries] == sorted(before)
+    assert [entry["key"].encode() for entry in entries] == sorted(before)
     assert kvp2p("export", "settings").out == exported.read_bytes()
     node.values = {}
     result = kvp2p("import", "settings", str(exported))

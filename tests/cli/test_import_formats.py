@@ -167,8 +167,8 @@ def test_dump_of_a_real_etcd_is_imported(kvp2p: Run, node: Node, tmp_path: Path)
             etcdctl(f"get --prefix app/ -w json {option}")
             for option in ("", "--limit 1", "--keys-only")
         )
-    for one in partial:
-        assert imported(kvp2p, one, "--format etcd --leases keep").status == 2
+    for incomplete in partial:
+        assert imported(kvp2p, incomplete, "--format etcd --leases keep").status == 2
     assert imported(kvp2p, dump, "--format etcd").status == 2
     assert imported(kvp2p, dump, "--format etcd --leases 600").status == 0
     assert (stored(node), node.expiries) == (

@@ -92,11 +92,11 @@ def test_init_with_invalid_options_creates_nothing(
     directory = tmp_path / "n1"
     if arguments == ["--name", "n1"]:
         assert kvp2p("init", "--dir", str(directory), "--name", "first").status == 0
-    before = sorted(one.name for one in tmp_path.rglob("*"))
+    before = sorted(path.name for path in tmp_path.rglob("*"))
     result = kvp2p("init", "--dir", str(directory), *arguments)
     assert result.status == 2
     assert result.err.startswith("kvp2p: ")
-    assert sorted(one.name for one in tmp_path.rglob("*")) == before
+    assert sorted(path.name for path in tmp_path.rglob("*")) == before
 
 
 def test_config_prints_every_setting_as_toml_or_json(kvp2p: Run, tmp_path: Path) -> None:

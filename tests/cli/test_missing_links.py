@@ -29,7 +29,7 @@ def answered(*unlinked: tuple[str, str], names: Sequence[str]) -> list[Answer]:
             node_id=name,
             name=name,
             status=NodeStatus(),
-            no_link_to=[{"node_id": other} for one, other in unlinked if one == name],
+            no_link_to=[{"node_id": other} for node, other in unlinked if node == name],
         )
         for name in names
     ]
@@ -50,7 +50,7 @@ def test_status_counts_links_and_lists_missing_ones_as_json(kvp2p: Run, node: An
     result = kvp2p("status")
     heads, first, _ = (line.split("\t") for line in result.out.decode().splitlines())
     assert dict(zip(heads, first, strict=True))["LINKS"] == "1/2"
-    assert result.err.startswith("All 2 nodes answer.\n"), "n3 does not answer, so it is ignored"
+    assert result.err.startswith("All 2 members answer.\n"), "n3 does not answer, so it is ignored"
     told = kvp2p("status", "--json").document["members"][0]
     assert told["no_link_to"] == [{"name": "n3", "node_id": "3" * 32}]
 
@@ -66,7 +66,7 @@ def test_status_counts_links_and_lists_missing_ones_as_json(kvp2p: Run, node: An
 )
 def test_cut_is_reported_once_from_its_smaller_side(sides: list[str], told: list[str]) -> None:
     apart = [
-        (one, other) for here, there in combinations(sides, 2) for one in here for other in there
+        (node, other) for here, there in combinations(sides, 2) for node in here for other in there
     ]
     nodes = answered(*apart, names="".join(sides))
     assert list(cuts(nodes, unlinked_pairs(nodes))) == told
@@ -93,7 +93,7 @@ def test_removed_node_counts_the_links_to_all_members() -> None:
 def test_status_asks_only_one_node(kvp2p: Run, node: Any) -> None:
     node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     kvp2p("status")
-    assert [one for one in node.targets if "admin" in one] == ["/admin/v1/cluster"]
+    assert [target for target in node.targets if "admin" in target] == ["/admin/v1/cluster"]
 
 
 def cluster_without(unlinked: str, voters: str, cut_off: str = "") -> list[MemberReport]:
@@ -106,7 +106,7 @@ def cluster_without(unlinked: str, voters: str, cut_off: str = "") -> list[Membe
             )
             for other in "abcdef"
         ]
-        linked = sum(one.linked and one.node_id in voters for one in members)
+        linked = sum(member.linked and member.node_id in voters for member in members)
         status = NodeStatus(
             node_id=name,
             leader=name == "a",
@@ -124,7 +124,7 @@ def cluster_without(unlinked: str, voters: str, cut_off: str = "") -> list[Membe
 
 
 def problems_of(reports: list[MemberReport]) -> list[str]:
-    return [one.text for one in remarks_about(reports) if one.is_problem]
+    return [remark.text for remark in remarks_about(reports) if remark.is_problem]
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def problems_of(reports: list[MemberReport]) -> list[str]:
 def test_missing_link_that_is_not_needed_is_no_fault(unlinked: str, voters: str) -> None:
     reports = cluster_without(unlinked, voters)
     assert (state_of(reports), problems_of(reports)) == (State.WELL, [])
-    assert any("does not need these links" in one.text for one in remarks_about(reports))
+    assert any("does not need these links" in remark.text for remark in remarks_about(reports))
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ def new_account(cli: Callable[..., Any], name: str) -> tuple[str, str, str]:
 
 def id_of(cli: Callable[..., Any], name: str) -> str:
     tokens = json.loads(printed(cli("--json", "token", "list")))["tokens"]
-    return str(next(one["id"] for one in tokens if one["name"] == name))
+    return str(next(token["id"] for token in tokens if token["name"] == name))
 
 
 def test_every_way_to_write_is_refused_at_the_quota(cluster: Cluster, cli: Cli) -> None:
@@ -112,7 +112,8 @@ def test_invalid_quotas_are_rejected(cluster: Cluster, cli: Cli) -> None:
     with client_of(cluster, cluster.state.admin_token) as admin:
         for fields in ({}, {"size": 1}, {"keys": True}):
             assert admin.put(f"/admin/v1/accounts/{first}/quota", json=fields).status_code == 400
-        assert admin.put(f"/admin/v1/accounts/{'0' * 32}/quota", json={}).status_code == 404
+        unknown = admin.put(f"/admin/v1/accounts/{'0' * 32}/quota", json={"keys": 1})
+        assert unknown.status_code == 404
 
 
 def test_revoke_names_the_children_and_can_take_them_along(cli: Cli) -> None:

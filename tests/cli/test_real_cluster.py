@@ -67,8 +67,8 @@ def test_exported_namespace_can_be_imported_as_another(cli: Cli) -> None:
     exported = cli("export", "one")
     assert cli("import", "two", "-", stdin=exported.out).status == 0
     assert cli("export", "two").out == exported.out
-    assert {one["key"]: one for one in json.loads(exported.out)} == {
-        one["key"]: one for one in entries
+    assert {entry["key"]: entry for entry in json.loads(exported.out)} == {
+        entry["key"]: entry for entry in entries
     }
     assert cli("namespace", "delete", "two", "--yes").status == 0
     assert cli("list", "two").status == 1
@@ -100,8 +100,8 @@ def test_conditional_writes_work_and_status_shows_both_nodes(cli: Cli) -> None:
     assert cli("put", "locks", "job", "d", "--if-match", version).status == 3
     assert cli("get", "locks", "job").out == b"c"
     members = json.loads(cli("status", "--json").out)["members"]
-    assert [one["name"] for one in members] == ["n1", "n2"]
-    assert [one["status"]["leader"] for one in members] == [True, False]
+    assert [member["name"] for member in members] == ["n1", "n2"]
+    assert [member["status"]["leader"] for member in members] == [True, False]
     assert len(cli("status").out.splitlines()) == 3
 
 

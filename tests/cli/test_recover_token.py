@@ -50,8 +50,8 @@ def test_recovered_token_administers_the_cluster(nodes: Nodes) -> None:
     as_json = json.loads(recover(nodes.directory / "n1", "--json").stdout)
     assert request("GET", f"{nodes.urls[0]}/v1", as_json["token"]).status == 200
     log = nodes.directory / "n1" / "audit.log"
-    recovered = [one for one in lines_of(log) if one["operation"] == "token.recover"]
-    assert [one["outcome"] for one in recovered] == ["done", "done"]
+    recovered = [line for line in lines_of(log) if line["operation"] == "token.recover"]
+    assert [line["outcome"] for line in recovered] == ["done", "done"]
     assert recovered[1]["subject"] == as_json["id"]
     assert text not in log.read_text()
 
@@ -68,7 +68,7 @@ def test_token_that_cannot_be_printed_is_revoked(nodes: Nodes) -> None:
     done = recover(nodes.directory / "n1", to="/dev/full")
     assert done.returncode == 3, done.stderr
     lines = lines_of(nodes.directory / "n1" / "audit.log")
-    assert [one["operation"] for one in lines[-2:]] == ["token.recover", "token.revoke"]
+    assert [line["operation"] for line in lines[-2:]] == ["token.recover", "token.revoke"]
     assert lines[-2]["subject"] == lines[-1]["subject"]
 
 

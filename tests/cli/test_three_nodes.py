@@ -32,7 +32,10 @@ def test_writes_go_on_after_a_move_a_removal_and_a_forced_leader(
         assert (moved.status, moved.err.startswith("n2 leads. It took ")) == (0, True)
         assert cli("namespace", "create", "things").status == 0
         shown = cli("status", "--json")
-        roles = {one["name"]: one["status"]["leader"] for one in json.loads(shown.out)["members"]}
+        roles = {
+            member["name"]: member["status"]["leader"]
+            for member in json.loads(shown.out)["members"]
+        }
         assert roles == {"n1": False, "n2": True, "n3": False}
 
         assert cli("member", "remove", "n2", "--yes").status == 3, "n2 leads"

@@ -152,9 +152,9 @@ def test_watcher_follows_an_undo(run_command: Run, kv: Client, space: str) -> No
     for key in ("changed", "created"):
         kv.put(space, key, "wrong")
     with closing(kv.watch(space, values=True)) as changes:
-        assert any(one.event == "ready" for one in changes)
+        assert any(change.event == "ready" for change in changes)
         assert run_command("undo", space, "--to", before, "--yes").status == 0
-        seen = [(one.key, one.value) for one in itertools.islice(changes, 2)]
+        seen = [(change.key, change.value) for change in itertools.islice(changes, 2)]
     assert seen == [("created", None), ("changed", b"good")]
 
 
@@ -181,7 +181,7 @@ def test_undo_writes_nothing_if_the_history_drops_a_value_while_it_asks(
     for key in ("k", "created"):
         kv.put(space, key, "wrong")
     flood = (bytes(HISTORY_BYTES), b"")
-    monkeypatch.setattr(undo, "confirm", lambda *_: [kv.put(space, "x", one) for one in flood])
+    monkeypatch.setattr(undo, "confirm", lambda *_: [kv.put(space, "x", value) for value in flood])
     refused = run_command("undo", space, "--to", before)
     assert (refused.status, "lacks the earlier value of 1 key" in refused.err) == (3, True)
     assert kv.get(space, "k") == kv.get(space, "created") == b"wrong"
@@ -215,7 +215,7 @@ def test_delete_with_a_prefix_counts_the_keys_and_asks(
     assert ("Found 12 keys" in preview, "and 2 more" in preview) == (True, True)
     assert (run_command(*command).status, len(list(kv.list(space)))) == (2, 13)
     assert run_command(*command, "--yes").status == 0
-    assert [one.name for one in kv.list(space)] == ["b"]
+    assert [key.name for key in kv.list(space)] == ["b"]
 
 
 @pytest.mark.parametrize(

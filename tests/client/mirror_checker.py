@@ -21,7 +21,7 @@ LARGE_EVERY = 8
 
 def keys_after(writer: str, number: int) -> dict[str, int]:
     """Return the small keys of a writer after one of its writes. The first one has the number 1."""
-    keys = {f"slot{one % SLOTS}": one for one in range(max(1, number - SLOTS), number + 1)}
+    keys = {f"slot{write % SLOTS}": write for write in range(max(1, number - SLOTS), number + 1)}
     keys |= {"last": number, f"only{number}": number} if number else {}
     return {f"{writer}/{key}": value for key, value in keys.items()}
 
@@ -32,7 +32,10 @@ def check(state: Mapping[str, bytes | str]) -> None:
         own = {key: int(value[:9]) for key, value in state.items() if key[0] == writer}
         last, large = own.get(f"{writer}/last", 0), own.pop(f"{writer}/large", 0)
         assert own == keys_after(writer, last), own
-        assert large in {one - one % LARGE_EVERY for one in (last, last + 1)}, (large, last)
+        assert large in {number - number % LARGE_EVERY for number in (last, last + 1)}, (
+            large,
+            last,
+        )
 
 
 def write_until(stop: threading.Event, client: Client, space: str, writer: str) -> None:

@@ -94,10 +94,10 @@ def json_lines(*command: str) -> Iterator[Iterator[dict[str, Any]]]:
             program.kill()
 
 
-class Relay:
+class CuttingProxy:
     """Passes connections on to a node, until the node sends the bytes `stop_at`.
 
-    The client does not get these bytes, nor any later ones of that connection. The relay closes the
+    The client does not get these bytes, nor any later ones of that connection. The proxy closes the
     connection, or leaves it open if `stays_silent` is true. The first `responses_passed` responses
     pass whatever they contain. `rewrite` is a pattern in requests, and its replacement.
     """
@@ -136,8 +136,8 @@ class Relay:
         _shut_down(*self._sockets)
         for thread in self._threads:
             thread.join()
-        for one in self._sockets:
-            one.close()
+        for connection in self._sockets:
+            connection.close()
 
     def _start(self, work: Callable[..., None], *sockets: socket.socket) -> None:
         self._threads.append(threading.Thread(target=work, args=sockets, daemon=True))
@@ -175,6 +175,6 @@ class Relay:
 
 
 def _shut_down(*sockets: socket.socket) -> None:
-    for one in sockets:
+    for connection in sockets:
         with suppress(OSError):
-            one.shutdown(socket.SHUT_RDWR)
+            connection.shutdown(socket.SHUT_RDWR)

@@ -42,10 +42,10 @@ ODD_KEYS = ["%2F", "...", "/", "a b+c", "a/../b", "a//b/.", "a?b#c&d=e", "nul\0"
 def test_keys_values_and_metadata_arrive_unchanged(connect: Connect, space: str) -> None:
     client = connect()
     versions = [client.put(space, key, key, metadata={"of": key}) for key in ODD_KEYS]
-    assert [(one.name, one.version) for one in client.list(space)] == list(
+    assert [(key.name, key.version) for key in client.list(space)] == list(
         zip(ODD_KEYS, versions, strict=True)
     )
-    assert [one.name for one in client.list(space, "a b+")] == ["a b+c"]
+    assert [key.name for key in client.list(space, "a b+")] == ["a b+c"]
     for key, version in zip(ODD_KEYS, versions, strict=True):
         found = client.find(space, key)
         assert found is not None
@@ -65,11 +65,11 @@ def test_linearizable_reads_show_the_writes_of_another_client(
 ) -> None:
     reader, title = connect(urls[2]), uuid.uuid4().hex[:12]
     admin.create_namespace(title)
-    assert title in [one.title for one in reader.namespaces(linearizable=True)]
+    assert title in [namespace.title for namespace in reader.namespaces(linearizable=True)]
     for value in (b"1", bytes(1 << 20), b"2"):
         version = admin.put(title, "k", value)
         assert reader.get(title, "k", linearizable=True) == value
-        assert [one.version for one in reader.list(title, linearizable=True)] == [version]
+        assert [key.version for key in reader.list(title, linearizable=True)] == [version]
     admin.delete(title, "k")
     assert reader.find(title, "k", linearizable=True) is None
 
@@ -116,7 +116,7 @@ def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str)
     for call in failing:
         with pytest.raises(ConditionFailed):
             call()
-    assert [(one.name, one.version) for one in client.list(space)] == [("a", new)]
+    assert [(key.name, key.version) for key in client.list(space)] == [("a", new)]
     both = client.write(
         space,
         [
@@ -136,7 +136,7 @@ def test_list_follows_pages_and_groups_keys(admin: Client, space: str) -> None:
     names = [f"{folder}/{number:03}" for folder in "abcde" for number in range(250)]
     for start in range(0, len(names), 250):
         admin.write(space, [AtomicPut(name, "") for name in names[start : start + 250]])
-    assert [one.name for one in admin.list(space)] == names
+    assert [key.name for key in admin.list(space)] == names
     first = admin.list_page(space, delimiter="/", limit=3)
     last = admin.list_page(space, delimiter="/", cursor=first.cursor)
     assert (first.prefixes, last.prefixes, last.cursor) == (("a/", "b/", "c/"), ("d/", "e/"), None)
@@ -147,8 +147,8 @@ def test_history_follows_pages_and_old_values_can_be_read(admin: Client, space: 
     versions = [admin.put(space, "k", str(number), metadata=number) for number in range(101)]
     deleted = admin.delete(space, "k")
     history = list(admin.history(space, "k"))
-    assert [one.version for one in history] == [deleted, *reversed(versions)]
-    assert [(one.event, one.has_value, one.size, one.metadata) for one in history[:2]] == [
+    assert [past.version for past in history] == [deleted, *reversed(versions)]
+    assert [(past.event, past.has_value, past.size, past.metadata) for past in history[:2]] == [
         ("delete", False, None, None),
         ("put", True, 3, 100),
     ]
@@ -168,21 +168,23 @@ def test_watch_yields_the_state_then_changes_and_resumes(connect: Connect, space
     client.write(space, [AtomicDelete("f +/a"), AtomicPut("f +/b", b"\xff")])
     client.put(space, "f +/large", bytes(40_000))
     seen = changes(events, 3)
-    assert [(one.event, one.key, one.value, one.size, one.has_more) for one in seen] == [
+    assert [
+        (change.event, change.key, change.value, change.size, change.has_more) for change in seen
+    ] == [
         ("delete", "f +/a", None, None, True),
         ("put", "f +/b", b"\xff", 1, False),
         ("put", "f +/large", bytes(40_000), 40_000, False),
     ]
     for event, following in ((seen[0], seen), (seen[1], seen[2:])):
         resumed = until_ready(client.watch(space, "f +/", after=event.position))
-        assert [one.key for one in resumed] == [one.key for one in following]
+        assert [change.key for change in resumed] == [change.key for change in following]
     assert next(client.watch(space, skip_existing=True)).event == "ready"
     assert next(client.watch(space, after=existing.position)).event == "reset"
     client.delete_namespace(space)
     with pytest.raises(RequestFailed) as raised:
         changes(events, 9)
     assert raised.value.code == "namespace_not_found"
-    assert space not in [one.title for one in client.namespaces()]
+    assert space not in [namespace.title for namespace in client.namespaces()]
 
 
 @pytest.mark.parametrize(
@@ -214,7 +216,7 @@ def test_watch_has_all_large_values_when_it_is_ready(connect: Connect, space: st
     assert next(events).key == "small", "the stream is read first"
     client.delete(space, "deleted")
     client.put(space, "replaced", large[1:])
-    seen = [(one.event, one.key, one.value) for one in until_ready(events)]
+    seen = [(change.event, change.key, change.value) for change in until_ready(events)]
     assert seen == [
         ("put", "a", large),
         ("delete", "deleted", None),
@@ -222,7 +224,7 @@ def test_watch_has_all_large_values_when_it_is_ready(connect: Connect, space: st
     ]
     client.write(space, [AtomicPut("b", large[:50_000]), AtomicPut("c", large[:60_000])])
     client.put(space, "c", "replaced")
-    assert [(one.value, one.has_more) for one in changes(events, 2)] == [
+    assert [(change.value, change.has_more) for change in changes(events, 2)] == [
         (large[:50_000], True),
         (large[:60_000], False),
     ]
@@ -234,7 +236,7 @@ def test_watch_waits_until_its_token_may_read_a_large_value(admin: Client, space
     admin.put(space, "k", bytes(40_000))
     wanted = {"name": space, "permissions": ["read"], "requests_per_second": 1}
     with Client(token=admin.admin("POST", "/tokens", wanted)["token"], retry_s=0) as client:
-        assert [one.value for one in until_ready(client.watch(space, values=True))] == [
+        assert [change.value for change in until_ready(client.watch(space, values=True))] == [
             bytes(40_000)
         ]
 
@@ -249,7 +251,7 @@ def test_url_token_reads_only_below_its_prefix(admin: Client, space: str, urls: 
         httpx.get(f"{urls[0]}/v1/{space}/{key}?token={made.token}", trust_env=False)
         for key in ("open/a", "secret")
     ]
-    assert [one.status_code for one in answers] == [200, 403]
+    assert [answer.status_code for answer in answers] == [200, 403]
 
 
 def test_https_needs_the_authority_of_the_cluster(
@@ -304,9 +306,11 @@ def test_compressed_value_keeps_its_bytes_and_headers(connect: Connect, space: s
         found = client.find(space, key)
         assert found is not None
         assert (found.value, found.headers) == (value, headers)
-        assert [one.headers for one in client.history(space, key)] == [headers]
+        assert [past.headers for past in client.history(space, key)] == [headers]
         watch = client.watch(space, key, values=True)
-        assert [(one.value, one.headers) for one in changes(watch, 1)] == [(value, headers)]
+        assert [(change.value, change.headers) for change in changes(watch, 1)] == [
+            (value, headers)
+        ]
     with pytest.raises(ValueError, match="but not 'Expires'"):
         client.put(space, "a", value, headers={"Expires": "0"})
 
@@ -326,8 +330,8 @@ def test_many_keys_and_lists_have_their_values(connect: Connect, space: str) -> 
     for key, value in stored.items():
         client.put(space, key, value)
     many = client.get_many(space, [*stored, "missing"], linearizable=True)
-    assert {key: one.value for key, one in many.items()} == stored
-    assert {one.name: one for one in client.list(space, values=True)} == many
+    assert {key: found.value for key, found in many.items()} == stored
+    assert {key.name: key for key in client.list(space, values=True)} == many
 
 
 def test_many_keys_never_show_half_of_an_atomic_write(
@@ -338,5 +342,5 @@ def test_many_keys_never_show_half_of_an_atomic_write(
         writes = [pool.submit(admin.write, space, transfer) for _ in range(100)]
         while not writes[-1].done():
             both = follower.get_many(space, ["from", "to"]).values()
-            assert sum(int(one.value or b"") for one in both) == 0
-    assert sorted(one.result().values["to"] for one in writes) == list(range(1, 101))
+            assert sum(int(found.value or b"") for found in both) == 0
+    assert sorted(write.result().values["to"] for write in writes) == list(range(1, 101))

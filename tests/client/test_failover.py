@@ -19,7 +19,7 @@ from tests.client.rig import (
     KINDS,
     KVP2P,
     NOWHERE,
-    Relay,
+    CuttingProxy,
     changes,
     client_of_kind,
     json_lines,
@@ -44,22 +44,22 @@ def test_request_that_was_not_sent_goes_to_the_next_node(
 def test_write_whose_answer_is_lost_is_not_repeated(
     connect: Connect, space: str, urls: list[str]
 ) -> None:
-    with Relay(urls[0], b"HTTP/1.1") as relay:
-        client = connect([relay.url, urls[0]])
-        with pytest.raises(OutcomeUnknown, match=f"no answer from {relay.url}"):
+    with CuttingProxy(urls[0], b"HTTP/1.1") as proxy:
+        client = connect([proxy.url, urls[0]])
+        with pytest.raises(OutcomeUnknown, match=f"no answer from {proxy.url}"):
             client.put(space, "k", "once")
         client.put(space, "k", "second")  # at the other node, or this answer would be lost too
-        assert [one.size for one in client.history(space, "k")] == [6, 4]
+        assert [past.size for past in client.history(space, "k")] == [6, 4]
         # A read whose answer is lost is repeated.
-        assert connect([relay.url, urls[0]]).get(space, "k") == b"second"
+        assert connect([proxy.url, urls[0]]).get(space, "k") == b"second"
 
 
 @pytest.mark.long
 def test_admin_request_goes_to_the_next_node_unless_it_concerns_one_node(
     connect: Connect, urls: list[str]
 ) -> None:
-    with Relay(urls[0], b"HTTP/1.1") as relay:
-        client = connect([relay.url, urls[1]])
+    with CuttingProxy(urls[0], b"HTTP/1.1") as proxy:
+        client = connect([proxy.url, urls[1]])
         assert client.admin("GET", "/settings")["acknowledge"] == "majority"
     with pytest.raises(ValueError, match="concerns one node"):
         client.admin("POST", "/leader/force")
@@ -70,8 +70,8 @@ def test_import_sends_the_remaining_keys_to_the_next_node(
 ) -> None:
     file = tmp_path / "bulk.json"
     file.write_text(json.dumps([{"key": f"k{number}", "value": "v"} for number in range(400)]))
-    with Relay(urls[0], b"HTTP/1.1", responses_passed=1) as relay:
-        options = ("--url", f"{relay.url},{urls[1]}", "--parallel", "32", "--json")
+    with CuttingProxy(urls[0], b"HTTP/1.1", responses_passed=1) as proxy:
+        options = ("--url", f"{proxy.url},{urls[1]}", "--parallel", "32", "--json")
         result = run_command("import", space, str(file), *options)
     assert result.status == 4
     assert "0 refused" in result.err
@@ -81,9 +81,9 @@ def test_import_sends_the_remaining_keys_to_the_next_node(
 def test_write_whose_answer_is_late_is_not_repeated(
     connect: Connect, admin: Client, space: str, urls: list[str]
 ) -> None:
-    with Relay(urls[0], b"HTTP/1.1", stays_silent=True) as relay:
-        with pytest.raises(OutcomeUnknown, match=f"no answer from {relay.url}: timed out"):
-            connect([relay.url, urls[0]], timeout_s=2).put(space, "k", "once")
+    with CuttingProxy(urls[0], b"HTTP/1.1", stays_silent=True) as proxy:
+        with pytest.raises(OutcomeUnknown, match=f"no answer from {proxy.url}: timed out"):
+            connect([proxy.url, urls[0]], timeout_s=2).put(space, "k", "once")
         changes(admin.watch(space), 1)
         assert len(list(admin.history(space, "k"))) == 1
 
@@ -94,16 +94,16 @@ def test_read_after_failover_waits_for_the_own_write(
     admin.put(space, "k", "old")
     trio.run(until_equal, cluster)
     with ExitStack() as stack:
-        relay = stack.enter_context(Relay(urls[0], b"never sent"))
+        proxy = stack.enter_context(CuttingProxy(urls[0], b"never sent"))
         clients = [
-            stack.enter_context(client_of_kind(kind, [relay.url, urls[2]], retry_s=0))
+            stack.enter_context(client_of_kind(kind, [proxy.url, urls[2]], retry_s=0))
             for kind in KINDS
         ]
         cluster.let_lead("n1")
         cluster.partition("n1,n2", "n3")
         try:
             versions = [client.put(space, "k", "new") for client in clients]
-            relay.close()
+            proxy.close()
             with Client(urls[2]) as stranger:
                 assert stranger.get(space, "k") == b"old"
             with pytest.raises(Unavailable):
@@ -152,14 +152,14 @@ def test_group_that_is_cut_in_two_is_delivered_whole_and_once(
     if stays_silent:
         monkeypatch.setattr("kvp2p.client.watching.SILENCE_S_MAX", 3.0)
     breaks: list[Unavailable] = []
-    with Relay(urls[0], b"middle", stays_silent=stays_silent) as relay:
-        events = connect([relay.url, urls[1]]).watch(space, on_break=breaks.append)
+    with CuttingProxy(urls[0], b"middle", stays_silent=stays_silent) as proxy:
+        events = connect([proxy.url, urls[1]]).watch(space, on_break=breaks.append)
         until_ready(events)
         admin.write(space, [AtomicPut("first", ""), AtomicPut("middle", "")])
         admin.put(space, "third", "")
         seen = changes(events, 3)
-        assert relay.has_stopped
-    assert [(one.key, one.has_more) for one in seen] == [
+        assert proxy.has_stopped
+    assert [(change.key, change.has_more) for change in seen] == [
         ("first", True),
         ("middle", False),
         ("third", False),
@@ -187,7 +187,7 @@ def test_watches_miss_nothing_when_their_node_is_killed(
         try:
             written += [writer.put(space, f"k{number}", "") for number in range(5, 10)]
             for events in watches:
-                assert [one.version for one in changes(events, 10)] == written
+                assert [change.version for change in changes(events, 10)] == written
             printed = islice((line for line in lines if line["event"] != "ready"), 10)
             assert [line["version"] for line in printed] == written
         finally:

@@ -13,7 +13,7 @@ import pytest
 
 from kvp2p import Client, __version__
 from scripts.programs.third_party.installing import NPM, installed
-from tests.client.rig import NOWHERE, Relay, json_lines
+from tests.client.rig import NOWHERE, CuttingProxy, json_lines
 from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
 from tests.documents.test_documents import ROOT, code_blocks
 from tests.system.cluster.rig import Cluster
@@ -47,7 +47,7 @@ def test_package_has_the_version_of_kvp2p() -> None:
 
 @pytest.mark.long
 def test_module_passes_its_cases_against_real_nodes(space: str, urls: list[str]) -> None:
-    with Relay(urls[0], b"HTTP/1.1") as loses, Relay(urls[0], b"4/middle") as cuts:
+    with CuttingProxy(urls[0], b"HTTP/1.1") as loses, CuttingProxy(urls[0], b"4/middle") as cuts:
         nodes = {"urls": urls, "space": space, "nowhere": NOWHERE}
         nodes |= {"losesAnswers": loses.url, "cutsGroups": cuts.url}
         run("node", "client_cases.mjs", NODES=json.dumps(nodes))

@@ -15,7 +15,7 @@ from kvp2p import AsyncClient, Client
 from kvp2p.client import AtomicDelete, AtomicPut, RequestFailed, Unavailable
 from tests.client.conftest import Connect
 from tests.client.fake_server import Caller, fake_server
-from tests.client.rig import NOWHERE, Relay
+from tests.client.rig import NOWHERE, CuttingProxy
 from tests.client.test_owners import printed_by
 from tests.waiting import until, wait_until
 
@@ -47,7 +47,7 @@ def test_start_fails_with_a_plain_error(connect: Connect, admin: Client, space: 
     with pytest.raises(Unavailable), connect(NOWHERE, retry_s=0).mirror(space):
         pass
     with (
-        Relay(admin.url, b"event: ready") as cuts,
+        CuttingProxy(admin.url, b"event: ready") as cuts,
         pytest.raises(Unavailable),
         connect(cuts.url, retry_s=0).mirror(space),
     ):
@@ -75,7 +75,7 @@ def test_mirror_starts_from_its_file_and_catches_up(
     monkeypatch.setattr("kvp2p.client.mirror.FILE_AFTER_S", 0.1)
     calls: list[object] = []
     with (
-        Relay(admin.url, b"HTTP/1.1", stays_silent=True) as silent,
+        CuttingProxy(admin.url, b"HTTP/1.1", stays_silent=True) as silent,
         connect([silent.url, admin.url]).mirror(space, file=file) as mirror,
     ):
         assert mirror == {"kept": b"\xff", "gone": b""}

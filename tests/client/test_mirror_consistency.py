@@ -17,7 +17,7 @@ import trio
 from kvp2p import Client
 from tests.client.fake_server import Caller, answer, fake_server, refusal
 from tests.client.mirror_checker import WRITERS, check, keys_after, write_until
-from tests.client.rig import KINDS, Relay, client_of_kind, until_ready
+from tests.client.rig import KINDS, CuttingProxy, client_of_kind, until_ready
 from tests.client.test_javascript import PACKAGE
 from tests.system.cluster.rig import running_cluster, until_equal
 from tests.waiting import wait_until
@@ -73,7 +73,7 @@ def reading(kind: str, urls: list[str], token: str) -> Iterator[list[State]]:
 
 
 def test_checker_rejects_each_state_with_a_part_of_a_write() -> None:
-    old, new = ({key: str(one) for key, one in keys_after("a", at).items()} for at in (5, 6))
+    old, new = ({key: str(number) for key, number in keys_after("a", at).items()} for at in (5, 6))
     check(old)
     check(new)
     for wrong in (old | new, old | {"a/slot2": "6"}, new | {"a/large": "8"}, {"a/last": "5"}):
@@ -91,12 +91,14 @@ def test_readers_see_only_whole_writes_while_nodes_are_killed() -> None:
         client.create_namespace("space")
         trio.run(until_equal, cluster)
         # A watch that moves to n3 has lost its position, and gets `reset`.
-        forgetful = Relay(urls[2], b"never sent", rewrite=(rb"after=[\w-]+", b"after=0"))
+        forgetful = CuttingProxy(urls[2], b"never sent", rewrite=(rb"after=[\w-]+", b"after=0"))
         way = [urls[0], urls[1], stack.enter_context(forgetful).url]
-        readers = [stack.enter_context(reading(one, way, token)) for one in (*KINDS, "javascript")]
+        readers = [
+            stack.enter_context(reading(kind, way, token)) for kind in (*KINDS, "javascript")
+        ]
         pool, stop = stack.enter_context(ThreadPoolExecutor()), threading.Event()
         stack.callback(stop.set)
-        writers = [pool.submit(write_until, stop, client, "space", one) for one in WRITERS]
+        writers = [pool.submit(write_until, stop, client, "space", writer) for writer in WRITERS]
 
         def wait_for_more_states() -> None:
             goals = [(seen, len(seen) + 40) for seen in readers]
@@ -130,7 +132,7 @@ def stream_of(script: str) -> bytes:
         key, is_put, value = word.rstrip("+@").partition("=")
         kind, _, key = ("put", "", key) if is_put else key.partition(":")
         data = {"key": key, "version": value or "2", "value": value.strip("L"), "more": "+" in word}
-        data = {name: one for name, one in data.items() if one} if key else {"lag_seconds": 0}
+        data = {name: value for name, value in data.items() if value} if key else {"lag_seconds": 0}
         data |= {"expiration": in_an_hour} if "@" in word else {}
         stream += f"event: {kind}\ndata: {json.dumps(data)}\nid: p\n\n"
     return stream.encode()

@@ -443,7 +443,7 @@ async def test_request_each_passes_results_in_order_and_keeps_none() -> None:
             [PipelinedRequest(b"GET", b"/")] * 2, lambda _, result: lost.append(result)
         )
     assert got == [(number, body[:1]) for number, body in enumerate(bodies)]
-    assert [type(one) for one in lost] == [NotSent, NotSent]
+    assert [type(error) for error in lost] == [NotSent, NotSent]
 
 
 async def test_exception_of_a_callback_is_raised_after_the_last_response() -> None:

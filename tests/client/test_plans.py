@@ -67,7 +67,7 @@ def test_events_are_the_same_wherever_the_stream_is_split() -> None:
     for cut in range(len(stream)):
         parser = EventStream("a", None, leaves_on_lag=True)
         events = [*parser.feed(stream[:cut]), *parser.feed(stream[cut:])]
-        assert [(one.event, one.key, one.has_more, one.position) for one in events] == [
+        assert [(event.event, event.key, event.has_more, event.position) for event in events] == [
             ("put", "é", True, None),
             ("skipped", "b", False, "p1"),
             ("expired", "c", False, "p2"),
@@ -86,7 +86,7 @@ def test_large_value_that_was_replaced_before_it_was_read_is_reported_as_skipped
 def test_watch_pauses_when_each_connection_ends_after_an_event() -> None:
     plan = watch_events(Nodes(["a", "b"], 1, 0), lambda _: "/", None, None)
     answers = [None, STORED, b"event: ready\ndata: {}\n\n", None, b""] * 2
-    assert [type(plan.send(one)) for one in answers] == [
+    assert [type(plan.send(answer)) for answer in answers] == [
         SendRequest,
         Receive,
         Deliver,

@@ -23,7 +23,7 @@ from kvp2p.cli.commands.watch import _with_whole_states
 from kvp2p.client import AtomicDelete, AtomicPut, Change, RequestFailed
 from tests.cli.conftest import Result
 from tests.cli.test_lost_output import FULL, closed_pipe, descriptor_replaced, full_disk
-from tests.client.rig import KVP2P, NOWHERE, Relay, changes, json_lines
+from tests.client.rig import KVP2P, NOWHERE, CuttingProxy, changes, json_lines
 from tests.system.cluster.rig import Cluster, running_cluster, until_equal
 
 pytestmark = pytest.mark.slow
@@ -34,15 +34,15 @@ Run = Callable[..., Result]
 def test_watch_prints_large_values(admin: Client, space: str, urls: list[str]) -> None:
     admin.put(space, "large", "x" * 300_000)
     with json_lines(KVP2P, "watch", space, "--url", urls[0]) as lines:
-        assert next(one for one in lines if "key" in one)["value"] == "x" * 300_000
+        assert next(line for line in lines if "key" in line)["value"] == "x" * 300_000
 
 
 def test_watch_prints_each_line_at_once_until_ctrl_c(
     admin: Client, space: str, urls: list[str]
 ) -> None:
     first = admin.put(space, "f/a", "é\x9b", metadata={"by": "ada"})
-    with Relay(urls[0], b"f/b") as relay:
-        options = ("--prefix", "f/", "--url", f"{relay.url},{urls[1]}")
+    with CuttingProxy(urls[0], b"f/b") as proxy:
+        options = ("--prefix", "f/", "--url", f"{proxy.url},{urls[1]}")
         command = (KVP2P, "watch", space, *options)
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watch:
             try:
@@ -61,7 +61,7 @@ def test_watch_prints_each_line_at_once_until_ctrl_c(
                 admin.write(
                     space, [AtomicPut("other", ""), AtomicDelete("f/a"), AtomicPut("f/b", b"\xff")]
                 )
-                deleted, put = (next(one for one in lines if "key" in one) for _ in range(2))
+                deleted, put = (next(line for line in lines if "key" in line) for _ in range(2))
                 assert (deleted["event"], deleted["more"]) == ("delete", True)
                 assert (put["value"], put["base64"]) == ("/w==", True)
             finally:
@@ -69,7 +69,7 @@ def test_watch_prints_each_line_at_once_until_ctrl_c(
             remarks = watch.communicate(timeout=60)[1].decode().splitlines()
     assert watch.returncode == 130
     assert remarks == [
-        f"The watch was cut off, and tries again: {relay.url} closed the connection",
+        f"The watch was cut off, and tries again: {proxy.url} closed the connection",
         "The watch has reconnected.",
     ]
 
@@ -165,7 +165,7 @@ def test_history_names_the_authors_that_other_nodes_know(
     def authors(*options: str) -> tuple[list[str | None], str]:
         result = run_command("history", space, "k", "--json", "--limit", "3", *options)
         assert result.document["list_complete"] is False
-        return [one.get("by", {}).get("token") for one in result.document["versions"]], result.err
+        return [past.get("by", {}).get("token") for past in result.document["versions"]], result.err
 
     names, remark = authors("--token", tokens[0])
     assert (names, "Only this node was asked" in remark) == ([None, None, "ada"], True)
@@ -260,8 +260,8 @@ def test_restore_key_exits_with_4_when_its_answer_is_lost(
     events = admin.watch(space, skip_existing=True, values=True)
     next(events)
     # Only the answer to a PUT begins like this.
-    with Relay(urls[0], b'\r\n\r\n{"version":') as relay:
-        assert run_command("restore-key", space, "k", old, "--url", relay.url).status == 4
+    with CuttingProxy(urls[0], b'\r\n\r\n{"version":') as proxy:
+        assert run_command("restore-key", space, "k", old, "--url", proxy.url).status == 4
     assert changes(events, 1)[0].value == b"old"
     assert len(list(admin.history(space, "k"))) == 3
 

@@ -1,4 +1,4 @@
-"""What a person does in the console again and again, and checks of accessibility."""
+"""Common actions of a user in the console, and checks of accessibility."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ def accessibility_faults(page: Page) -> list[str]:
         # With `preload`, axe would fetch the style sheets again.
         found = page.evaluate("options => axe.run(options)", {**options, "preload": False})
         faults += [
-            f"{rule['id']}: {one['html'][:200]}: {one['failureSummary']}"
+            f"{rule['id']}: {element['html'][:200]}: {element['failureSummary']}"
             for rule in found["violations"]
-            for one in rule["nodes"]
+            for element in rule["nodes"]
         ]
     return faults

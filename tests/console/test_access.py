@@ -58,7 +58,9 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     page.get_by_role("button", name="Show the version").last.click()
     expect(dialog(page).get_by_role("button")).to_have_text(["Close"])
 
-    (web,) = (one["id"] for one in node.admin("GET", "tokens")["tokens"] if one["name"] == "web")
+    (web,) = (
+        token["id"] for token in node.admin("GET", "tokens")["tokens"] if token["name"] == "web"
+    )
     node.admin("DELETE", f"tokens/{web}")
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
     expect(page.get_by_role("alert")).to_contain_text("revoked")

@@ -30,9 +30,13 @@ def test_plots_add_up_the_intervals_of_all_nodes(page: Page, node: Node) -> None
     end = int(time.time()) // 10 * 10
     interval = {"end": end, "reads": [90, 10, 0], "writes": [0, 0, 0]}
     document = {"now": end + 5, "interval_s": 10, "bounds_s": [0.001, 0.011]}
-    page.route("**/traffic?*", lambda one: one.fulfill(json={**document, "intervals": [interval]}))
+    page.route(
+        "**/traffic?*", lambda route: route.fulfill(json={**document, "intervals": [interval]})
+    )
     sign_in(page, node.data_url, node.token, "cluster")
-    reads, latency = (page.get_by_role("slider", name=one) for one in ("Reads per", "Read latency"))
+    reads, latency = (
+        page.get_by_role("slider", name=name) for name in ("Reads per", "Read latency")
+    )
     expect(reads).to_have_attribute("aria-valuetext", re.compile(r": 30$"))
     expect(latency).to_have_attribute("aria-valuetext", re.compile(r"median 556 µs, p99 10 ms$"))
     page.get_by_label("Node of the plots").select_option(label="n2")
@@ -78,11 +82,11 @@ def test_node_of_another_epoch_rejoins_and_shows_its_journal(page: Page, node: N
         confirm(page, "Rejoin")
     assert answer.value.status == 204
 
-    row = {"time_ms": 1, "namespace": "s", "key": "k", "result": "too_old", "reason": "why"}
+    row = {"time_ms": 1, "namespace": "s", "key": "k", "conflict": True, "note": "why"}
     step = node.admin("GET", f"nodes/{left['node_id']}/leader/journal") | {"rows": [row]}
     page.route("**/leader/journal", lambda route: route.fulfill(json=step))
     button(page, "Journal").click()
-    expect(dialog(page)).to_contain_text("too old: why")
+    expect(dialog(page)).to_contain_text("conflict; why")
 
 
 def test_join_token_admits_a_machine_that_can_be_removed_again(
@@ -112,14 +116,14 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
 ) -> None:
     cluster.let_lead("n3")
     sign_in(page, node.data_url, node.token, "cluster")
-    expect(page.get_by_role("heading", name="All nodes are ready")).to_be_visible()
+    expect(page.get_by_role("heading", name="All members are ready")).to_be_visible()
     expect(row_with(page, "n3")).to_contain_text(re.compile(r"leader.*yes.*2/2.*iB free"))
     problems = page.get_by_role("list", name="Needs attention")
     expect(problems).to_have_count(0)
     cluster.kill("n2")
     expect(problems).to_contain_text("no link to n2, and writes stop if another one is lost.")
     cluster.kill("n3")
-    expect(problems).to_contain_text("No node can lead, because too few voters can vote")
+    expect(problems).to_contain_text("No member can lead, because too few voters can vote")
     expect(page.get_by_role("heading", name="No node accepts writes")).to_be_visible()
     shown = page.get_by_role("region", name="State").get_by_role("listitem")
     deadline = time.monotonic() + 60
@@ -140,7 +144,7 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
         confirm(page, "Remove")
         expect(row_with(page, name)).to_have_count(0)
     link(page, "Cluster").click()
-    expect(page.get_by_text("The only node answers.")).to_be_visible()
+    expect(page.get_by_text("The only member answers.")).to_be_visible()
     cluster.kill("n1")
     expect(page.get_by_role("alert").first).to_contain_text("does not answer")
     expect(page.get_by_text("No answer, so the state is unknown")).to_be_visible()

@@ -38,9 +38,9 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     page: Page, node: Node, cluster: Cluster
 ) -> None:
     report(cluster.state.nodes, EDGES)
-    wait_until(lambda: all(one["version"] for one in node.admin("GET", "edges")["edges"]))
+    wait_until(lambda: all(edge["version"] for edge in node.admin("GET", "edges")["edges"]))
     # On a busy machine, the first reports are too old by now.
-    paris = [one for one in EDGES if one.site == "paris-1"]
+    paris = [edge for edge in EDGES if edge.site == "paris-1"]
     report(cluster.state.nodes, [*EDGES[::20], *paris])
     with page.expect_response("**/admin/v1/edges?*") as answer:
         sign_in(page, node.data_url, node.token, "edges")
@@ -62,7 +62,7 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     link(page, "paris-1").click()
     tree = page.get_by_role("region", name="Tree of edges")
     branch = item_of(tree, page, "paris-1-till-3").locator("strong")
-    expect(branch).to_have_text([f"paris-1-till-{one}" for one in (3, 6, 12, 13, 7, 14, 15)])
+    expect(branch).to_have_text([f"paris-1-till-{number}" for number in (3, 6, 12, 13, 7, 14, 15)])
     expect(item_of(tree, page, "paris-1-till-20")).to_contain_text("lag ? seen 5 h ago")
     assert accessibility_faults(page) == []
     button(page, "Remove paris-1-till-3").click()

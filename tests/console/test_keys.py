@@ -262,7 +262,9 @@ def test_many_keys_are_loaded_only_as_far_as_they_are_shown(
 ) -> None:
     node.put_many(namespace, many_keys(10_000))
     cursors: list[str] = []
-    page.on("request", lambda one: cursors.append(one.url) if "cursor=" in one.url else None)
+    page.on(
+        "request", lambda request: cursors.append(request.url) if "cursor=" in request.url else None
+    )
     open_keys(page, node, namespace)
     expect(page.get_by_text("10,000 keys")).to_be_visible()
     links = page.get_by_role("region", name="Keys").get_by_role("link")
@@ -313,7 +315,9 @@ def test_write_without_an_answer_is_reported_as_unknown_and_not_sent_again(
 ) -> None:
     node.put(namespace, "theme", "dark")
     posts: list[str] = []
-    page.on("request", lambda one: posts.append(one.url) if one.method == "POST" else None)
+    page.on(
+        "request", lambda request: posts.append(request.url) if request.method == "POST" else None
+    )
     page.route(
         f"{node.data_url}/v1/*",
         lambda route: route.abort() if route.request.method == "POST" else route.continue_(),
@@ -431,8 +435,8 @@ def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
     button(page, "Preview").click()
     expect(dialog(page)).to_contain_text("2 keys changed")
     events = []  # each request twice: when it is sent, and when it is answered
-    page.on("request", lambda one: events.append((one.method, one.url)))
-    page.on("response", lambda one: events.append((one.request.method, one.url)))
+    page.on("request", lambda request: events.append((request.method, request.url)))
+    page.on("response", lambda response: events.append((response.request.method, response.url)))
     finish_job(page, "Undo", "To undo this undo")
     keys = [url.rpartition("/")[2] for method, url in events if method == "PUT"]
     assert keys == ["shrinks", "shrinks", "grows", "grows"]
@@ -458,7 +462,9 @@ def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_va
 ) -> None:
     bucket, file = tmp_path / "values", tmp_path / "keys.json"
     node.admin("PUT", "bucket", {"url": bucket.as_uri()})
-    (own,) = (one for one in node.admin("GET", "self")["namespaces"] if one["title"] == namespace)
+    (own,) = (
+        listed for listed in node.admin("GET", "self")["namespaces"] if listed["title"] == namespace
+    )
     storage = {"storage": "bucket", "threshold_bytes": 1_024}
     node.admin("PUT", f"namespaces/{own['id']}/storage", storage)
     wait_until(lambda: not node.admin("GET", "bucket")["bucket"]["namespaces"][0]["is_moving"])
@@ -482,7 +488,7 @@ def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_va
     expect(page.get_by_text("The value is unavailable")).to_be_visible()
     (tmp_path / "away").rename(bucket)
     # The page may have loaded the value by itself, and then has no such button.
-    button(page, "Try again").evaluate_all("buttons => buttons.forEach((one) => one.click())")
+    button(page, "Try again").evaluate_all("buttons => buttons.forEach((button) => button.click())")
     expect(shown_value(page)).to_have_text("b" * 2_000)
 
 
@@ -526,7 +532,8 @@ def test_history_shows_what_a_version_changed_and_what_its_restore_would_change(
     pairs = list(pairwise("".join(random.choices("abc", k=size)) for size in sizes))
     program = """async (pairs) => {
         const { diff } = await import(new URL("keys/diff.js", location));
-        const without = (lines, tag) => lines.map((one) => (one[0] === tag ? "" : one[1])).join("");
+        const without = (lines, tag) =>
+            lines.map((line) => (line[0] === tag ? "" : line[1])).join("");
         const diffs = pairs.map(([from, to]) => diff([...from], [...to]));
         return diffs.map((lines) => [without(lines, "ins"), without(lines, "del")]);
     }"""

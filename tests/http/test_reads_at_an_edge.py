@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -89,10 +90,20 @@ def test_api_process_ends_when_idle_but_not_during_a_request(created: Created) -
         await trio.testing.wait_all_tasks_blocked()
 
     async def play(replica: Replica) -> None:
-        arguments = (listener, lambda: None, trio.Event(), SharedRates(), 1.0)
+        serve = partial(
+            server.serve,
+            config,
+            replica,
+            socket_path="no.sock",
+            listener=listener,
+            announce_ready=lambda: None,
+            stop=trio.Event(),
+            rates=SharedRates(),
+            idle_s=1.0,
+        )
         async with trio.open_nursery() as nursery:
             async with await trio.open_unix_socket(path) as client:
-                nursery.start_soon(server.serve, config, replica, "no.sock", *arguments)
+                nursery.start_soon(serve)
                 await client.send_all(b"GET /none HTTP/1.1\r\nHost: x\r\n")
                 for seconds in (server.NODE_WAIT_S, 2, 5):
                     await pass_seconds(seconds)

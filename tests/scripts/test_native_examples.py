@@ -32,8 +32,8 @@ def test_session_counts_each_visit_once_and_logins_are_limited(
 ) -> None:
     (port,) = choose_ports(1)
     start, use = (
-        one.replace("8080", str(port)).replace("/tmp/", f"{tmp_path}/")  # noqa: S108
-        for one in code_blocks(EXAMPLES, "Sessions with a counter")
+        block.replace("8080", str(port)).replace("/tmp/", f"{tmp_path}/")  # noqa: S108
+        for block in code_blocks(EXAMPLES, "Sessions with a counter")
     )
     with (
         running(f"cd {ROOT}\n{start}", environment) as wait_for,
@@ -62,17 +62,21 @@ def test_video_plays_and_seeks_with_ranges(
     if padding:  # an unused box before the index, which the browser then must skip
         name = "scripts/examples/video/clock.mp4"
         clip = (ROOT / name).read_bytes()
-        at, box = clip.rindex(b"moov") - 4, (padding.to_bytes(4) + b"free").ljust(padding)
+        at = clip.rindex(b"moov") - 4
+        box = (padding.to_bytes(4) + b"free").ljust(padding)
         (tmp_path / "large.mp4").write_bytes(clip[:at] + box + clip[at:])
         commands = commands.replace(name, str(tmp_path / "large.mp4"))
     ranges: list[str] = []
-    page.on("response", lambda one: ranges.append(one.headers.get("content-range", "bytes 0-")))
+    page.on(
+        "response",
+        lambda response: ranges.append(response.headers.get("content-range", "bytes 0-")),
+    )
     page.goto(run_shell(commands, ROOT, environment).splitlines()[-1])
     video = page.locator("video")
     wait_until(lambda: video.evaluate("v => v.readyState"))
     video.evaluate("v => { v.currentTime = 100; v.muted = true; v.play() }")
     wait_until(lambda: video.evaluate("v => !v.seeking && v.currentTime > 100.1"))
-    assert not padding or not all(one.startswith("bytes 0-") for one in ranges)
+    assert not padding or not all(content_range.startswith("bytes 0-") for content_range in ranges)
 
 
 def test_text_file_in_place_of_the_video_is_shown_as_it_was_written(

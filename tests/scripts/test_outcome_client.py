@@ -1,4 +1,4 @@
-"""The operations: the requests that they send, and the outcome of each response [I10]."""
+"""`OutcomeClient`: the requests that it sends, and the outcome of each response [I10]."""
 
 import json
 
@@ -83,7 +83,7 @@ async def test_every_write_says_when_it_is_to_be_acknowledged() -> None:
         await client.put("n", "k", b"v")
         await client.delete("n", "k")
         await client.get("n", "k")
-    assert [one.headers.get(b"kv-acknowledge") for one in seen] == [b"all", b"all", None]
+    assert [request.headers.get(b"kv-acknowledge") for request in seen] == [b"all", b"all", None]
 
 
 async def test_linearizable_reads_send_their_header() -> None:
@@ -94,7 +94,7 @@ async def test_linearizable_reads_send_their_header() -> None:
         await client.list_keys("n", linearizable=True)
         await client.list_keys("n")
     wanted = [b"linearizable", b"linearizable", None]
-    assert [one.headers.get(b"kv-consistency") for one in seen] == wanted
+    assert [request.headers.get(b"kv-consistency") for request in seen] == wanted
 
 
 async def test_conditions_metadata_and_expiry_are_sent_as_headers() -> None:

@@ -1,4 +1,4 @@
-"""The simulator: whole clusters of real replica machines in one process, on virtual time.
+"""The simulator: whole clusters of real member machines in one process, on virtual time.
 
 See DESIGN.md.
 """

@@ -1,6 +1,6 @@
 """The history of a run: a list of records, from which the checkers judge the run.
 
-Decides: what a checker may know. No record shows the inner state of a replica machine. The records
+Decides: what a checker may know. No record shows the inner state of a member machine. The records
 contain requests and outcomes as clients saw them, reads and watches as a gateway answered them,
 writes that became durable on a disk, and all stores at the end of the run.
 Keeps true: a record contains only numbers, text, booleans, null and lists. So it does not change
@@ -492,7 +492,7 @@ def from_line(line: str) -> Record:
     try:
         raw = json.loads(line)
         kind = _TYPES[raw.pop("record")]
-        names = {one.name for one in fields(kind)}
+        names = {field.name for field in fields(kind)}
         if set(raw) != names:
             raise ValueError(f"{kind.__name__} has the fields {sorted(names)}, not {sorted(raw)}")
         record: Record = kind(**{name: _restore(name, value) for name, value in raw.items()})
@@ -506,5 +506,5 @@ def _restore(name: str, value: Any) -> Any:
     records.
     """
     if isinstance(value, list):
-        return tuple(_restore(name, one) for one in value)
+        return tuple(_restore(name, element) for element in value)
     return _NESTED[name](**value) if isinstance(value, dict) else value

@@ -5,7 +5,7 @@ The runs of this module find data that grows without limit, and data that is rem
 
 Decides: how such a cluster is built, what happens in its weeks, and when it is judged: at the end
 of each week, when all nodes are back and all garbage is purged.
-Keeps true: the replica machines are the real ones. As in production, they keep deletes for an hour
+Keeps true: the member machines are the real ones. As in production, they keep deletes for an hour
 and logs for a day. Only digests and searches for garbage are less frequent, because they would take
 most of the processor time. An idle node sends a digest every two minutes, and searches for garbage
 every ten minutes.

@@ -119,9 +119,11 @@ def draw_plan(seeds: Seeds, needs: Collection[str] = ()) -> RunPlan:
     if scenario:
         nodes, count = 3, random.choice((0, 1, 3))  # `adapt_plan` may add nodes
     elif _is_long(features):
-        nodes, count = min(nodes, LONG_NODES_MAX), count - 1
+        nodes = min(nodes, LONG_NODES_MAX)
+        count = count - 1
     elif seeds.random("many nodes").random() < MANY_NODES_CHANCE:
-        nodes, count = MANY_NODES, 3
+        nodes = MANY_NODES
+        count = 3
     drawn = [*features, *_draw_faults(seeds, nodes)[:count]]
     names = {scenario, *needs, *(name for name in drawn if can_meet(name, scenario))}
     return plan_with(seeds, names - {""}, nodes)

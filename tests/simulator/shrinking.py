@@ -67,7 +67,9 @@ class Shrinking:
 
     def go(self) -> None:
         """Search until nothing more can be left out."""
-        strikes, acts, safety_s = self.report.strikes, self.report.acts, self.report.safety_s
+        strikes = self.report.strikes
+        acts = self.report.acts
+        safety_s = self.report.safety_s
         if not self._fails(self.part):  # the additional time hides the failure
             self.part = replace(self.part, safety_s=safety_s)
         needed(strikes, lambda kept: self._fails(replace(self.part, strikes=kept)))
@@ -82,7 +84,8 @@ class Shrinking:
         report = self._run(part)
         if failed_claim(report) != self.claim:
             return False
-        self.part, self.report = part, report
+        self.part = part
+        self.report = report
         self._log(
             f"try {self.tries}: still {self.claim} with {len(report.strikes)} strikes of faults, "
             f"{len(report.acts)} client actions, {part.safety_s:.1f} s"

@@ -173,7 +173,8 @@ class Simulation:
             )
         )
         if self.part is None:
-            faults, keeps_history = tuple(self.nemesis.fired), self.plan.keeps_history
+            faults = tuple(self.nemesis.fired)
+            keeps_history = self.plan.keeps_history
             expected = Expected(faults, 1, ACKED_MIN, CHANGES_MIN, keeps_history)
             self.cluster.history.append(expected)
         self._violations.extend(check(self.cluster.history))

@@ -70,7 +70,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         type=int,
         default=4,
         metavar="N",
-        help="the number of nodes, 3 or more (default: 4)",
+        help="the number of members, 3 or more (default: 4)",
     )
     parser.add_argument(
         "--rate", type=float, default=40, metavar="R", help="writes per second (default: 40)"
@@ -106,7 +106,8 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
     use = SteadyUse(directory, arguments.rate, random.Random(seed))
     began = trio.current_time()
     with progress("soak") as shown:
-        passed, counts = elapsed(seconds), use.counts
+        passed = elapsed(seconds)
+        counts = use.counts
         shown.begin(
             lambda: (
                 f"seed {seed}, {passed()}, {counts['begun']} writes, {counts['leavings']} stops of "

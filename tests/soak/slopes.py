@@ -66,7 +66,8 @@ def slope_of(points: Sequence[Point]) -> Slope | None:
     marks = [index * len(points) // STRETCHES for index in range(STRETCHES + 1)]
     stretches = [points[first:last] for first, last in pairwise(marks)]
     middles = [
-        Point(median(p.at_s for p in one), median(p.value for p in one)) for one in stretches
+        Point(median(p.at_s for p in stretch), median(p.value for p in stretch))
+        for stretch in stretches
     ]
     slopes = sorted(
         (later.value - earlier.value) / (later.at_s - earlier.at_s) * HOUR_S

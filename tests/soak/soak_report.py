@@ -23,7 +23,8 @@ def describe(
     """Return all results. The bounds depend on the rate of acknowledged writes."""
     rate = use.counts["acked"] / seconds
     rows = [
-        _describe_series(one, rate) for one in sorted(series, key=lambda one: (one.node, one.what))
+        _describe_series(curve, rate)
+        for curve in sorted(series, key=lambda curve: (curve.node, curve.what))
     ]
     violations = [
         f"{row['what']} of {row['node']} grows by {row['per_hour']:.4g} {row['unit']} per hour; "
@@ -54,7 +55,8 @@ def describe(
 
 
 def _describe_series(series: Series, rate: float) -> dict[str, Any]:
-    slope, bound = slope_of(series.points), series.quantity.bound_per_hour(rate)
+    slope = slope_of(series.points)
+    bound = series.quantity.bound_per_hour(rate)
     values = [point.value for point in series.points]
     return {
         "node": series.node,

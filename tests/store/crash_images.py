@@ -163,11 +163,11 @@ class _Disk:
         elif call.number == WRITE:
             # This write is durable. Older unsynced writes to the same place can no longer reach the
             # disk.
-            self.pending = [one for one in self.pending if not _covers(call, one)]
+            self.pending = [write for write in self.pending if not _covers(call, write)]
             _put(self.durable, call.offset, call.data)
         elif call.number == SYNC and honours_sync:
-            for one in self.pending:
-                _put(self.durable, one.offset, one.data)
+            for write in self.pending:
+                _put(self.durable, write.offset, write.data)
             self.pending.clear()
         assert call.number != TRUNCATE, "LMDB does not truncate files"
 
@@ -180,8 +180,8 @@ class _Disk:
         image = bytearray(self.durable)
         writes = [*self.pending, *([unfinished] if unfinished else [])]
         pages: dict[int, list[tuple[int, bytes]]] = {}
-        for one in writes:
-            for page, offset, data in _pages_of(one):
+        for write in writes:
+            for page, offset, data in _pages_of(write):
                 pages.setdefault(page, []).append((offset, data))
         for parts in pages.values():
             count = {"kept": len(parts), "dropped": 0}.get(mode)
@@ -191,7 +191,7 @@ class _Disk:
                 _put(image, offset, data)
             if mode == "torn" and count < len(parts):
                 _put_some_sectors(image, *parts[count], random)
-        longest = max([len(image), *(one.offset + len(one.data) for one in writes)])
+        longest = max([len(image), *(write.offset + len(write.data) for write in writes)])
         if random.random() < 0.3 and mode != "dropped":
             # Here the disk has stored the new length of the file, but not the new pages.
             image.extend(bytes(longest - len(image)))
@@ -298,13 +298,13 @@ def _open(directory: Path) -> dict[str, Any]:
     try:
         damage = check_store(directory)
         if damage:
-            return {"damage": [str(one) for one in damage[:5]]}
+            return {"damage": [str(found) for found in damage[:5]]}
         with LmdbStore.open(directory, map_bytes=MAP_BYTES) as store:
             state = _state(store)
             lead_after_a_crash(store)
         damage = check_store(directory)
         return (
-            {"damage after writing": [str(one) for one in damage[:5]]}
+            {"damage after writing": [str(found) for found in damage[:5]]}
             if damage
             else {"state": state}
         )

@@ -56,11 +56,11 @@ def directory(tmp_path: Path) -> Path:
 def entries(directory: Path) -> dict[str, list[tuple[bytes, bytes]]]:
     """Return the entries of all tables, as they are stored."""
     with LmdbStore.open(directory, readonly=True) as store, store.environment.handle.begin() as txn:
-        return {name: list(txn.cursor(one)) for name, one in store.environment.tables.items()}
+        return {name: list(txn.cursor(table)) for name, table in store.environment.tables.items()}
 
 
 def names(directory: Path) -> list[str]:
-    return sorted(one.name for one in directory.iterdir())
+    return sorted(path.name for path in directory.iterdir())
 
 
 def compact_in_a_process(

@@ -159,7 +159,7 @@ def test_state_hash_is_always_the_sum_over_all_totals(store: Store) -> None:
                 )
                 assert (
                     writer.state_hash
-                    == sum(one.state_hash for _, one in writer.all_totals()) % 2**128
+                    == sum(totals.state_hash for _, totals in writer.all_totals()) % 2**128
                 )
         with store.read() as reader:
             assert reader.state_hash == expected
@@ -180,11 +180,11 @@ def test_rows_of_every_key_are_read_back_in_byte_order(store: Store, make_row: M
         assert list(reader.rows(SECOND)) == sorted(rows.items())
         for key, row in rows.items():
             assert reader.row(SECOND, key) == row
-            assert [one for one, _ in reader.rows(SECOND, after=key)] == sorted(
-                one for one in rows if one > key
+            assert [found for found, _ in reader.rows(SECOND, after=key)] == sorted(
+                found for found in rows if found > key
             )
-            assert [one for one, _ in reader.rows(SECOND, start=key)] == sorted(
-                one for one in rows if one >= key
+            assert [found for found, _ in reader.rows(SECOND, start=key)] == sorted(
+                found for found in rows if found >= key
             )
         everything = [
             (FIRST, b"\xff" * 512),
@@ -193,7 +193,7 @@ def test_rows_of_every_key_are_read_back_in_byte_order(store: Store, make_row: M
         ]
         assert [(namespace, key) for namespace, key, _ in reader.all_rows()] == everything
         for index, after in enumerate(everything):
-            assert [one[:2] for one in reader.all_rows(after=after)] == everything[index + 1 :]
+            assert [found[:2] for found in reader.all_rows(after=after)] == everything[index + 1 :]
 
 
 def test_keys_that_differ_only_in_byte_512_are_separate(store: Store, make_row: MakeRow) -> None:
@@ -256,8 +256,8 @@ def test_log_is_read_in_the_order_of_positions(store: Store) -> None:
     log = [(at(stamp), (FIRST, b"key-%d" % stamp)) for stamp in (1, 2, 300, 2**64 - 1)]
     log.append((at(2, term=2), (SECOND, b"\xff" * 512)))
     with store.write() as writer:
-        for one in reversed(log):
-            writer.put_positions([one])
+        for position in reversed(log):
+            writer.put_positions([position])
     with store.read() as reader:
         assert list(reader.positions(VERSION_ZERO)) == log
         assert list(reader.positions(at(3))) == log[2:]

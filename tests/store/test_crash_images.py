@@ -25,10 +25,12 @@ def recording(tmp_path_factory: pytest.TempPathFactory, disk_shim: Path) -> Reco
 
 
 def test_recorded_batches_change_the_tail_in_every_way() -> None:
-    store, before, changes = MemoryStore(IDENTITY), Tail(), set()
+    store = MemoryStore(IDENTITY)
+    before = Tail()
+    changes = set()
     for batch in islice(draw_batches(SEED), BATCHES):
         tail = apply(store, batch).state.tail
-        has_lost_entries = any(one not in tail.entries for one in before.entries)
+        has_lost_entries = any(entry not in tail.entries for entry in before.entries)
         changes.add((type(batch), has_lost_entries, bool(tail.entries)))
         before = tail
     assert changes >= {
@@ -63,7 +65,9 @@ def test_each_batch_is_synced_before_it_is_acknowledged(recording: Recording) ->
 def test_every_crash_image_has_all_acknowledged_batches_and_no_damage(
     recording: Recording, tmp_path: Path, count: int
 ) -> None:
-    faults, kinds, crash_points = [], set(), set()
+    faults = []
+    kinds = set()
+    crash_points = set()
     with opener(tmp_path) as opens:
         for image in draw_images(recording, seed=1, count=count):
             fault = opens.check(recording, image)
@@ -83,9 +87,9 @@ def test_crash_images_of_a_disk_that_ignores_syncs_are_found_bad(
     """This tests the test: with a disk that ignores syncs, most images are bad."""
     with opener(tmp_path) as opens:
         images = [
-            one
-            for one in draw_images(recording, 2, 24, honours_sync=False)
-            if one.mode != "kept" and one.acked >= 0
+            image
+            for image in draw_images(recording, 2, 24, honours_sync=False)
+            if image.mode != "kept" and image.acked >= 0
         ]
         faults = [opens.check(recording, image) for image in images]
     assert faults.count("") < len(faults) // 2

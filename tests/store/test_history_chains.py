@@ -101,7 +101,9 @@ def test_rows_of_a_left_epoch_are_dropped_first_although_their_term_is_greater()
     store.history_bytes_max = 49 + history.ROW_OVERHEAD_BYTES
     for key, term, stamp in ((b"left", 9, 1), (b"k", 2, 5)):
         with store.write() as txn:
-            RowJoiner(txn).join_all([(SPACE, key, row_at(stamp + one, term)) for one in (0, 1)])
+            RowJoiner(txn).join_all(
+                [(SPACE, key, row_at(stamp + offset, term)) for offset in (0, 1)]
+            )
     with store.read() as reader:
         assert list(reader.replaced_rows(KEY, LAST_POSITION)) == [row_at(5, 2)]
         assert list(reader.replaced_rows((SPACE, b"left"), LAST_POSITION)) == []

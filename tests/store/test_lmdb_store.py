@@ -494,7 +494,7 @@ def test_file_size_limit_counts_as_a_full_disk(directory: Path) -> None:
     what = "has reached the file size limit (RLIMIT_FSIZE); raise it with prlimit or ulimit -f."
     assert refused == f"0  {what} Less than 32 MiB are left, and only deletes may use them"
     assert [line.split()[0] for line in cut_short] == [
-        str(one) for one in (errno.EFBIG, errno.EIO, errno.EIO)
+        str(code) for code in (errno.EFBIG, errno.EIO, errno.EIO)
     ]
     assert all(
         f" {what} The node then continues by itself (mdb_txn_commit: " in line for line in cut_short

@@ -52,7 +52,7 @@ def test_node_drops_a_damaged_tail_together_with_its_disk_id(store: LmdbStore, d
             writer.tables.delete(TAIL, at(3))
     else:
         flip_bit(store.directory, Flip(TAIL, at(3), 0 if damage == "key" else 200))
-    assert [one.what for one in check_store(store.directory)] == [
+    assert [damage.what for damage in check_store(store.directory)] == [
         "tail" if damage == "missing" else "record"
     ]
     assert needs_salvage(store)

@@ -9,5 +9,5 @@ from kvp2p.store.checks.scrub import scrub
 def check_store(path: Path | str) -> list[Damage]:
     """Check a store in one transaction, and return all damage. Raises StoreError."""
     found: list[Damage] = []
-    scrub(path, on_found=lambda one: found.append(one.damage), is_consistent=True)
+    scrub(path, on_found=lambda finding: found.append(finding.damage), is_consistent=True)
     return found

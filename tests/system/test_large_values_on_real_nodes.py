@@ -79,11 +79,12 @@ class Nodes:
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Nodes]:
     with running_cluster() as cluster:
-        state, pids = cluster.state, [cluster.pids(name) for name in ("n1", "n2", "n3")]
+        state = cluster.state
+        pids = [cluster.pids(name) for name in ("n1", "n2", "n3")]
         nodes = Nodes(
             [node.data_url for node in state.nodes],
-            [one["gateways"][0] for one in pids],
-            [one["node"] for one in pids],
+            [node_pids["gateways"][0] for node_pids in pids],
+            [node_pids["node"] for node_pids in pids],
             state.admin_token,
         )
         url = f"{nodes.urls[0]}/v1/large"
@@ -105,13 +106,13 @@ class Memory:
 
     def __init__(self, nodes: Nodes) -> None:
         self._processes = nodes.gateways + nodes.node_processes
-        self._before = [anonymous_kib(one) for one in self._processes]
+        self._before = [anonymous_kib(process) for process in self._processes]
         self._greatest = self._before
 
     def measure(self) -> None:
         self._greatest = [
-            max(most, anonymous_kib(one))
-            for most, one in zip(self._greatest, self._processes, strict=True)
+            max(most, anonymous_kib(process))
+            for most, process in zip(self._greatest, self._processes, strict=True)
         ]
 
     async def watch(self) -> None:

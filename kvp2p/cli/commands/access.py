@@ -1,4 +1,4 @@
-"""`kvp2p access`, and what a revocation says about the access that is left."""
+"""`kvp2p access`, and the list of remaining grants that the revoke commands print."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def access(
     always current, so it needs a leader. With --json, it also has all ancestors of each
     creator, and the command that ends each grant.
 
-    The cluster does not store these, so they are not listed: URL tokens, backups, and what
-    a node allows on its own machine, which is its data directory and --bind-namespace.
+    The list lacks URL tokens, backups, and local access to a node through its data directory or
+    --bind-namespace. The cluster has no record of these.
 
     Examples:
       kvp2p access
@@ -53,7 +53,7 @@ def access(
 
 
 def grants_left_by(session: Session, token_id: str) -> list[Grant] | None:
-    """Return what a revoked token has granted, except tokens. None if that cannot be listed."""
+    """Return the grants of a revoked token, except tokens, or None if they cannot be listed."""
     try:
         return [grant for grant in _ask(session, token_id).grants if grant.kind != "token"]
     except Failure:  # the command may have revoked its own token

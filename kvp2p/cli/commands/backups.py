@@ -90,8 +90,8 @@ def backup(
     node. Keep it secret: it is enough to read every value and to pose as the node. FILE appears
     only when it is complete. It is a tar archive with a manifest and digests.
 
-    A node that is catching up or is being repaired has no such moment. The command waits 5 s for
-    one, and then fails with exit code 3.
+    A node that is catching up or is being repaired has no consistent state to copy. The command
+    waits 5 s for one, and then fails with exit code 3.
 
     Values that are in a bucket stay there: FILE has only their keys. So it can be restored
     completely only within the time of `kvp2p bucket set --keep`. The command prints this limit.
@@ -129,7 +129,8 @@ def backup(
     if as_json:
         print_json({"file": str(made.file), "bytes": made.file_bytes, **made.manifest.document()})
         return
-    place, node = "to stdout" if file == DASH else made.file, made.manifest
+    place = "to stdout" if file == DASH else made.file
+    node = made.manifest
     say(f"Wrote {place}: node {node.name} ({node.node_id}), {shown_size(made.file_bytes)}.")
     say("Keep it secret: it contains all data and the keys of the node.")
 
@@ -164,7 +165,7 @@ def restore(
         bool,
         typer.Option(
             "--lead-alone",
-            help="Lead without waiting for another node. May lose writes: see above.",
+            help="Lead without waiting for another member. May lose writes: see above.",
         ),
     ] = False,
     master_key: MasterKey = None,
@@ -179,10 +180,10 @@ def restore(
 
     From a backup, the node has the id and the settings of the original node, so only
     --lead-alone and --master-key apply. The original node must not run any more. The restored
-    node cannot lead until it has copied the newer writes of another node.
+    node cannot lead until it has copied the newer writes of another member.
 
     WARNING: with --lead-alone, the node starts a new epoch and leads at once. It gets no newer
-    writes from other nodes. Use it only if there is no other node.
+    writes from other members. Use it only if there is no other member.
 
     Examples:
       kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --host 10.0.0.1
@@ -255,11 +256,12 @@ def _restore_backup(
     )
     if made.is_marked and not manifest.other_members:
         say(
-            "The cluster had no other node when the backup was made. If this is still so, the node "
-            "will refuse writes: remove the directory, and restore again with --lead-alone."
+            "The cluster had no other member when the backup was made. If it still has none, "
+            "the node will refuse writes: remove the directory, and restore again with "
+            "--lead-alone."
         )
     elif made.is_marked:
-        say("The node cannot lead until it has caught up with another node.")
+        say("The node cannot lead until it has caught up with another member.")
     elif made.is_edge:
         say("It is an edge. It fetches the newer writes as soon as it reaches its cluster.")
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
@@ -408,17 +410,20 @@ def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) 
     from kvp2p.store.checks.damage_flag import damaged_transaction
 
     log_output.configure("error", "console", "scrub")
-    if any(one["what"] in _UNREADABLE for one in found):
-        rows, problem = 0, f"the file cannot be read. {_REPLACE}"
+    if any(damage["what"] in _UNREADABLE for damage in found):
+        rows = 0
+        problem = f"the file cannot be read. {_REPLACE}"
     else:
-        store, lock = directory / STORE_DIRECTORY, directory / LOCK_FILE
+        store = directory / STORE_DIRECTORY
+        lock = directory / LOCK_FILE
         while (is_running := running_supervisor(lock) is not None) and damaged_transaction(store):
             time.sleep(_POLL_SECONDS)  # the node process restarts, and salvages the store
-        # The path of a socket may have 107 bytes. So use its name, which is relative.
+        # The path of a socket is limited to 107 bytes, so use a relative path.
         with contextlib.chdir(directory):
             rows, problem = trio.run(_wait_for_repair) if is_running else (0, _NOT_RUNNING)
         if not (left := _check(arguments, prints=False)[1]["damaged"]):
-            problem = "" if "no other member" in problem else problem  # a salvage needs none
+            # The salvage was enough, and it needs no other member.
+            problem = "" if "no other member" in problem else problem
         elif not problem:
             problem = f"damage is left in {counted(left, 'place')}. {_REPLACE}"
     message = (
@@ -431,7 +436,7 @@ def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) 
 
 
 async def _wait_for_repair() -> tuple[int, str]:
-    """Return how many rows the node has replaced, and why it has not finished, or ""."""
+    """Return the number of repaired rows, and why the repair is unfinished ("" if it is done)."""
     import trio
 
     from kvp2p.core.data.operations import Ending

@@ -108,8 +108,10 @@ def dev(
         usage("the bindings need a token: use --token or KVP2P_TOKEN")
     if not print_config:
         check_port("Worker", "--port", LOOPBACK, port)
-    variables = dict(_named("--var", "GREETING=hello", one) for one in var or [])
-    wanted = dict(_named("--bind", "KV=settings", one) for one in bind or [f"KV={worker.stem}"])
+    variables = dict(_named("--var", "GREETING=hello", option) for option in var or [])
+    wanted = dict(
+        _named("--bind", "KV=settings", option) for option in bind or [f"KV={worker.stem}"]
+    )
     settings = WorkerSettings(
         # workerd expects a path relative to the configuration file. A printed configuration is
         # meant to be saved in the current folder.
@@ -153,9 +155,9 @@ def _run(command: list[str]) -> int:
 
     # SIGHUP arrives when the terminal is closed. If nohup started this process, SIGHUP is already
     # ignored, and must stay ignored.
-    for one in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(one) is not signal.SIG_IGN:
-            signal.signal(one, stop)
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signal_number) is not signal.SIG_IGN:
+            signal.signal(signal_number, stop)
     process = subprocess.Popen(command)
     if is_stopped:  # the signal came while the program started
         process.terminate()
@@ -213,7 +215,11 @@ def _namespaces(session: Session, wanted: Mapping[str, str]) -> tuple[str, dict[
     from kvp2p.runtime.url_paths import LOOKS_LIKE_ID
 
     with session.client() as client:
-        known = {key: one for one in client.namespaces() for key in (one.id, one.title)}
+        known = {
+            key: namespace
+            for namespace in client.namespaces()
+            for key in (namespace.id, namespace.title)
+        }
         for wished in wanted.values():
             if wished not in known and LOOKS_LIKE_ID.fullmatch(wished):
                 raise refused("namespace_not_found", f"there is no namespace with the id {wished}")
@@ -301,7 +307,9 @@ const main :Workerd.Worker = (
 def _trusted(session: Session) -> str:
     """Return the certificates in the CA file, each as a string of Cap'n Proto."""
     text = Path(session.ca_file or "").read_text(encoding="ascii")
-    return ", ".join(_quoted(f"{one}{_PEM_END}\n") for one in text.split(_PEM_END)[:-1])
+    return ", ".join(
+        _quoted(f"{certificate}{_PEM_END}\n") for certificate in text.split(_PEM_END)[:-1]
+    )
 
 
 def _quoted(text: str) -> str:

@@ -1,6 +1,6 @@
 """`kvp2p edge`: list, change, remove, rewind and adopt edges.
 
-Keeps true: `remove` removes nothing unless the cluster has all edges that it names.
+Keeps true: `remove` removes nothing if one of the named edges is unknown.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ def list_edges(
     STATE         current; behind; silent: no report for 75 s; or unknown: no report, but a
                   member does not answer or has just started
     UPSTREAM      the member or the edge from which it gets new writes
-    LAG           for how long it had missed writes, at its last contact. ? without a recent one
+    LAG           how far it was behind at its last report, or ? if that report is too old
     LAST CONTACT  the age of its last report. Members keep reports only in memory
 
-    These are the claims of each edge. One with an old or unknown signing key is never current.
+    Each edge reports these itself. An edge with an old or unknown signing key is never current.
 
     Example:
       kvp2p edge list --site berlin
@@ -71,8 +71,8 @@ def remove(
     """
     names = list(dict.fromkeys(names))
     with session.client() as client:
-        known = {one.name for one in client.edges().edges}
-    if unknown := [one for one in names if one not in known]:
+        known = {edge.name for edge in client.edges().edges}
+    if unknown := [name for name in names if name not in known]:
         usage(f"no edge has the name {unknown[0]!r}; nothing was removed. See `kvp2p edge list`")
     if not yes:
         chosen = some_of(names, len(names))
@@ -149,8 +149,8 @@ def rewind(session: Session, yes: Yes = False) -> None:
     """
     with session.client() as client:
         found = client.edges()
-    names = [one.name for one in found.edges if one.beyond_fork]
-    away = sum(one.lag_ms is None and not one.beyond_fork for one in found.edges)
+    names = [edge.name for edge in found.edges if edge.beyond_fork]
+    away = sum(edge.lag_ms is None and not edge.beyond_fork for edge in found.edges)
     if not session.as_json:
         known = some_of(names, len(names)) if names else "none"
         say(f"Edges that claim to have writes which the cluster lacks: {known}.")
@@ -183,7 +183,7 @@ def adopt(session: Session, yes: Yes = False) -> None:
     """
     with session.client() as client:
         found = client.edges()
-    names = [one.name for one in found.edges if one.awaits_adoption]
+    names = [edge.name for edge in found.edges if edge.awaits_adoption]
     document = {"epoch": found.epoch, "edges": names}
     if not names:
         report(session, document, "No edge waits for adoption; nothing was changed.")

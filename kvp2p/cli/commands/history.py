@@ -29,7 +29,7 @@ from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from kvp2p import Client
+    from kvp2p.client.client import Client
 
 AUTHORS_TIMEOUT_S: Final = 5.0  # a node searches its audit log for the authors; guess
 
@@ -68,7 +68,7 @@ def history(
     versions, remark = _with_authors(session, namespace, name, versions[:limit])
     if session.as_json:
         print_json(
-            {"versions": [_described(one) for one in versions], "list_complete": is_complete}
+            {"versions": [_described(past) for past in versions], "list_complete": is_complete}
         )
     else:
         _print_versions(versions)
@@ -82,7 +82,7 @@ def _with_authors(
     session: Session, namespace: str, key: str, versions: list[PastVersion]
 ) -> tuple[list[PastVersion], str]:
     """Ask all other nodes at once who wrote the versions. Also return a remark, or ""."""
-    if all(one.by for one in versions):
+    if all(past.by for past in versions):
         return versions, ""
     urls = other_data_urls(session)
     if urls is None:
@@ -96,25 +96,25 @@ def _with_authors(
         try:
             with replace(session, urls=(url,), timeout_s=AUTHORS_TIMEOUT_S).client() as client:
                 known = client.history(namespace, key)
-                wanted = takewhile(lambda one: one.version >= versions[-1].version, known)
-                return {one.version: one.by for one in wanted if one.by}
+                wanted = takewhile(lambda past: past.version >= versions[-1].version, known)
+                return {past.version: past.by for past in wanted if past.by}
         except Failure:
             return None
 
     with ThreadPoolExecutor(len(urls) or 1) as threads:
         answers = dict(zip(urls, threads.map(authors_at, urls), strict=True))
     authors = {version: by for found in answers.values() for version, by in (found or {}).items()}
-    merged = [replace(one, by=one.by or authors.get(one.version)) for one in versions]
+    merged = [replace(past, by=past.by or authors.get(past.version)) for past in versions]
     silent = [url for url, found in answers.items() if found is None]
-    if silent and not all(one.by for one in merged):
+    if silent and not all(past.by for past in merged):
         return merged, f"Some authors may be missing: no history came from {listed(silent)}."
-    if not any(one.by for one in merged):
+    if not any(past.by for past in merged):
         return merged, 'To see who writes, set keys = "writes" under [audit] in kvp2p.toml.'
     return merged, ""
 
 
 def _print_versions(versions: list[PastVersion]) -> None:
-    rows = [_row(one) for one in versions]
+    rows = [_row(past) for past in versions]
     if columns_shown() is None:
         columns = ("VERSION", "TIME", "STATE", "SIZE", "BY", "EXPIRES", "METADATA")
         print_table(columns, rows, folds="METADATA")
@@ -128,32 +128,32 @@ def _print_versions(versions: list[PastVersion]) -> None:
     print_table(("VERSION", "TIME", "STATE", "DETAILS"), brief, folds="DETAILS")
 
 
-def _row(one: PastVersion) -> tuple[str, ...]:
-    state = "current" if one.is_current else "kept" if one.has_value else "gone"
+def _row(past: PastVersion) -> tuple[str, ...]:
+    state = "current" if past.is_current else "kept" if past.has_value else "gone"
     return (
-        one.version,
-        moment(one.time_ms // 1000),
-        "deleted" if one.event == "delete" else state,
-        "" if one.size is None else str(one.size),
-        "" if one.by is None else one.by.token,
-        "" if one.expires_at is None else moment(one.expires_at),
-        "" if one.metadata is None else json.dumps(one.metadata, ensure_ascii=False),
+        past.version,
+        moment(past.time_ms // 1000),
+        "deleted" if past.event == "delete" else state,
+        "" if past.size is None else str(past.size),
+        "" if past.by is None else past.by.token,
+        "" if past.expires_at is None else moment(past.expires_at),
+        "" if past.metadata is None else json.dumps(past.metadata, ensure_ascii=False),
     )
 
 
-def _described(one: PastVersion) -> dict[str, Any]:
+def _described(past: PastVersion) -> dict[str, Any]:
     """Return a version with the fields that it has in the HTTP API."""
     document = {
-        "version": one.version,
-        "event": one.event,
-        "time_ms": one.time_ms,
-        "current": one.is_current,
-        "size": one.size,
-        "metadata": one.metadata,
-        "headers": one.headers or None,
-        "expiration": one.expires_at,
-        "has_value": one.has_value if one.event == "put" else None,
-        "by": None if one.by is None else asdict(one.by),
+        "version": past.version,
+        "event": past.event,
+        "time_ms": past.time_ms,
+        "current": past.is_current,
+        "size": past.size,
+        "metadata": past.metadata,
+        "headers": past.headers or None,
+        "expiration": past.expires_at,
+        "has_value": past.has_value if past.event == "put" else None,
+        "by": None if past.by is None else asdict(past.by),
     }
     return without_none(document)
 
@@ -229,7 +229,7 @@ def _old_value(client: Client, namespace: str, key: str, version: str) -> Found:
     found = client.find(namespace, key, version=version)
     if found is not None:
         return found
-    known = next((one for one in client.history(namespace, key) if one.version == version), None)
+    known = next((past for past in client.history(namespace, key) if past.version == version), None)
     if known is None:
         message = f"this node does not know the version {version} of the key {shown(key)!r}"
         raise Failure(
@@ -240,7 +240,8 @@ def _old_value(client: Client, namespace: str, key: str, version: str) -> Found:
         raise Failure(REFUSED, "version_is_deletion", "this version is a deletion", advice)
     is_small = (known.size or 0) <= INLINE_VALUE_BYTES_MAX
     if known.expires_at is not None and (is_small or known.expires_at <= time.time()):
-        reason, advice = f"it expired at {moment(known.expires_at)}", ""
+        reason = f"it expired at {moment(known.expires_at)}"
+        advice = ""
     else:
         reason = "it was replaced before this node had received all of it"
         advice = "Another member may have it: use --url."

@@ -103,7 +103,7 @@ def import_file(
 ) -> None:
     """Store the entries of a JSON file.
 
-    The format kvp2p is also Cloudflare's bulk format: an array of objects with only these fields.
+    The format kvp2p is also Cloudflare's bulk format: an array of objects with these fields.
       key             required
       value           required; a string
       base64          true if the value is encoded in base64
@@ -111,6 +111,10 @@ def import_file(
       headers         content-type, content-encoding and cache-control; Cloudflare lacks this field
       expiration      unix time in seconds; an entry that has expired counts as absent
       expiration_ttl  seconds; overrides expiration
+
+    Two more fields delete keys, without a question. Cloudflare lacks them.
+      delete             true, in place of a value
+      delete_if_expired  true: if the entry has expired, delete its key and do not skip it
 
     The format consul is the output of `consul kv export`. Flags other than 0 become the metadata
     {"flags": N}.
@@ -121,8 +125,8 @@ def import_file(
     The format flagd is a JSON file of flag definitions. Each flag becomes a key, and contains the
     $evaluators that it uses.
 
-    With --replace, the namespace then equals the file, or its keys with --prefix do. The command
-    asks before it deletes keys.
+    --replace also deletes the keys that the file lacks; --prefix limits this to one prefix. The
+    command asks before it deletes keys.
 
     The whole file is checked before the first write. That needs up to twice its size in TMPDIR.
 
@@ -136,16 +140,18 @@ def import_file(
     """
     with open_spool() as spool:
         items = read_items(file, dump_format, leases, time.time(), spool)
-        writes = [one for one in items if one.key.startswith(prefix)]
+        writes = [entry for entry in items if entry.key.startswith(prefix)]
         if len(writes) < len(items):
             say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
         namespace = session.namespace_id(namespace)
         counts: dict[str, object] = {}
         if replaces or is_dry_run:
             existing = set(existing_keys(session, namespace, prefix))
-            extra = sorted(existing - {one.key for one in writes}) if replaces else []
-            stored = {k.key for k in writes if k.expires_in_s or not expires_too_soon(k.expires_at)}
-            gone, kept = sorted(existing - stored) if replaces else [], len(existing & stored)
+            extra = sorted(existing - {write.key for write in writes}) if replaces else []
+            stored = {write.key for write in writes if _stores_value(write)}
+            deleting = {write.key for write in writes if write.value is None or write.replaces}
+            gone = sorted((existing if replaces else existing & deleting) - stored)
+            kept = len(existing & stored)
             counts = {"create": len(stored) - kept, "overwrite": kept, "delete": len(gone)}
             say(
                 f"The import creates {counted(len(stored) - kept, 'key')}, overwrites {kept}, "
@@ -158,12 +164,17 @@ def import_file(
             if gone and not yes:
                 confirm("Import the file, and delete these keys?", "nothing was imported")
             # The deletes come first, because they make room within a quota.
-            puts = [replace(one, replaces=one.key in existing) for one in writes]
+            puts = [replace(write, replaces=write.key in existing) for write in writes]
             writes = [*map(KeyWrite, extra), *puts]
         tally = write_all(session, namespace, writes, parallel)
     report_tally(
         session, tally, "import", "Importing the file again writes all keys again.", counts
     )
+
+
+def _stores_value(write: KeyWrite) -> bool:
+    is_alive = bool(write.expires_in_s) or not expires_too_soon(write.expires_at)
+    return write.value is not None and is_alive
 
 
 def export(
@@ -201,8 +212,8 @@ def export(
     Values that are not UTF-8 are encoded in base64. Keys of a node are read one after the
     other, so the result does not show one moment, and may have a part of an atomic write.
 
-    --at shows exactly one moment, from the history of the node, or fails. It takes what
-    `kvp2p undo --to` takes, also `now`. Values that have expired since then are left out.
+    --at shows exactly one moment, from the history of the node, or fails. It accepts a time, a
+    version or `now`. Values that have expired since then are left out.
 
     --from-backup prints the keys as of the time of a backup, and needs no node and no token.
     It unpacks the backup into TMPDIR. An encrypted backup needs its --master-key, unless the
@@ -212,7 +223,7 @@ def export(
     restores the last state into TMPDIR. With it, --at takes a time, and no version.
 
     Both download the values that are in the cluster's bucket, and need its credentials for that.
-    They know the URL that the bucket had at their time. --bucket names a later one.
+    They use the bucket's URL as it was then. If it has changed since, pass --bucket.
 
     Examples:
       kvp2p export settings > dump.json
@@ -333,7 +344,7 @@ def _copy_replica(
 def _download(
     replica: Replica, objects: BucketObjects, namespace: NamespaceId, key: str
 ) -> StoredValue | None:
-    """Return the value of a key, if it is in the bucket. No node can fetch it."""
+    """Download the value of a key if it is in the bucket. This export has no node to do that."""
     from kvp2p.store.reads.cached_values import needs_cache
     from kvp2p.store.reads.replica import stored_value
 
@@ -359,7 +370,7 @@ def _keys(replica: Replica, namespace: NamespaceId, prefix: str) -> Iterator[str
     cursor = None
     while True:
         page = replica.list(namespace, prefix, cursor=cursor)
-        yield from (one.name for one in page.keys)
+        yield from (key.name for key in page.keys)
         cursor = page.cursor
         if cursor is None:
             return
@@ -371,7 +382,8 @@ def _find_namespace(replica: Replica, namespace: str, source: str) -> NamespaceI
         return replica.resolve(namespace)
     except RequestError as error:
         known = sorted(
-            f"{shown(one.title)} ({one.namespace.hex()})" for one in replica.namespaces()
+            f"{shown(namespace.title)} ({namespace.namespace.hex()})"
+            for namespace in replica.namespaces()
         )
         advice = "It has no namespaces."
         if known:

@@ -57,7 +57,7 @@ Encoded = Annotated[
 ]
 Linearizable = Annotated[
     bool,
-    typer.Option("--linearizable", help="Show every write that has ended. This needs the leader."),
+    typer.Option("--linearizable", help="Include all completed writes. This needs the leader."),
 ]
 Prefix = Annotated[str, typer.Option(help="Only keys with this prefix.")]
 ExpiresIn = Annotated[
@@ -306,7 +306,7 @@ def list_keys(
                 _print_names(listed)
                 listed.clear()
     if session.as_json:
-        keys = [_listed(one) for one in listed]
+        keys = [_listed(key) for key in listed]
         print_json(without_none({"keys": keys, "list_complete": cursor is None, "cursor": cursor}))
         return
     if is_long:
@@ -318,19 +318,19 @@ def list_keys(
 
 
 def _print_names(listed: list[KeyInfo]) -> None:
-    for one in listed:
-        sys.stdout.write(shown(one.name) + "\n")
+    for key in listed:
+        sys.stdout.write(shown(key.name) + "\n")
 
 
 def _print_details(listed: list[KeyInfo]) -> None:
     rows = [
         (
-            one.name,
-            one.version,
-            "never" if one.expires_at is None else moment(one.expires_at),
-            "" if one.metadata is None else json.dumps(one.metadata, ensure_ascii=False),
+            key.name,
+            key.version,
+            "never" if key.expires_at is None else moment(key.expires_at),
+            "" if key.metadata is None else json.dumps(key.metadata, ensure_ascii=False),
         )
-        for one in listed
+        for key in listed
     ]
     print_table(("NAME", "VERSION", "EXPIRES", "METADATA"), rows, folds="NAME")
 
@@ -340,9 +340,9 @@ def moment(seconds: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
 
 
-def _listed(one: KeyInfo) -> dict[str, Any]:
-    optional = without_none({"metadata": one.metadata, "expiration": one.expires_at})
-    return {"name": one.name, "version": one.version, **optional}
+def _listed(key: KeyInfo) -> dict[str, Any]:
+    optional = without_none({"metadata": key.metadata, "expiration": key.expires_at})
+    return {"name": key.name, "version": key.version, **optional}
 
 
 def value_fields(value: bytes) -> dict[str, Any]:

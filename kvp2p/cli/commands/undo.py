@@ -5,7 +5,7 @@ Keeps true:
 * The earlier state is exact, or the command fails before it writes. The node decides that.
 * All earlier values are read before the first write. The writes of an undo fill the history, and
   could push out the values that it still needs. They wait in a spool, not in memory [I9].
-* These values are also in a file until the undo is complete, because no node may have them.
+* These values are also in a file until the undo is complete, because the history may drop them.
 * The replaced values are in a second file. It stays if the history has not kept them.
 * Each write is conditional: the key must still be as the preview has shown it.
 """
@@ -46,7 +46,7 @@ from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
-    from kvp2p import Client
+    from kvp2p.client.client import Client
 
 Point = int | str  # a time in unix milliseconds, or a version
 _VALUE_CHARS_MAX: Final = 24  # in the preview
@@ -90,7 +90,7 @@ def undo(
     document: dict[str, object] = {
         "to": _shown(point),
         **{since: counts[since] for since in ("changed", "deleted", "created")},
-        "first": [{"key": one.name, "since": _since(one)} for one in keys[:KEYS_SHOWN_MAX]],
+        "first": [{"key": key.name, "since": _since(key)} for key in keys[:KEYS_SHOWN_MAX]],
         "version_before": version,
     }
     if not keys:
@@ -104,14 +104,14 @@ def undo(
         say("If the namespace was deleted and created again, see `kvp2p namespace undelete`.")
     if not session.as_json:
         _print_first(session, namespace, keys)
-    if expiring := sum(1 for one in keys if one.then and not _after(one)):
+    if expiring := sum(1 for key in keys if key.then and not _after(key)):
         say(f"Earlier values that expire just now, and do not return: {expiring}")
     if is_dry_run:
         report(session, document, DRY_RUN_REMARK)
         return
     if not yes:
-        back = counted(sum(1 for one in keys if _after(one)), "key")
-        gone = sum(1 for one in keys if one.now and not _after(one))
+        back = counted(sum(1 for key in keys if _after(key)), "key")
+        gone = sum(1 for key in keys if key.now and not _after(key))
         confirm(f"Bring {back} back, and delete {gone}?", "nothing was undone")
     saved = Path(tempfile.gettempdir(), f"kvp2p-undo-{secrets.token_hex(4)}.json")
     replaced = saved.with_suffix(".replaced.json")
@@ -175,7 +175,7 @@ def point_of(text: str) -> Point:
 def keys_at(
     session: Session, namespace: str, point: Point, prefix: str, *, changed: bool
 ) -> tuple[list[KeyAt], str]:
-    """Return the keys that had a value at a point, or with `changed` those that differ now.
+    """Return the keys that had a value at a point, or with `changed` the keys changed since.
 
     Also return the version of the latest write when the last page was read. Raises Failure unless
     the node has each of these values.
@@ -185,8 +185,8 @@ def keys_at(
             keys: list[KeyAt] = []
             page = client.list_at(namespace, point, prefix, changed=changed)
             while True:
-                for one in page.keys:
-                    keys.append(one)
+                for key in page.keys:
+                    keys.append(key)
                     advance()
                 if page.cursor is None:
                     break
@@ -195,10 +195,10 @@ def keys_at(
         if failure.code == "history_too_short":
             failure.advice = _other_ways(namespace, point, prefix)
         raise
-    lacking = [one.name for one in keys if one.then and not one.then.has_value]
+    lacking = [key.name for key in keys if key.then and not key.then.has_value]
     if lacking:
         raise _lacks(lacking, namespace, point, prefix)
-    return [one for one in keys if changed or one.then], page.version
+    return [key for key in keys if changed or key.then], page.version
 
 
 def find_earlier(
@@ -217,7 +217,7 @@ def find_earlier(
     """
     wanted = [KeyInfo(k.name, k.then.version, None, k.then.expires_at) for k in keys if k.then]
     missing = _find_versions(session, namespace, wanted, take, is_shown=is_shown)
-    if lacking := [one.name for one in missing if not expires_too_soon(one.expires_at)]:
+    if lacking := [key.name for key in missing if not expires_too_soon(key.expires_at)]:
         raise _lacks(lacking, namespace, point, prefix)
 
 
@@ -239,7 +239,7 @@ def _find_versions(
             advance()
 
         session.run_bulk(lambda client: client.find_each(namespace, wanted, note, by_version=True))
-    return [one for one in wanted if one.name not in taken]
+    return [key for key in wanted if key.name not in taken]
 
 
 def _lacks(names: list[str], namespace: str, point: Point, prefix: str) -> Failure:
@@ -270,14 +270,14 @@ def _shown(point: Point) -> str:
     return point if isinstance(point, str) else shown_time(point)
 
 
-def _since(one: KeyAt) -> str:
+def _since(key: KeyAt) -> str:
     """Return what has happened to a key since the earlier time."""
-    return "created" if one.then is None else "deleted" if one.now is None else "changed"
+    return "created" if key.then is None else "deleted" if key.now is None else "changed"
 
 
-def _after(one: KeyAt) -> ValueInfo | None:
+def _after(key: KeyAt) -> ValueInfo | None:
     """Return the value that a key will have after the undo."""
-    return None if one.then is None or expires_too_soon(one.then.expires_at) else one.then
+    return None if key.then is None or expires_too_soon(key.then.expires_at) else key.then
 
 
 def _prepare_writes(

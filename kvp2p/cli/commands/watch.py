@@ -28,7 +28,7 @@ from kvp2p.client import Change, RequestFailed, Unavailable
 from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 
 if TYPE_CHECKING:
-    from kvp2p import Client
+    from kvp2p.client.client import Client
 
 RETRY_PAUSE_S: Final = 2.0  # between attempts to read a large value; guess
 
@@ -167,8 +167,8 @@ def _run_for_each(
 def _with_whole_states(events: Iterable[Change], *, begins_with_state: bool) -> Iterator[Change]:
     """Yield the events, but read the existing keys to their end before yielding the first.
 
-    A node disconnects a slow reader, and a state that was cut off begins again. So with a slow
-    command, a large state would never end.
+    A node disconnects a slow reader, and then sends all existing keys again. So a slow command
+    would never get through a large namespace.
     """
     events = iter(events)
     if begins_with_state:
@@ -180,7 +180,8 @@ def _with_whole_states(events: Iterable[Change], *, begins_with_state: bool) -> 
 def _whole_state(events: Iterator[Change], reset: Change | None) -> Iterator[Change]:
     """Read the events up to `ready`, and then yield them. Their values wait in a spool [I9].
 
-    The first state follows no `reset`, even if it was cut off: the command has seen no keys yet.
+    No `reset` is yielded before the first keys, even after a reconnect: the command has seen no
+    keys yet.
     """
     while True:
         with open_spool() as spool:

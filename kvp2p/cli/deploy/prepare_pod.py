@@ -127,7 +127,7 @@ def read_settings(file: Path, directory: Path) -> dict[str, object]:
     settings: dict[str, object] = {}
     for name, value in document.items():
         if isinstance(value, dict):
-            settings |= {f"{name}.{inner}": one for inner, one in value.items()}
+            settings |= {f"{name}.{inner}": setting for inner, setting in value.items()}
         else:
             settings[name] = value
     return settings
@@ -139,7 +139,7 @@ def update_settings(directory: Path, name: str, settings: Mapping[str, object]) 
     before = file.read_text(encoding="utf-8")
     old = tomllib.loads(before)
     after = settings_text(
-        name, {one: old[one] for one in _KEPT_SETTINGS if one in old} | {**settings}
+        name, {name: old[name] for name in _KEPT_SETTINGS if name in old} | {**settings}
     )
     if tomllib.loads(after) != old:
         with replace_atomically(file) as stream:
@@ -207,7 +207,8 @@ def main() -> None:
     given = parser.parse_args()
     # The first process of a container ignores SIGTERM unless it has a handler.
     signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
-    name, directory = os.environ["POD_NAME"], given.dir.absolute()
+    name = os.environ["POD_NAME"]
+    directory = given.dir.absolute()
     secret = AdminSecret(given.secret, given.service_account)
     reason = ""
     try:

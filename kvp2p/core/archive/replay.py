@@ -26,7 +26,7 @@ from kvp2p.core.state.store_port import WriteTransaction
 from kvp2p.core.state.system_state import deleted_namespaces_with_rows
 
 NEWEST_MS: Final = 1 << 48  # later than every stamp; it asks for the last state
-# Behind a break in the log, this many segments are searched for one that bridges it. Guess.
+# After a break in the log, search this many segments for one that closes the break. Guess.
 _BRIDGE_SEGMENTS_MAX: Final = 10_000
 _SWEPT_ROWS_MAX: Final = 16 * NAMESPACE_SWEEP_ROWS_MAX  # no client waits for these transactions
 
@@ -58,24 +58,27 @@ def plan_restore(
 
     `segments_from` lists the segments in order. It may leave out those that end by a position.
     """
-    usable = [one for one in snapshots if one.name not in damaged]
-    earlier = [one for one in usable if version_ms(one.position) <= at_ms]
-    next_ms = min((version_ms(one.position) for one in usable[len(earlier) :]), default=0)
+    usable = [snapshot for snapshot in snapshots if snapshot.name not in damaged]
+    earlier = [snapshot for snapshot in usable if version_ms(snapshot.position) <= at_ms]
+    next_ms = min((version_ms(snapshot.position) for snapshot in usable[len(earlier) :]), default=0)
     if not earlier:
         return MissingTimes(0, next_ms)
-    plan, reached, passed = RestorePlan(earlier[-1], []), earlier[-1].after, 0
+    plan = RestorePlan(earlier[-1], [])
+    reached = earlier[-1].after
+    passed = 0
     for segment in segments_from(reached):
         if segment.position <= reached:
             continue
         passed += 1
         if segment.after <= reached and segment.name not in damaged:
             plan.segments.append(segment)
-            reached, passed = segment.position, 0
+            reached = segment.position
+            passed = 0
             if version_ms(reached) > at_ms:
                 return plan
         elif passed == _BRIDGE_SEGMENTS_MAX:
             break
-    # No object shows whether the cluster has written after the last one. So a later time fails.
+    # The cluster may have written after the last object, so a later time cannot be restored.
     is_last = at_ms == NEWEST_MS and not passed and snapshots[-1].position <= reached
     if is_last or (version_ms(reached) == at_ms and reached >= plan.snapshot.position):
         return plan
@@ -99,8 +102,14 @@ class Replay:
     def apply_part(self, txn: WriteTransaction, part: RowPart) -> None:
         """Apply the next part of the snapshot. The last one bootstraps the store."""
         origin, after = self._manifest.origin, self._snapshot.after
-        keys, rows = (part.after, part.upto), (*part.rows,)
-        sent = SnapshotPart(0, *keys, rows, after, gc_horizon=origin.gc_horizon)
+        sent = SnapshotPart(
+            snapshot=0,
+            after=part.after,
+            upto=part.upto,
+            rows=tuple(part.rows),
+            position=after,
+            gc_horizon=origin.gc_horizon,
+        )
         apply_batch(txn, SnapshotBatch(sent, after if part.upto is None else None))
         apply_batch(txn, ChunkBatch(contents=(*part.chunks,)))
         txn.set_epoch(origin.epoch)
@@ -139,13 +148,14 @@ class Replay:
 def _apply_until(
     txn: WriteTransaction, entries: Sequence[LogEntry], is_wanted: Callable[[Version], bool]
 ) -> None:
-    """Apply the first writes of some entries, as long as their versions are wanted."""
+    """Apply the writes of some entries, and stop before the first unwanted version."""
     wanted = list(takewhile(lambda entry: is_wanted(entry.position), entries))
     for entry in entries[len(wanted) :][:1]:
         last = entry.after
         for stamp, index in entry.positions:
             # The rows of an atomic write have the version of its last position.
-            position, keyed_row = with_stamp(entry.position, stamp), entry.rows[index]
+            position = with_stamp(entry.position, stamp)
+            keyed_row = entry.rows[index]
             if not is_wanted(
                 position if keyed_row[:2] == ARCHIVE_ROW else row_version(keyed_row[2])
             ):

@@ -79,7 +79,8 @@ class BucketKeeper:
         self, event: KeeperTick | KeeperResults, now: Now, txn: ReadTransaction
     ) -> list[KeeperRequest | Notice]:
         """Handle an event. `txn` is a new read transaction of the member's store."""
-        state, bucket = self._state, bucket_of(txn) if txn.bootstrapped else None
+        state = self._state
+        bucket = bucket_of(txn) if txn.bootstrapped else None
         if bucket is None:
             self._serve(None)
             return []
@@ -87,7 +88,8 @@ class BucketKeeper:
         row = txn.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY)
         leads = row and system_rows.decode_leader(row[row_value_at(row) :]) == txn.identity.node
         self._serve((row, txn.epoch.id, txn.disk, bucket.url) if leads else None)
-        self._effects, state.notices = [], []
+        self._effects = []
+        state.notices = []
         if isinstance(event, KeeperTick):
             if self._busy:
                 self._step(self._busy.pop(0), None)
@@ -99,13 +101,18 @@ class BucketKeeper:
         return [*self._effects, *state.notices]
 
     def _serve(self, purpose: Hashable) -> None:
-        """Drop all tasks if their purpose has changed. With a new one, start them again."""
+        """If the purpose has changed, drop all tasks, and start those of the new purpose."""
         if purpose == self._purpose:
             return
-        state, self._purpose = self._state, purpose
+        state = self._state
+        self._purpose = purpose
         for task in (*self._waiting, *self._busy, *self._asking.values()):
             task.close()
-        self._waiting, self._busy, self._asking, state.counts, state.problems = [], [], {}, {}, {}
+        self._waiting = []
+        self._busy = []
+        self._asking = {}
+        state.counts = {}
+        state.problems = {}
         if purpose is not None:
             self._waiting += [sweep_regularly(state), InheritedCopy(state).run()]
             self._waiting += [self._start_moves(), self._record()]
@@ -123,7 +130,7 @@ class BucketKeeper:
             (self._waiting if actions is None else self._busy).append(task)
 
     def _record(self) -> KeeperTask[None]:
-        """Commit the counts and the problem when they change, and else the counted time."""
+        """Commit the progress when a count or the problem changes, or after `count_ms`."""
         state = self._state
         while True:
             yield from state.sleep(state.settings.retry_ms)
@@ -141,9 +148,11 @@ class BucketKeeper:
             running.remove(row)
 
         while True:
-            totals, after = state.txn.totals(SYSTEM_NAMESPACE), prefix
+            totals = state.txn.totals(SYSTEM_NAMESPACE)
+            after = prefix
             while after.startswith(prefix):
-                rows, after = state.txn.rows(SYSTEM_NAMESPACE, after=after), b""
+                rows = state.txn.rows(SYSTEM_NAMESPACE, after=after)
+                after = b""
                 for key, row in list(islice(rows, state.settings.slice_items)):
                     if row not in running and (found := moving_namespace(key, row)):
                         if not running:

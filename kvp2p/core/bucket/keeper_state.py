@@ -70,7 +70,7 @@ class GetList(NamedTuple):
 
 
 class CopyObject(NamedTuple):
-    """Copy the first of `sources` that exists, unless `name` exists. Else: ObjectDamaged."""
+    """Copy the first existing source to `name`, if that is missing. No source: ObjectDamaged."""
 
     sources: list[str]
     name: str
@@ -93,7 +93,7 @@ class KeeperRandomness(Protocol):
     def randbytes(self, n: int) -> bytes: ...
 
 
-# The first two are those of the archive. The result of a Put is its `Outcome`.
+# The archive also uses ListFolder and DeleteObjects. The result of a Put is its `Outcome`.
 KeeperAction = ListFolder | DeleteObjects | PutList | GetList | CopyObject | MoveValue | Put
 KeeperTask = Generator[list[KeeperAction] | None, Any, _T]
 
@@ -117,11 +117,14 @@ class KeeperState:
         self.counts: dict[str, int] = {}  # fields of the progress, which the next commit records
         self.problems: dict[str, str] = {}  # by task
         self.batches: deque[object] = deque()  # moves and the copy take turns; the first one runs
-        self._seen, self._seen_at_ms = VERSION_ZERO, 0
+        self._seen = VERSION_ZERO
+        self._seen_at_ms = 0
 
     def begin_step(self, txn: ReadTransaction, now: Now, bucket: BucketRow) -> None:
-        """Take the facts of an event. Followers call this too, so a new leader loses no time."""
-        self.txn, self.now, self.bucket = txn, now, bucket
+        """Begin to handle an event. Followers call this too, to count time before they lead."""
+        self.txn = txn
+        self.now = now
+        self.bucket = bucket
         version = row_version(txn.row(SYSTEM_NAMESPACE, BUCKET_KEY) or b"")
         if version != self._seen:
             self._seen, self._seen_at_ms = version, self.mono_ms
@@ -146,7 +149,7 @@ class KeeperState:
     def reported(self) -> BucketProgress:
         """Return the committed progress with the present counts and the first problems."""
         first = sorted(self.problems.values())[:BUCKET_PROBLEMS_MAX]
-        problem = "; ".join(one[:ARCHIVE_PROBLEM_CHARS_MAX] for one in first)
+        problem = "; ".join(problem[:ARCHIVE_PROBLEM_CHARS_MAX] for problem in first)
         return replace(self.progress, **self.counts, problem=problem)
 
     def commit(
@@ -157,7 +160,8 @@ class KeeperState:
         `changes` is called for each attempt. An earlier attempt may have been applied.
         """
         while True:
-            progress, replaced = replace(self.reported(), counted_ms=self.counted_ms), self._seen
+            progress = replace(self.reported(), counted_ms=self.counted_ms)
+            replaced = self._seen
             progress = replace(progress, **changes(progress))
             cutoff_ms = max(cutoff_ms, self.bucket.cutoff_ms)
             row = replace(self.bucket, cutoff_ms=cutoff_ms, progress=progress)
@@ -183,7 +187,8 @@ class KeeperState:
         while True:
             yield []
             self.check_store()
-            rows, size = list[KeyedRow](), 0
+            rows = list[KeyedRow]()
+            size = 0
             for keyed_row in self.txn.all_rows(after):
                 is_full = len(rows) == self.settings.slice_items or size >= _SLICE_BYTES
                 if is_full or namespace not in (None, keyed_row[0]):
@@ -214,7 +219,7 @@ class KeeperState:
         return result
 
     def report(self, task: str, problem: str) -> None:
-        """Note why a task does not go on. An empty text means that it does."""
+        """Record why a task is blocked. An empty text clears the problem."""
         if not problem:
             self.problems.pop(task, None)
             return
@@ -229,7 +234,7 @@ class KeeperState:
     def sleep(
         self, duration_ms: int, is_needed: Callable[[], bool] = lambda: True
     ) -> KeeperTask[None]:
-        """Wait for a time, but only as long as that `is_needed`."""
+        """Wait for a time, or until `is_needed` returns False."""
         until_ms = self.mono_ms + duration_ms
         while self.mono_ms < until_ms and is_needed():
             yield None

@@ -42,7 +42,8 @@ def change_bucket(
     txn: ReadTransaction, bucket: BucketRow, *, may_shorten: bool = False
 ) -> list[Operation]:
     """Return the write that stores the settings of the bucket."""
-    present, archive = bucket_of(txn), archive_of(txn)
+    present = bucket_of(txn)
+    archive = archive_of(txn)
     bucket = _keeping_for(archive, bucket)
     if present and present.is_used and bucket.keep_s < present.keep_s and not may_shorten:
         raise shortening(
@@ -57,7 +58,8 @@ def change_archive(
     txn: ReadTransaction, archive: ArchiveRow, *, may_shorten: bool = False
 ) -> list[Operation]:
     """Return the write that starts the archive, or stores its new settings."""
-    present, bucket = archive_of(txn), bucket_of(txn)
+    present = archive_of(txn)
+    bucket = bucket_of(txn)
     if present and present.is_append_only and not archive.is_append_only and not may_shorten:
         raise shortening(
             "the archive would no longer be append-only. States that are older than "

@@ -51,7 +51,7 @@ _CLONED: Final = (
 
 
 class _IdFilter:
-    """A set of ids that has 4 of 1 000 other ids by mistake. Each seed makes other mistakes."""
+    """A Bloom filter of ids. It has 0.4 % false positives, and the seed decides which."""
 
     def __init__(self, ids_max: int, seed: bytes) -> None:
         self._bytes = bytearray(max(4 * ids_max, 64 * 1024))
@@ -67,8 +67,10 @@ class _IdFilter:
                 self._bytes[bit >> 3] |= 1 << (bit & 7)
 
     def __contains__(self, object_id: bytes) -> bool:
-        one, other = self._bits(object_id)
-        return bool(self._bytes[one >> 3] >> (one & 7) & self._bytes[other >> 3] >> (other & 7) & 1)
+        first, second = self._bits(object_id)
+        return bool(
+            self._bytes[first >> 3] >> (first & 7) & self._bytes[second >> 3] >> (second & 7) & 1
+        )
 
 
 def hold_ms_of(state: KeeperState) -> int:
@@ -78,7 +80,8 @@ def hold_ms_of(state: KeeperState) -> int:
 
 def sweep_regularly(state: KeeperState) -> KeeperTask[None]:
     """Sweep whenever that is due. Repeat a sweep that has stopped."""
-    settings, pause_ms = state.settings, 0
+    settings = state.settings
+    pause_ms = 0
     while True:
         every_ms = max(hold_ms_of(state) // _SWEEPS_PER_HOLD, settings.sweep_ms_min)
         due_ms = state.progress.last_sweep_ms + min(every_ms, settings.sweep_ms_max)
@@ -115,7 +118,7 @@ class _Sweep:
         cutoff_ms = version_ms(state.txn.position) - state.settings.upload_ms
         progress = yield from state.commit(lambda _: {}, cutoff_ms)
         unknown = set(lists.values()).difference(progress.lists)
-        if any(_time_of(one) > progress.removed_ms for one in unknown):
+        if any(_time_of(list_name) > progress.removed_ms for list_name in unknown):
             yield from self._request(PutList(self._unused + _CONFLICT, []))  # the copy stops, too
             raise WorkStopped(_CLONED.format(folder=self._unused))
 
@@ -130,17 +133,17 @@ class _Sweep:
         due = yield from self._decide()
         listed = _IdFilter(len(lists) * state.settings.list_ids_max, state.random.randbytes(8))
         for name, list_name in sorted(lists.items()):
-            # An unknown list has arrived after its removal. It is only deleted.
+            # An unknown list was stored late, after its removal. Delete it, but not its objects.
             ids = [] if list_name in unknown else (yield from self._request(GetList(name)))
             if list_name in due or list_name in unknown:
-                yield from self._remove([one for one in ids if one not in named])
+                yield from self._remove([object_id for object_id in ids if object_id not in named])
                 yield from self._request(DeleteObjects([name]))
             else:
                 listed.update(ids)
         counts = yield from self._list_unused(cutoff_ms, named, listed)
 
         def ended(progress: BucketProgress) -> dict[str, Any]:
-            kept = tuple(one for one in progress.lists if one not in due)
+            kept = tuple(list_name for list_name in progress.lists if list_name not in due)
             times = {"swept_ms": version_ms(state.txn.position), "last_sweep_ms": state.counted_ms}
             return {**{name: counts[name] for name in _COUNTS}, **times, "lists": kept}
 
@@ -153,7 +156,7 @@ class _Sweep:
 
         def old(progress: BucketProgress) -> list[str]:
             latest_ms = progress.counted_ms - hold_ms_of(state)
-            return [one for one in progress.lists if _time_of(one) <= latest_ms]
+            return [list_name for list_name in progress.lists if _time_of(list_name) <= latest_ms]
 
         def decided(progress: BucketProgress) -> dict[str, Any]:
             return {"removed_ms": max([progress.removed_ms, *map(_time_of, old(progress))])}
@@ -162,12 +165,16 @@ class _Sweep:
             return set()
         progress = yield from state.commit(decided)
         # The hold may have grown since an earlier decision. So look at it again.
-        return {one for one in old(progress) if _time_of(one) <= progress.removed_ms}
+        return {
+            list_name for list_name in old(progress) if _time_of(list_name) <= progress.removed_ms
+        }
 
     def _remove(self, ids: list[bytes]) -> KeeperTask[None]:
         if ids:
             txn = self._state.txn
-            names = [object_name(txn.identity.cluster, txn.epoch.id, one) for one in ids]
+            names = [
+                object_name(txn.identity.cluster, txn.epoch.id, object_id) for object_id in ids
+            ]
             yield from self._request(DeleteObjects(names))
             self._state.notices.append(Notice("objects_removed", "info", {"count": len(ids)}))
 
@@ -175,10 +182,13 @@ class _Sweep:
         self, cutoff_ms: int, named: _IdFilter, listed: _IdFilter
     ) -> KeeperTask[Counter[str]]:
         """Count all objects. Add the unused ones that no list has yet to new lists."""
-        state, settings, counts, new = self._state, self._state.settings, Counter[str](), []
+        state = self._state
+        settings = self._state.settings
+        counts = Counter[str]()
+        new = []
         # With a long hold, not each sweep writes lists. So the row stays small.
         latest_ms = state.counted_ms - hold_ms_of(state) // _SWEEPS_PER_HOLD
-        may_list = all(_time_of(one) <= latest_ms for one in state.progress.lists)
+        may_list = all(_time_of(list_name) <= latest_ms for list_name in state.progress.lists)
         listing: FolderListing = yield from self._request(ListFolder(f"{self._folder}objects/"))
         for folder in filter(_FOLDER.fullmatch, listing.folders):
             sizes = iter((yield from self._request(ListFolder(folder))).sizes.items())
@@ -202,12 +212,14 @@ class _Sweep:
         return counts
 
     def _put_list(self, ids: list[bytes]) -> KeeperTask[None]:
-        """Store a list. Before the first one, commit their name, which has the counted time."""
+        """Store a list. First commit the name that the lists of this sweep share [B9]."""
         if not self._list_name:
             random = self._state.random.randbytes(8).hex()
 
             def with_name(progress: BucketProgress) -> dict[str, Any]:
-                others = [one for one in progress.lists if not one.endswith(random)]
+                others = [
+                    list_name for list_name in progress.lists if not list_name.endswith(random)
+                ]
                 return {"lists": (*others, f"{progress.counted_ms:012x}-{random}")}
 
             self._list_name = (yield from self._state.commit(with_name)).lists[-1]

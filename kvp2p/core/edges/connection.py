@@ -1,4 +1,4 @@
-"""What both machines do with a link: the proofs of its handshake, and the limit on waste.
+"""What both machines do with a link: the proofs of its handshake, and a limit on useless messages.
 
     dialler (an edge)                          listener (a member or an edge)
                             <--- Challenge     signs its TLS key
@@ -64,7 +64,8 @@ class Allowance:
     def take(self, cost: int, now_ns: int) -> bool:
         """Count a message if there is room for it. Return whether there is."""
         earned = (now_ns - self._at_ns) * _ALLOWANCE_PER_SECOND / (1_000 * MS)
-        self._left, self._at_ns = min(_ALLOWANCE, self._left + earned), now_ns
+        self._left = min(_ALLOWANCE, self._left + earned)
+        self._at_ns = now_ns
         has_room = self._left >= cost
         self._left -= cost * has_room
         return has_room

@@ -16,7 +16,7 @@ What the host promises
   a link with a message that cannot be decoded. The machine ignores events of closed links.
 * The messages of a link arrive in order. The host may drop a `Push` if the link is congested. For
   any other message it closes the link.
-* It applies `StoreBatch`es in order with `edge_store.apply_edge_batch`. Each ends in one `Stored`
+* It applies `StoreBatch`es in order with `apply_edge_batch`. Each ends in one `Stored`
   or `PersistFailed`, in the same order.
 * It limits the number of fetches, and sends `EndFetch` for one that makes no progress.
 """
@@ -161,7 +161,7 @@ class StoreBatch:
 
 @fast_dataclass
 class ServeSlice:
-    """Perform the result of `streams.serve_slice`, from a new read transaction."""
+    """Perform the result of `slices.serve_slice`, from a new read transaction."""
 
     link: LinkId
     request: SliceRequest
@@ -208,6 +208,7 @@ _LinkEffect = Transmit | CloseLink | Notice
 _CallerEvent = CallerWrite | StageChunk | EndUpload | Await | Resync | FetchValue | EndFetch
 EdgeEvent = _LinkEvent | Stored | PersistFailed | _CallerEvent
 EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched
-# The publisher is a client of the replica. So it emits what an edge gets, and the reverse.
+# The publisher is a client of the replica. So some events of an edge are effects of the publisher,
+# and the reverse.
 PublisherEvent = _LinkEvent | MemberClock | Reply
 PublisherEffect = _LinkEffect | Submit | StageChunk | EndUpload | ServeFromCache

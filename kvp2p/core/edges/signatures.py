@@ -1,9 +1,9 @@
 """Signatures (Ed25519, RFC 8032), and the succession of the cluster's signing keys.
 
-Decides: which bytes a signature covers, and when a node trusts a newer signing key.
+Decides: which bytes a signature covers, and when an edge trusts a newer signing key.
 Keeps true
 * A signature is valid for one purpose in one cluster. No signed bytes can pass for others.
-* A node trusts a newer key only if an unbroken succession leads to it from the key that it knows.
+* An edge trusts a newer key only if an unbroken succession leads to it from the key that it knows.
 In and out: signed bytes are the signature (64) and then the body. No function draws random numbers.
 
 This module imports `cryptography`, which takes 60 ms. So import it only where it is needed.

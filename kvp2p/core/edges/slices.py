@@ -30,7 +30,8 @@ def serve_slice(
     txn: ReadTransaction, link: LinkId, request: SliceRequest, holding: Holding | None = None
 ) -> Transmit | ServeFromCache:
     """Answer a request. An edge passes no `holding`: it may pass on what it holds."""
-    namespace, version = request.row_key[0], request.version
+    namespace = request.row_key[0]
+    version = request.version
     is_held = (
         txn.totals(namespace) is not None if holding is None else namespace in holding.namespaces
     )

@@ -1,4 +1,4 @@
-"""Events that go into a replica machine, and effects that come out of it.
+"""Events that go into a member machine, and effects that come out of it.
 
 Decides: the contract between the machine and its host: a node, the simulator or a test.
 Keeps true: I5. The host performs effects in order. The machine sends a vote or an ack only when it
@@ -7,14 +7,14 @@ In and out: `machine.handle(event, now) -> list[Effect]`.
 
 What the host promises
 * It applies `Persist` batches in order, each in one transaction, with
-  `core.transaction.apply.apply_batch`. Each batch ends in exactly one `Persisted` or
+  `apply_batch` of `state/apply.py`. Each batch ends in exactly one `Persisted` or
   `PersistFailed`, in the same order.
 * `PeerUp` and `PeerDown` of a peer alternate. `Received` comes only while the link is up.
 * Messages of one lane arrive in order. When a link ends, the last messages may be lost.
 * When a link's queue is full, the host may drop the messages of `messages.DROPPABLE`. A Forward
   goes back to the machine as `SendFailed`. For any other message, the host closes the link.
-* It answers `Judge` with one `Judged`, from `core.transaction.judge` and a new read transaction.
-* It answers `Serve` with `pull_and_snapshot_sender.serve` and a new read transaction, as fast as
+* It answers `Judge` with one `Judged`, from `state/judge.py` and a new read transaction.
+* It answers `Serve` with `state/serving/requests.py` and a new read transaction, as fast as
   the link allows. The answer to a ChunkPull does not delay the answers to other requests.
 * It answers `MakeDocument` with at most one `DocumentMade`.
 * A timer fires once, and never early. The host may leave out a replaced timer, but need not: the

@@ -1,4 +1,4 @@
-"""Settings of the replica machine. Times are in milliseconds.
+"""The settings `[replica]`, for the machines of members and edges. Times are in milliseconds.
 
 Decides: how long the machine waits, and how much it keeps. The defaults suit LAN and WAN.
 """
@@ -22,7 +22,7 @@ _GREATEST: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaSettings:
-    """The settings of a replica machine."""
+    """The settings of a member machine."""
 
     #: Time between the digests that a node and the leader exchange, while data is changing.
     digest_busy_ms: int = 250

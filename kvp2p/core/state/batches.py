@@ -152,8 +152,8 @@ class EpochBatch:
     With `discards_after`, the store has rows that the other epoch may lack, and JournalBatches have
     saved all rows after this position. The store then needs a snapshot, as a new one does.
 
-    With `is_own`, the epoch is new, and its fork is a position of a peer whose log went another
-    way. If this log lacks that position, the two epochs count as sharing nothing.
+    With `is_own`, the epoch is new, and its fork is a position of a peer whose log has diverged. If
+    this log lacks that position, the two epochs count as sharing nothing.
     """
 
     epoch: Epoch

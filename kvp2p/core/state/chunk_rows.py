@@ -139,7 +139,7 @@ class ChunkRows:
             self._txn.put_pending(PendingRow(row_version(row), namespace, key, shown, since))
 
     def show_if_newer(self, stored: bytes, row: bytes) -> None:
-        """Let readers see a row that has lost against `stored`, as long as `stored` is pending.
+        """Show readers a row that is older than `stored`, while `stored` is pending.
 
         So the order in which rows are joined does not hide a part of an atomic write.
         """
@@ -221,10 +221,13 @@ class ChunkRows:
 
     def verify(self, namespace: NamespaceId, row: bytes) -> tuple[list[ChunkId], int]:
         """Return the chunks of a stored row that are damaged or lost, and the bytes read."""
-        chunks, damaged, bytes_read = row_chunks(row), [], 0
+        chunks = row_chunks(row)
+        damaged = []
+        bytes_read = 0
         self._keep(chunks)
         for chunk in chunks:
-            content, is_stored = self._txn.chunk(chunk), _state(self._txn, chunk).is_stored
+            content = self._txn.chunk(chunk)
+            is_stored = _state(self._txn, chunk).is_stored
             bytes_read += len(content or b"")
             is_left_out = not is_stored and may_lack_chunks(self._txn, namespace, row)
             if not is_left_out and not (is_stored and content and chunk_id(content) == chunk):

@@ -46,7 +46,8 @@ def hash_runs(rows: Iterable[KeyedRow]) -> tuple[Run, ...]:
         run_bytes += len(keyed_row[1]) + len(keyed_row[2])
         if len(run) == RUN_ROWS_MAX or run_bytes >= RUN_BYTES_MAX:
             runs.append(Run(keyed_row[:2], run_digest(run)))
-            run, run_bytes = [], 0
+            run = []
+            run_bytes = 0
             if len(runs) == RUNS_MAX:
                 break
     if run:

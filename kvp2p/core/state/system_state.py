@@ -44,7 +44,8 @@ def last_key_of(namespace: NamespaceId) -> RowKey:
 
 def deleted_namespaces_with_rows(txn: ReadTransaction) -> tuple[NamespaceId, ...]:
     """Return the deleted namespaces that still have rows."""
-    deleted, namespace = [], SYSTEM_NAMESPACE
+    deleted = []
+    namespace = SYSTEM_NAMESPACE
     while (first := next(txn.all_rows(after=last_key_of(namespace)), None)) is not None:
         namespace = first[0]
         if is_namespace_deleted(txn, namespace):
@@ -102,7 +103,8 @@ def occasion_for_new_signing_key(txn: ReadTransaction) -> bytes | None:
     A removed member gets all rows as long as it is a voter. So the new key waits for the voters.
     """
     present = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)
-    authority, removed = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY), removed_members_of(txn)
+    authority = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
+    removed = removed_members_of(txn)
     if present is None or authority is None:
         return None
     if removed & {txn.identity.node, *voters_of(txn).nodes()}:
@@ -112,7 +114,7 @@ def occasion_for_new_signing_key(txn: ReadTransaction) -> bytes | None:
 
 
 def no_vote_members_of(txn: ReadTransaction) -> frozenset[NodeId]:
-    """Return the nodes that have joined with `--no-vote`, also the removed ones."""
+    """Return the members that have joined with `--no-vote`, also the removed ones."""
     rows = islice(system_rows_under(txn, ADMITTED_PREFIX), ADMISSIONS_MAX)
     nodes = (admitted_node(key) for key, row in rows if has_no_vote(row))
     return frozenset(node for node in nodes if node is not None)

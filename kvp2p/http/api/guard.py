@@ -39,7 +39,7 @@ from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules, describe_
 from kvp2p.store.reads.replica import Replica
 
 _ENTRY: Final = "kvp2p.guarded"
-# Of a body that no handler has read, this much counts: a gateway may have passed it on already.
+# Count up to this many bytes of an unread body, because a gateway may have forwarded them.
 _UNREAD_BYTES_MAX: Final = 512 * 1024
 # The operations of Cloudflare's REST API that `admin_addresses` limits. Namespaces are missing,
 # because programs can also create and delete them under /v1.
@@ -51,7 +51,7 @@ _ADMIN_OPERATIONS: Final = frozenset(
         audit_log.CREATE_ACCOUNT,
     }
 )
-# What an edge refuses of Cloudflare's REST API.
+# The operations of Cloudflare's REST API that an edge refuses.
 _MEMBER_OPERATIONS: Final = _ADMIN_OPERATIONS | {
     audit_log.CREATE_NAMESPACE,
     audit_log.RENAME_NAMESPACE,
@@ -112,7 +112,8 @@ class ApiGuard:
         With `is_admin`, the client must be in `admin_addresses` whatever the operation is.
         """
         entry = guarded(request)
-        if len(request.headers.getlist("authorization")) > 1:  # a proxy may have checked the other
+        # A proxy may have checked another Authorization header than this process would use.
+        if len(request.headers.getlist("authorization")) > 1:
             raise RequestError("bad_request", "the header Authorization must occur only once")
         if authorization := bearer_of(dict(request.headers.raw)):
             with self._replica.view() as view:

@@ -70,7 +70,8 @@ async def _run(
             nursery.start_soon(end_at_new_address, config, process, drain)
         with Replica(config.directory) as replica:
             process.show_in_ps(replica.node_name)
-            ready, stop = process.announce_ready, drain.requested
+            ready = process.announce_ready
+            stop = drain.requested
             await serve(config, replica, SOCKET_FILE, listener, ready, stop, rates, idle_s)
         if not drain.requested.is_set():
             process.exit_status = EXIT_UNNEEDED

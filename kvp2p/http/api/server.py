@@ -42,7 +42,8 @@ from kvp2p.store.reads.replica import Replica
 
 _LOG: Final = structlog.get_logger("kvp2p.api")
 REPORT_INTERVAL_S: Final = 1.0
-NODE_WAIT_S = 0.5  # at the start. If the node process is down, reads are served without it
+# How long the start waits for the node process. After that, reads are served without it.
+NODE_WAIT_S = 0.5
 _ADDED_HEAD_BYTES_MAX: Final = 1_024  # the rest of the request line, and the headers of the gateway
 
 
@@ -56,7 +57,7 @@ async def serve(
     rates: SharedRates,
     idle_s: float = math.inf,
 ) -> None:
-    """Serve requests until `stop` is set, or none came for `idle_s`. Then close `listener`.
+    """Serve until `stop` is set, or the process is idle for `idle_s`. Then close `listener`.
 
     `announce_ready` is called when the process accepts connections. The gateways of the node use
     the same `rates`.
@@ -94,12 +95,15 @@ async def _serve_http(
 
     This replaces `hypercorn.trio.serve`, in which an error of one connection ends all.
     """
-    context, idle, open_count = WorkerContext(None), trio.CancelScope(), 0
+    context = WorkerContext(None)
+    idle = trio.CancelScope()
+    open_count = 0
     idle.deadline = trio.current_time() + idle_s
 
     async def serve_one(stream: Any) -> None:
         nonlocal open_count
-        open_count, idle.deadline = open_count + 1, math.inf
+        open_count += 1
+        idle.deadline = math.inf
         try:
             await TCPServer(application, settings, context, ConnectionState({}), stream).run()
         except* trio.BusyResourceError:

@@ -151,12 +151,13 @@ class BulkValues:
     def __init__(
         self, view: View, namespace: NamespaceId, request: BulkGet, *, is_framed: bool
     ) -> None:
-        self._view, self._has_view = view, True
+        self._view = view
+        self._has_view = True
         self._is_framed = is_framed
         self._request = request
         self._namespace = namespace
         self._held_rows: list[tuple[str, bytes | None]] | None = None
-        # By their rows, the keys whose values need the cache, and then these values.
+        # The keys whose values need the cache, and the fetched values. Both are indexed by row.
         self._cached_keys: dict[bytes, bytes] = {}
         self._fetched: dict[bytes, bytes] = {}
         self._release: Callable[[], None] = lambda: None
@@ -190,7 +191,7 @@ class BulkValues:
 
     @property
     def is_cached(self) -> bool:
-        """Whether the response may have to wait for a fetch. Then it ends its view early."""
+        """Whether a value needs the cache. Such a response ends its view before it waits."""
         return bool(self._cached_keys)
 
     async def fetch(self, stream: ValueStream, cache: CacheReads, holder: Holder) -> None:
@@ -216,7 +217,8 @@ class BulkValues:
             raise
 
     async def _read_cached(self, cache: CacheReads) -> None:
-        waiting, failures = iter(self._cached_keys.items()), list[KvError]()
+        waiting = iter(self._cached_keys.items())
+        failures = list[KvError]()
 
         async def read_next() -> None:
             for row, key in waiting:

@@ -82,7 +82,7 @@ class CloudflareError(KvError):
 
 def failure_body(*errors: CloudflareError, result: object = None) -> bytes:
     """Return the JSON envelope with these errors."""
-    shown = [{"code": one.code, "message": hide_secrets(one.message)} for one in errors]
+    shown = [{"code": error.code, "message": hide_secrets(error.message)} for error in errors]
     return ascii_json({"success": False, "errors": shown, "messages": [], "result": result})
 
 

@@ -55,7 +55,10 @@ class ValueForm:
         if self._is_whole or not self._has_boundary:
             self._rest += part[: 4 - len(self._rest)]
             return b""
-        data, at, value, delimiter = self._rest + part, 0, b"", self._delimiter
+        data = self._rest + part
+        at = 0
+        value = b""
+        delimiter = self._delimiter
         while not self._is_whole:
             if self._field is None:
                 end = data.find(b"\r\n\r\n", at, at + _HEAD_BYTES_MAX)
@@ -82,7 +85,8 @@ class ValueForm:
             if end < 0:
                 break
             at += len(delimiter)
-            self._field, self._is_whole = None, data.startswith(b"--", at)
+            self._field = None
+            self._is_whole = data.startswith(b"--", at)
         self._rest = data[at : at + 4] if self._is_whole else data[at:]
         return value
 

@@ -88,7 +88,8 @@ def expiry_of(query: Mapping[bytes, bytes], clock: Callable[[], float]) -> tuple
     raw = query.get(b"expiration")
     if raw is None:
         return 0, 0
-    (seconds, shown), now = number_of(raw), clock()
+    seconds, shown = number_of(raw)
+    now = clock()
     if seconds <= now:
         raise _bad_expiry(
             f"Invalid expiration of {shown}. Please specify integer greater than "

@@ -54,7 +54,8 @@ class RestHandler:
     def _namespace(
         self, exchange: Exchange, permission: Permission, keys: Iterable[bytes]
     ) -> NamespaceId:
-        view, checker = self.view.view or self.view.open(), self.view.token_checker
+        view = self.view.view or self.view.open()
+        checker = self.view.token_checker
         fields = exchange.fields
         if fields.has_options:
             require_local(fields.values.get(b"kv-consistency", b"local"))
@@ -69,7 +70,8 @@ class RestHandler:
         return namespace
 
     def _row_key(self, exchange: Exchange, permission: Permission) -> RowKey:
-        namespace, key = self._namespace(exchange, permission, KEYS_LATER), decode_key(exchange.key)
+        namespace = self._namespace(exchange, permission, KEYS_LATER)
+        key = decode_key(exchange.key)
         self.view.require_keys(exchange.authorization, (key,))
         return namespace, key
 
@@ -95,7 +97,8 @@ class RestHandler:
 
     def keys(self, exchange: Exchange) -> Response | None:
         """Return a page of keys. The cursor of the last page is "", so clients stop there."""
-        namespace, query = self._namespace(exchange, READ, KEYS_LATER), read_query(exchange.query)
+        namespace = self._namespace(exchange, READ, KEYS_LATER)
+        query = read_query(exchange.query)
         self.view.require_keys(exchange.authorization, [query.get(b"prefix", b"")])
         limit = whole_number(query, b"limit", LIST_KEYS_MAX) or 0
         if not _LIST_KEYS_MIN <= limit <= LIST_KEYS_MAX:
@@ -107,7 +110,7 @@ class RestHandler:
             return self.values.document(exchange, _page_response(first))
 
         async def skip_empty_pages() -> Response:
-            """SDKs stop at an empty page. Where many keys were deleted, more keys may follow it."""
+            """Skip pages that have only deleted keys, because SDKs stop at an empty page."""
             page = first
             while page.cursor and not page.keys and not exchange.is_abandoned:
                 await self.delayed.wait_for_step(exchange)

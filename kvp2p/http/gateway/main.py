@@ -90,26 +90,26 @@ def _open_namespace_ports(config: NodeConfig, index: int) -> dict[socket.socket,
     All gateways of a node share the ports. Only the first gateway serves the sockets.
     """
     listeners = {}
-    for one in config.namespace_ports:
-        if one.port:
-            port = open_listener(LOOPBACK, one.port, backlog=HTTP_BACKLOG_MAX, is_shared=True)
-            listeners[port] = one.namespace
+    for bound in config.namespace_ports:
+        if bound.port:
+            port = open_listener(LOOPBACK, bound.port, backlog=HTTP_BACKLOG_MAX, is_shared=True)
+            listeners[port] = bound.namespace
         elif index == 1:
-            unix = open_unix_listener(one.path, backlog=HTTP_BACKLOG_MAX, mode=0o660)
-            listeners[unix] = one.namespace
+            unix = open_unix_listener(bound.path, backlog=HTTP_BACKLOG_MAX, mode=0o660)
+            listeners[unix] = bound.namespace
     return listeners
 
 
 def _log_namespace_ports(config: NodeConfig, replica: Replica) -> None:
-    for one in config.namespace_ports:
-        place = f"{LOOPBACK}:{one.port}" if one.port else f"unix:{one.path}"
+    for bound in config.namespace_ports:
+        place = f"{LOOPBACK}:{bound.port}" if bound.port else f"unix:{bound.path}"
         try:
-            replica.resolve(one.namespace)
+            replica.resolve(bound.namespace)
         except RequestError:
             # Start anyway: the namespace may be created later, or its row may not have arrived yet.
-            _LOG.warning("bound_to_missing_namespace", place=place, namespace=one.namespace)
+            _LOG.warning("bound_to_missing_namespace", place=place, namespace=bound.namespace)
         else:
-            _LOG.info("bound_to_namespace", place=place, namespace=one.namespace)
+            _LOG.info("bound_to_namespace", place=place, namespace=bound.namespace)
 
 
 def _raise_descriptor_limit(wanted: int) -> None:

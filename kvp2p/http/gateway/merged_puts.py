@@ -54,7 +54,7 @@ PAUSED: Final = refused(
 
 
 def may_merge(operation: Operation) -> TypeGuard[Put]:
-    """Return whether an operation is a put that the leader refuses for no reason of its own."""
+    """Return whether an operation is a put that cannot make the other puts of its write fail."""
     return type(operation) is Put and not (operation.condition or operation.expires_at)
 
 
@@ -98,8 +98,10 @@ class MergedPuts:
             self.submit()
             puts = self._puts
         if not puts:
-            self._began_at, self._tokens = monotonic(), tokens
-            self._title, self._bytes = title, by_title_bytes(title)
+            self._began_at = monotonic()
+            self._tokens = tokens
+            self._title = title
+            self._bytes = by_title_bytes(title)
         puts.append(put)
         self._callbacks.append(callback)
         self._bytes += put_bytes
@@ -113,8 +115,11 @@ class MergedPuts:
             return
         puts = (named_by(self._puts[0], self._title), *self._puts[1:])
         callbacks = self._callbacks
-        self._puts, self._callbacks, self._bytes = [], [], 0
-        namespace, self._is_submitting = puts[0].namespace, True
+        self._puts = []
+        self._callbacks = []
+        self._bytes = 0
+        namespace = puts[0].namespace
+        self._is_submitting = True
         if self._pauses.has_paused_since(self._began_at):
             self._end(namespace, callbacks, PAUSED)
         else:

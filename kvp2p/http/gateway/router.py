@@ -92,13 +92,19 @@ class Router:
         rest: RestHandler,
         flags: OfrepHandler,
     ) -> None:
-        self._config, self._guard, self._node = config, guard, submitter.node
-        self._view, self._unlimited = guard.view, guard.view.token_checker.unlimited
+        self._config = config
+        self._guard = guard
+        self._node = submitter.node
+        self._view = guard.view
+        self._unlimited = guard.view.token_checker.unlimited
         self._flags = flags
         self._origins = {origin.encode() for origin in config.http.cors_origins}
-        writes, submit = WriteHandler(guard.view), submitter.handler
-        costly, deleted = reads.delayed.costly, reads.history.deleted_keys
-        value, keys = reads.get_handler.value, reads.get_handler.keys
+        writes = WriteHandler(guard.view)
+        submit = submitter.handler
+        costly = reads.delayed.costly
+        deleted = reads.history.deleted_keys
+        value = reads.get_handler.value
+        keys = reads.get_handler.keys
         # The methods of a route are in the order of the header Allow. Requests without an operation
         # are neither limited nor logged.
         table: list[tuple[Route, bytes, Handler, Operation | None]] = [
@@ -185,7 +191,8 @@ class Router:
         return self._handlers[exchange.route, b"GET"][0](exchange)
 
     def _answer_other(self, exchange: Exchange) -> bytes | None:
-        route, origin = exchange.route, exchange.fields.origin
+        route = exchange.route
+        origin = exchange.fields.origin
         if route in FORWARDED:
             assert exchange.upload is not None, "the parser has added it as a large request"
             exchange.upload.begin()
@@ -194,7 +201,9 @@ class Router:
             raise RequestError("bad_request", _NO_ENVELOPE)
         if route is Route.NONE:
             raise RequestError("route_not_found", _NO_ROUTE)
-        allow = b"Allow: %b\r\n" % b", ".join(one[1] for one in self._handlers if one[0] is route)
+        allow = b"Allow: %b\r\n" % b", ".join(
+            method for known_route, method in self._handlers if known_route is route
+        )
         if route in REST:
             error = method_not_allowed(exchange.method.decode())
             return with_lines(error_response_for(exchange, error), allow)
@@ -221,8 +230,10 @@ class Router:
         return _CORS_ALLOWED % origin if origin in self._origins else b"Vary: Origin\r\n"
 
     def _readiness(self, exchange: Exchange) -> bytes:
-        node, lag_ms_max = self._node, self._config.ready_lag_ms_max
-        is_ready, reason = node.readiness.ready, node.readiness.reason
+        node = self._node
+        lag_ms_max = self._config.ready_lag_ms_max
+        is_ready = node.readiness.ready
+        reason = node.readiness.reason
         wanted = parse_query(exchange.query, frozenset({b"for"})).get(b"for")
         if wanted == b"writes":
             reason = node.readiness.write_refusal if node.connected else _NO_NODE

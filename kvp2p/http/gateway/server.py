@@ -104,7 +104,8 @@ class Gateway:
         settings = config.http
         checker = TokenChecker(lambda: node.readiness.reason)
         self.token_checker = checker
-        self._audit, self._rules = audit, TokenRules(rates)
+        self._audit = audit
+        self._rules = TokenRules(rates)
         self.streams = ValueStreams(streams_max(config.gateways))
         self._replica = replica
         self._certificate = certificate
@@ -177,7 +178,7 @@ class Gateway:
         self._refused = RefusedClients(self.context)
         self._connections: set[Connection] = set()
         self._all_closed = trio.Event()
-        self._checked_generation = 0  # of the token checker, at the last `_end_revoked`
+        self._checked_generation = 0  # `TokenChecker.generation` at the last `_end_revoked`
 
     def start(self) -> None:
         refresh_heads(node_lag_s(self.context.node))
@@ -312,9 +313,11 @@ class Gateway:
             self.context.pauses.check()
             now = monotonic()
             try:
-                for client in [one for one in self._new_clients if one.deadline <= now]:
+                for client in [client for client in self._new_clients if client.deadline <= now]:
                     client.expire()
-                for connection in [one for one in self._connections if one.deadline <= now]:
+                for connection in [
+                    connection for connection in self._connections if connection.deadline <= now
+                ]:
                     connection.expire()
             finally:
                 self.context.batch.end()

@@ -55,7 +55,8 @@ class Submitter:
         checker = self.batch.view.token_checker
 
         def write(exchange: Exchange) -> None:
-            operation, acknowledge = operation_of(exchange), exchange.fields.acknowledge()
+            operation = operation_of(exchange)
+            acknowledge = exchange.fields.acknowledge()
             upload = exchange.upload
             if upload is not None or exchange.value_bytes > BUCKET_THRESHOLD_BYTES_MIN:
                 operation = self._placed(exchange, operation)
@@ -71,7 +72,8 @@ class Submitter:
                 and may_merge(operation)
                 and operation.namespace not in checker.with_flags
             ):
-                tokens, title = self._admit(exchange), _title_of(exchange)
+                tokens = self._admit(exchange)
+                title = _title_of(exchange)
                 self.batch.puts.add(operation, partial(_end, exchange), tokens, title)
             else:
                 self._submit(exchange, (operation,))
@@ -99,14 +101,19 @@ class Submitter:
 
         def write(exchange: Exchange) -> None:
             operations = operations_of(exchange)
-            exchange.keys = [one.key for one in operations if isinstance(one, Put)]
-            exchange.deleted_keys = [one.key for one in operations if not isinstance(one, Put)]
+            exchange.keys = [
+                operation.key for operation in operations if isinstance(operation, Put)
+            ]
+            exchange.deleted_keys = [
+                operation.key for operation in operations if not isinstance(operation, Put)
+            ]
             self._submit(exchange, operations)
 
         return write
 
     def _submit(self, exchange: Exchange, operations: Sequence[Operation]) -> None:
-        acknowledge, tokens = exchange.fields.acknowledge(), self._admit(exchange)
+        acknowledge = exchange.fields.acknowledge()
+        tokens = self._admit(exchange)
         # A Put in the callback would keep its value in memory until the write has ended [I9].
         created = operations[0] if isinstance(operations[0], CreateNamespace) else None
         end = partial(_end, exchange, operation=created)
@@ -164,7 +171,8 @@ def _checked_again(
     operation_of: Callable[[Exchange], Operation], namespace: NamespaceId, exchange: Exchange
 ) -> Operation:
     """Return the put at the end of an upload. The audit log has noted `namespace` at its start."""
-    operation, title = operation_of(exchange), _title_of(exchange)
+    operation = operation_of(exchange)
+    title = _title_of(exchange)
     if operation.namespace != namespace:
         raise failure_of(title_changed(title))
     return named_by(operation, title)

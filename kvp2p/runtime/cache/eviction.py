@@ -38,7 +38,7 @@ class S3Fifo:
         return len(self._small) + len(self._main)
 
     def put(self, name: str, size: int, *, is_main: bool = False) -> bool:
-        """Add a value, or change its size and keep its place. Return whether it is a main one."""
+        """Add a value, or change its size in place. Return whether it is in the main queue."""
         is_main = is_main or name in self._main or name in self._ghosts
         self._ghosts.pop(name, None)
         queue = self._main if is_main else self._small

@@ -32,7 +32,7 @@ SLOT_CHARS: Final = 32
 _NAME: Final = re.compile("[0-9a-f]{72}")
 _UNFINISHED: Final = ".part"
 _MODE: Final = 0o600
-_IN_MAIN_QUEUE: Final = stat.S_IXGRP  # so a restart keeps the queues
+_IN_MAIN_QUEUE: Final = stat.S_IXGRP  # a bit in the file's mode, so that a restart keeps the queues
 _BLOCK_BYTES: Final = 4_096
 _NAME_BYTES: Final = 256  # what a file takes in its directory, which does not shrink
 _REST_SECONDS: Final = 10.0  # after an error of the disk, no file is created for this long; guess
@@ -88,7 +88,8 @@ class CacheFiles:
     def create(self, name: str, at: RowKey, object_bytes: int) -> int | None:
         """Make room, and open a new file. Return None if the value cannot be cached."""
         trailer = at[0] + at[1] + len(at[1]).to_bytes(2, "big")
-        size, file = _disk_bytes(object_bytes + len(trailer)), -1
+        size = _disk_bytes(object_bytes + len(trailer))
+        file = -1
         if monotonic() < self._rests_until or size > self.bytes_max:
             return None
         try:
@@ -116,8 +117,10 @@ class CacheFiles:
         _log.warning("cache_not_written", reason=error.strerror, advice=advice)
 
     def finish(self, name: str) -> None:
-        """Show a file of `create` to readers. It takes the place of its key's earlier file."""
-        path, slot, mode = self._directory / (name + _UNFINISHED), name[:SLOT_CHARS], _MODE
+        """Make a file from `create` visible to readers. It replaces the earlier file of its key."""
+        path = self._directory / (name + _UNFINISHED)
+        slot = name[:SLOT_CHARS]
+        mode = _MODE
         with suppress(OSError, KeyError):
             mode |= (self._directory / self.names[slot]).stat().st_mode & VISITED
         mode |= _IN_MAIN_QUEUE if self._install(name, self._unfinished.pop(name)) else 0
@@ -174,7 +177,8 @@ class CacheFiles:
 
     def _install(self, name: str, size: int, *, is_main: bool = False) -> bool:
         slot = name[:SLOT_CHARS]
-        earlier, self.names[slot] = self.names.get(slot), name
+        earlier = self.names.get(slot)
+        self.names[slot] = name
         if earlier not in (None, name):
             self._unlink(earlier)
         return self._queues.put(slot, size, is_main=is_main and earlier is None)

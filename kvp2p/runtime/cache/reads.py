@@ -81,9 +81,12 @@ class CacheRead:
         self, reads: CacheReads, value: CachedValue, index: int, *, is_counted: bool
     ) -> None:
         self.chunks = len(value.cipher.chunks.ids)
-        self._reads, self._value, self._index = reads, value, index
+        self._reads = reads
+        self._value = value
+        self._index = index
         self._content: bytes | None = None
-        self._is_counted, self._is_closed = is_counted, False
+        self._is_counted = is_counted
+        self._is_closed = False
 
     @property
     def listed(self) -> ChunkList:
@@ -92,7 +95,8 @@ class CacheRead:
 
     def limit_to(self, indexes: range) -> None:
         """Read only these chunks. Call this before the first one."""
-        self._index, self.chunks = indexes.start, indexes.stop
+        self._index = indexes.start
+        self.chunks = indexes.stop
 
     @property
     def is_hit(self) -> bool:
@@ -133,7 +137,9 @@ class CacheRead:
     def _count(self) -> None:
         if self._is_counted:
             return
-        self._is_counted, reads, size = True, self._reads, self._value.cipher.chunks.value_bytes
+        self._is_counted = True
+        reads = self._reads
+        size = self._value.cipher.chunks.value_bytes
         if self.is_hit:
             reads.hits += 1
             reads.hit_bytes += size
@@ -151,7 +157,7 @@ class CacheRead:
         return content
 
     def close(self) -> None:
-        """Further calls have no effect."""
+        """End the read. Idempotent."""
         if self._value.connection is not None and not self._is_closed:
             trio.lowlevel.notify_closing(self._value.connection)
         self._is_closed = True

@@ -2,7 +2,7 @@
 
 Decides: how long a request waits for a fetch.
 Keeps true
-* Each request gets one answer, and soon. So a slow value does not keep the others from a link.
+* Each request gets one answer, and soon. So a slow value does not block a link for other values.
 * I9: the waiting requests are limited, for each link and in all.
 In and out: requests that `core/edges/slices.py` has permitted in; slices out.
 """
@@ -33,12 +33,15 @@ class SliceServer:
         self, nursery: trio.Nursery, directory: str, transmit: Callable[[Transmit], None]
     ) -> None:
         self.reads = CacheReads(directory)
-        self._nursery, self._transmit = nursery, transmit
+        self._nursery = nursery
+        self._transmit = transmit
         self._waiting: Counter[LinkId] = Counter()
 
     def serve(self, effect: ServeFromCache) -> None:
         """Answer a hit at once, and a miss in a task."""
-        link, request, waiting = effect.link, effect.request, self._waiting
+        link = effect.link
+        request = effect.request
+        waiting = self._waiting
         read = self.reads.open(request.row_key, effect.row, effect.index, is_first=request.is_first)
         if read.try_hit():
             answer = slice_of(request, read.next_chunk())

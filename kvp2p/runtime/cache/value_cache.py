@@ -54,7 +54,7 @@ from kvp2p.store.reads.cached_values import (
 
 _REQUEST_BYTES_MAX: Final = 8 * 1024  # the longest key and row have under 6 KiB
 # All of these are guesses.
-_SCAN_WAIT_SECONDS: Final = 1.0  # a fetch waits so long for the scan at the start
+_SCAN_WAIT_SECONDS: Final = 1.0  # how long a fetch waits for the scan at the start
 _LINGER_SECONDS: Final = 1.0  # an edge reads a value in slices, each with a request of its own
 _FOLLOW_SECONDS: Final = 0.05
 _STEP_ITEMS: Final = 256  # positions or files, after which other tasks run
@@ -99,12 +99,15 @@ class Fetch:
     """
 
     def __init__(self, at: RowKey, row: bytes, begin: Callable[[Fetch], Awaitable[None]]) -> None:
-        self.at, self.row, self.cipher = at, row, ValueCipher.of(row)
-        self.name, self.begin = file_name(at, row), partial(begin, self)
-        self.memory_bytes = 0  # if its file is not on the disk
+        self.at = at
+        self.row = row
+        self.cipher = ValueCipher.of(row)
+        self.name = file_name(at, row)
+        self.begin = partial(begin, self)
+        self.memory_bytes = 0  # the size of its file, if that is in memory
         self.obstacle = ""  # why it waits, unless it waits for its source
-        self.added = 0  # chunks
-        self.ready = 0  # chunks that readers may know of
+        self.added = 0  # the number of chunks in the file
+        self.ready = 0  # the number of chunks that readers may read
         self.file = -1
         self.failure = ""
         self.readers = self.readers_total = 0
@@ -138,7 +141,8 @@ class Fetch:
     def announce(self, ready: int = 0) -> None:
         """Wake the tasks that wait for this fetch."""
         if ready > self.ready:
-            self.ready, self.scope.deadline = ready, trio.current_time() + CACHE_WAIT_SECONDS
+            self.ready = ready
+            self.scope.deadline = trio.current_time() + CACHE_WAIT_SECONDS
         changed, self.changed = self.changed, trio.Event()
         changed.set()
 
@@ -185,7 +189,9 @@ class ValueCache:
         source_name: str,
     ) -> None:
         self.files = CacheFiles(directory / CACHE_DIRECTORY, bytes_max)
-        self._store, self._source, self._source_name = store, source, source_name
+        self._store = store
+        self._source = source
+        self._source_name = source_name
         self._fetches: dict[str, Fetch] = {}  # by the name of the file
         self._fetching = trio.Semaphore(CACHE_FETCHES_MAX)
         self._namespaces = WeakValueDictionary[NamespaceId, trio.Semaphore]()
@@ -205,13 +211,20 @@ class ValueCache:
 
     @property
     def is_fetching(self) -> bool:
-        return any(one.readers and not one.is_whole for one in self._fetches.values())
+        return any(fetch.readers and not fetch.is_whole for fetch in self._fetches.values())
 
     def samples(self) -> CacheSamples:
         files = self.files
-        fetches = (self._fetch_count, self._failure_count, self._fetched_bytes)
-        sizes = (files.used_bytes, files.bytes_max, len(files.names))
-        return CacheSamples(*sizes, *fetches, files.evictions, files.disk_errors)
+        return CacheSamples(
+            bytes=files.used_bytes,
+            limit_bytes=files.bytes_max,
+            values=len(files.names),
+            fetches_total=self._fetch_count,
+            failed_fetches_total=self._failure_count,
+            fetched_bytes_total=self._fetched_bytes,
+            evictions_total=files.evictions,
+            disk_errors_total=files.disk_errors,
+        )
 
     async def run(self, listener: socket.socket) -> None:
         """Serve the cache socket, and follow the log, until cancelled."""
@@ -244,13 +257,15 @@ class ValueCache:
     async def _answer(self, connection: trio.socket.SocketType, request: bytes) -> None:
         inode, namespace, key_bytes = REQUEST_HEAD.unpack_from(request)
         rest = request[REQUEST_HEAD.size :]
-        at, row = (namespace, rest[:key_bytes]), rest[key_bytes:]
+        at = (namespace, rest[:key_bytes])
+        row = rest[key_bytes:]
         try:
             cipher = _cipher_of(row)
         except StoreCorrupt:
             await connection.send(FAILED + b"its row is damaged; run `kvp2p scrub`")
             return
-        name, chunks = file_name(at, row), len(cipher.chunks.ids)
+        name = file_name(at, row)
+        chunks = len(cipher.chunks.ids)
         if name not in self._fetches and (file := self.files.open(name, inode)) is not None:
             try:  # the file was finished after the reader had looked for it
                 await _send_ready(connection, chunks, file)
@@ -328,7 +343,8 @@ class ValueCache:
         return "" if fetch.is_whole else fetch.obstacle or f"{self._source_name} does not answer"
 
     async def _open_file(self, fetch: Fetch) -> None:
-        size, file = fetch.cipher.object_bytes, None
+        size = fetch.cipher.object_bytes
+        file = None
         if not self.is_scanned:
             with trio.move_on_after(_SCAN_WAIT_SECONDS):
                 await self._is_scanned.wait()
@@ -338,7 +354,8 @@ class ValueCache:
         if file is None:
             fetch.obstacle = _NO_MEMORY
             await self._memory.take(size)
-            fetch.obstacle, fetch.memory_bytes = "", size
+            fetch.obstacle = ""
+            fetch.memory_bytes = size
             file = create_memory_file("kvp2p value")
         fetch.file = file
 
@@ -386,7 +403,8 @@ class ValueCache:
 
     async def _keep_current(self) -> None:
         for count, file in enumerate(await trio.to_thread.run_sync(self.files.scan)):
-            self.files.adopt(*file[1:])
+            _, name, size, mode = file
+            self.files.adopt(name, size, mode)
             if count % _STEP_ITEMS == 0:
                 await trio.lowlevel.checkpoint()
         self._is_scanned.set()
@@ -400,10 +418,11 @@ class ValueCache:
             await trio.sleep(_FOLLOW_SECONDS)
 
     async def _follow_log(self, followed: _Followed | None) -> _Followed:
-        """Review the keys that were written since. Without their log, review all files."""
+        """Review the keys written since the last call. If the log lacks them, review all files."""
         while True:
             with self._store.read() as txn:
-                epoch, end = txn.epoch.id, txn.position
+                epoch = txn.epoch.id
+                end = txn.position
                 if followed is None or followed[0] != epoch or followed[1] < txn.log_start:
                     break
                 written = list(islice(txn.positions(followed[1]), _STEP_ITEMS))
@@ -430,7 +449,9 @@ class ValueCache:
             while not self._changed:
                 await self._has_changed.park()
             at = next(iter(self._changed))
-            attempts, slot, row = self._changed.pop(at) + 1, slot_of(at), self._cacheable_row(at)
+            attempts = self._changed.pop(at) + 1
+            slot = slot_of(at)
+            row = self._cacheable_row(at)
             earlier = self.files.names.get(slot)
             if row is not None and earlier not in (None, file_name(at, row)):
                 with self._reading(at, row) as fetch:

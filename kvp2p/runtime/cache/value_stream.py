@@ -61,8 +61,8 @@ class ValueStreams:
     def open(self, holder: Holder, at: RowKey, open_source: Callable[[], Source]) -> ValueStream:
         """Open a stream for the value at `at`.
 
-        If the holder has its share of the streams, this raises RequestError `overloaded` without
-        calling `open_source`.
+        If the holder has used up its share of the streams, this raises RequestError `overloaded`
+        without calling `open_source`.
         """
         self.shares.require(holder, self.streams_max, "large downloads")
         source = open_source()

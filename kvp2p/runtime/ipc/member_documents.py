@@ -32,7 +32,8 @@ from kvp2p.runtime.ipc.messages import Query
 from kvp2p.runtime.ipc.node_client import NodeClient
 
 _NAME: Final = re.compile(r"status|traffic(?:\?after=(\d{1,12}))?", re.ASCII)
-# The node process asks for this instead of `contacts` while no publisher runs, for so many ms.
+# While no publisher runs, the node process asks for this document instead of `contacts`. The number
+# says for how many ms the member has had no contacts.
 _NO_CONTACTS: Final = re.compile(r"no-contacts\?(\d{1,15})", re.ASCII)
 _UNPACKED_BYTES_MAX: Final = 32 * DOCUMENT_BYTES_MAX  # zlib shrinks a status to about a sixth
 T = TypeVar("T")
@@ -103,12 +104,12 @@ def first_that_fits(documents: Iterable[object]) -> bytes:
 
 
 def _ever_shorter(status: NodeStatus) -> Iterator[NodeStatus]:
-    """Yield a status, then the same with one sum for all namespaces, then also without accounts."""
+    """Yield ever shorter forms of a status: whole, with namespaces summed, and without accounts."""
     yield status
     total = NamespaceStatus(
         title=f"all {len(status.namespaces)} namespaces",
-        keys=sum(one.keys for one in status.namespaces),
-        rows=sum(one.rows for one in status.namespaces),
+        keys=sum(namespace.keys for namespace in status.namespaces),
+        rows=sum(namespace.rows for namespace in status.namespaces),
     )
     yield structs.replace(status, namespaces=[total])
     yield structs.replace(status, namespaces=[total], accounts=[])

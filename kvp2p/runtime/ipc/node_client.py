@@ -1,4 +1,4 @@
-"""The client with which gateways and the api process send requests to the node process, over its
+"""The client with which the other processes of a node send requests to the node process, over its
 unix socket.
 
 Decides: when bytes are sent, and what a lost connection means for each request.
@@ -130,7 +130,7 @@ class NodeClient:
     """The connection to this machine's node process.
 
     `path` is the path of the node's socket. Pass a relative path, because the system allows at most
-    107 bytes. `role` says what the local process is: `gateway`, `api` or `publisher`.
+    107 bytes. `role` says what the local process is, such as `gateway` or `api`.
     """
 
     def __init__(self, path: str, role: str) -> None:

@@ -33,7 +33,8 @@ def list_directory(directory: Path, folder: str) -> FolderListing:
         paths = sorted((directory / folder).iterdir())
     except (FileNotFoundError, NotADirectoryError):
         paths = []
-    folders, sizes = [], {}
+    folders = []
+    sizes = {}
     for path in paths:
         if not path.name.isprintable() or _UNFINISHED_FILE.fullmatch(path.name):
             continue
@@ -61,12 +62,17 @@ def list_server(store: Any, folder: str) -> FolderListing:
 
 
 def _list_from_first_own_name(store: Any, folder: str) -> FolderListing:
-    """Only a recursive listing can begin at a name. So skip each subfolder after its first page."""
+    """List a folder from the first name that kvp2p may have stored.
+
+    Only a recursive listing can begin at a name. So skip each subfolder after its first page.
+    """
 
     def pages_after(name: str) -> Any:
         return store.list(folder or None, offset=name, chunk_size=_PAGE_NAMES)
 
-    folders, sizes, pages = set(), {}, pages_after(folder + _BEFORE_OWN_NAMES)
+    folders = set()
+    sizes = {}
+    pages = pages_after(folder + _BEFORE_OWN_NAMES)
     while page := next(pages, None):
         name = rest = ""
         for stored in page:

@@ -38,7 +38,7 @@ _ALLOW_DELETES: Final = (
     "`kvp2p archive start --append-only`"
 )
 _MAKE_ROOM: Final = "Make room in the bucket, or raise its quota"
-# Errors that do not pass by themselves: a pattern in the verb and the cause, and the next step.
+# Permanent errors. Each has a pattern that matches the verb and the cause, and the next step.
 _DIRECTORY_REFUSALS: Final = (
     ("[Qq]uota exceeded|No space", _MAKE_ROOM),
     (f"^{DELETE}.*not permitted", _ALLOW_DELETES),
@@ -77,9 +77,10 @@ _REFUSALS: Final = (
 
 
 def explained(verb: str, url: str, text: str) -> BucketError:
-    """Return the error for a text of obstore. `verb` is such as "write to", or DELETE."""
+    """Return the error for a text of obstore. `verb` is, for example, "write to" or DELETE."""
     head = " ".join(text.partition("\n\nDebug source")[0].split())
-    cause, settings = _cause(head, text), _SETTINGS.get(url.partition(":")[0], {})
+    cause = _cause(head, text)
+    settings = _SETTINGS.get(url.partition(":")[0], {})
     what = f"cannot {verb} {url}: {cause}"
     facts = f"{verb} {cause}\n{head}"  # `.*` ends before the head, which has the bucket's name
     for pattern, advice in _REFUSALS if settings else _DIRECTORY_REFUSALS:

@@ -56,7 +56,7 @@ class Shares:
 
     def allows(self, holder: Holder | None, size: int, count: int = 1) -> bool:
         """Return whether a holder may take `count` more."""
-        free = size - self.used - count  # afterwards
+        free = size - self.used - count  # what would be left
         if holder is None or free < 0:
             return free >= 0
         # The + 1 lets a token that holds nothing take the last slot.
@@ -84,7 +84,7 @@ class Shares:
         """Count what a holder has taken."""
         self.used += count
         assert self.used >= 0, "more was released than taken"
-        for name in holder[:2] if holder else ():
+        for name in (holder.token, holder.account) if holder else ():
             if name and (held := self._held.pop(name, 0) + count):
                 self._held[name] = held
 

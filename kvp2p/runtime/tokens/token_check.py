@@ -53,7 +53,7 @@ from kvp2p.store.reads.replica import View
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 
-# In place of the keys of a request: the caller passes them to `require_keys` before it uses them.
+# A placeholder for `keys`: the caller passes the keys to `require_keys` before it uses them.
 KEYS_LATER: Final = ()
 _NONE_LEFT = "all tokens of this cluster are revoked, so no client can use it or create a token"
 _UNKNOWN: Final = "unknown or revoked token"
@@ -71,13 +71,14 @@ class TokenChecker:
         self, why_not_ready: Callable[[], str], wall_s: Callable[[], float] = time.time
     ) -> None:
         self._why_not_ready = why_not_ready
-        self._now_s = wall_s()  # of the last `refresh`: all checks of one request must agree
+        # The time of the last `refresh`. All checks of one request must use the same time.
+        self._now_s = wall_s()
         self._wall_s = wall_s
         self._system_generation = b""
         self.generation = 0  # grows whenever a granted permission may have ended
         self._is_bootstrapped = self.is_edge = False
         self._tokens: dict[bytes, Token] = {}
-        self._holders: dict[bytes, Holder] = {}  # of some of `_tokens`
+        self._holders: dict[bytes, Holder] = {}  # cached for some of `_tokens`
         self._only_flags: dict[bytes, NamespaceId | None] = {}  # likewise
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
         self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
@@ -101,7 +102,8 @@ class TokenChecker:
         if generation != self._system_generation:
             self._system_generation = generation
             self._clear()
-            self._namespaces, self.is_edge = None, view.is_edge
+            self._namespaces = None
+            self.is_edge = view.is_edge
             self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
         if not self._is_bootstrapped:
             self._is_bootstrapped = view.transaction.bootstrapped
@@ -236,7 +238,7 @@ class TokenChecker:
         """
         table = self._table(view)
         self._require_readable()
-        return [one for one in table.values() if _sees(token, one)]
+        return [namespace for namespace in table.values() if _sees(token, namespace)]
 
     def only_namespace_of_flags(self, view: View, authorization: bytes) -> NamespaceId | None:
         """Return the namespace of flags that a valid token sees, unless it sees none or several."""
@@ -387,14 +389,16 @@ class TokenChecker:
                 table[namespace.namespace] = namespace
                 self._titles[namespace.account, namespace.title] = namespace.namespace
             self._namespaces = table
-            self.with_flags = {one.namespace for one in table.values() if one.has_flags}
+            self.with_flags = {
+                namespace.namespace for namespace in table.values() if namespace.has_flags
+            }
         return self._namespaces
 
 
 def require_keys(token: Token, keys: Iterable[bytes]) -> None:
     """Raise RequestError `forbidden` unless a token may use all these keys or prefixes."""
     if token.prefixes and not all(map(token.allows_key, keys)):
-        shown = " or ".join(repr(one.decode("utf-8", "replace")) for one in token.prefixes)
+        shown = " or ".join(repr(prefix.decode("utf-8", "replace")) for prefix in token.prefixes)
         raise RequestError(
             "forbidden",
             f"this token is only for keys that begin with {shown[:400]}; "
@@ -405,7 +409,7 @@ def require_keys(token: Token, keys: Iterable[bytes]) -> None:
 def member_required(view: View) -> RequestError:
     """Return the error for administration on an edge."""
     enrolment = view.transaction.enrolment
-    names = sorted(one.name or one.url for one in enrolment.members) if enrolment else []
+    names = sorted(member.name or member.url for member in enrolment.members) if enrolment else []
     return RequestError(
         "member_required",
         f"{view.transaction.identity.name} is an edge, and only members administer the cluster; "

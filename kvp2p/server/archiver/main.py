@@ -50,13 +50,14 @@ from kvp2p.runtime.objects.object_store import (
 )
 from kvp2p.store.lmdb_store import LmdbStore
 
-NICENESS: Final = 5  # that of the api process
+NICENESS: Final = 5  # the same as for the api process
 TICK_SECONDS: Final = 0.1
 WRITE_DEADLINE_MS: Final = 2_000  # shorter than the time after which another member takes over
-# After SIGTERM, the gateways finish their writes in the first of these times. Guesses.
+# After SIGTERM, the process runs on for a time between these two. The minimum lets the gateways
+# finish their writes. Guesses.
 _STOP_SECONDS_MIN: Final = 0.3
 _STOP_SECONDS_MAX: Final = 2.0
-# A thread that hangs, for example on a network disk, keeps its place. Guess.
+# A thread that hangs, for example on a network disk, still counts towards this limit. Guess.
 _THREADS_MAX: Final = 8
 _log = log_output.get_logger("kvp2p.archiver")
 
@@ -67,7 +68,8 @@ def run(config: NodeConfig, process: ChildProcess, wanted: int) -> None:
     The working directory must be the node's data directory.
     """
     os.nice(NICENESS)
-    gc.set_threshold(50_000)  # a part has as many tuples, which are freed without the collector
+    # A part of a snapshot has about this many tuples. They are freed without the collector.
+    gc.set_threshold(50_000)
     with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes, readonly=True) as store:
         with store.read() as txn:
             process.show_in_ps(txn.identity.name)
@@ -169,4 +171,4 @@ def _size_of(action: BucketAction) -> int:
     if isinstance(content, Segment):
         return content.size()
     chunks = content.chunks if isinstance(content, RowPart) else ()
-    return ARCHIVE_OBJECT_BYTES + sum(len(one) for _, one in chunks)
+    return ARCHIVE_OBJECT_BYTES + sum(len(content) for _, content in chunks)

@@ -57,9 +57,11 @@ async def _serve(
     write_listener: socket.socket,
     read_listener: socket.socket,
 ) -> None:
-    node, objects = NodeClient(SOCKET_FILE, "bucket"), BucketObjects(replica.store)
+    node = NodeClient(SOCKET_FILE, "bucket")
+    objects = BucketObjects(replica.store)
     clock_s = ExpiryClock(node, replica.leader_time_from_file).now
-    source, bytes_max = BucketSource(objects).fetch, config.store.cache_bytes_max
+    source = BucketSource(objects).fetch
+    bytes_max = config.store.cache_bytes_max
     cache = ValueCache(config.directory, bytes_max, replica.store, source, "the bucket")
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         await nursery.start(node.run)
@@ -92,7 +94,7 @@ class BucketSource:
         self._warnings = RateLimitedLog()
 
     async def fetch(self, fetch: Fetch) -> None:
-        """This is a `ValueSource`."""
+        """Download a value into the cache. This is a `ValueSource`."""
         assert is_object(fetch.row), "a member has the chunks of all other rows"
         try:
             await self._download(fetch)
@@ -108,13 +110,13 @@ class BucketSource:
     async def _download(self, fetch: Fetch) -> None:
         chunks = self._objects.download(fetch.row)
         in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._threads)
-        first = await in_thread(chunks.__next__)
+        content, encrypted = await in_thread(chunks.__next__)
         await fetch.begin()
-        fetch.add(*first)
+        fetch.add(content, encrypted)
 
         def add_the_rest() -> None:
-            for chunk in chunks:
-                fetch.add(*chunk)
+            for content, encrypted in chunks:
+                fetch.add(content, encrypted)
 
         if not fetch.is_whole:
             await in_thread(add_the_rest)

@@ -1,7 +1,7 @@
 """`kvp2p scrub --bucket`: compares the rows of a member with the objects in the bucket.
 
-Decides: what counts as damage. An *orphan*, an object that no row names, does not: it may belong to
-the history or to a backup, and the sweep removes it when its time has come.
+Decides: what counts as damage. An *orphan*, an object that no row names, is not damage: it may
+belong to the history or to a backup, and the sweep removes it when it is no longer needed.
 Keeps true
 * Nothing is written to the bucket, and no transaction is open during a request.
 * A key that is replaced meanwhile is not reported. A recent upload is not an orphan.
@@ -56,10 +56,10 @@ _MISSING: Final = "is missing"
 
 
 class BucketSummary(Struct):
-    """What a check has found. No sweep of this epoch looks into its cluster's `other_folders`."""
+    """The result of a check. `other_folders` belong to the cluster, but this epoch sweeps none."""
 
     url: str
-    objects: int = 0  # that rows name
+    objects: int = 0  # the objects that rows name
     bytes: int = 0
     damaged: int = 0
     orphans: int = 0
@@ -73,7 +73,9 @@ class BucketScrub:
 
     def __init__(self, store: LmdbStore, bytes_per_second: int) -> None:
         with store.read() as txn:
-            row, self._cluster, self._epoch = bucket_of(txn), txn.identity.cluster, txn.epoch
+            row = bucket_of(txn)
+            self._cluster = txn.identity.cluster
+            self._epoch = txn.epoch
             now_ms = time.time_ns() // 1_000_000 + txn.clock_offset_ms
             if row is None:
                 raise BucketRefused(
@@ -81,13 +83,16 @@ class BucketScrub:
                 )
             # After the copy, the operator may delete the folders of earlier epochs.
             self._is_copied = bucket_progress_of(txn, row).is_copied
-        self._store, self._rate, self._bucket = store, bytes_per_second, ObjectStoreBucket(row.url)
+        self._store = store
+        self._rate = bytes_per_second
+        self._bucket = ObjectStoreBucket(row.url)
         self._recent_ms = now_ms - _UPLOAD_MS_MAX
         self._summary = BucketSummary(row.url)
 
     def run(self, on_found: Callable[[Finding], object], on_progress: OnProgress) -> BucketSummary:
         """Check all objects. `on_found` gets the first SCRUB_DAMAGE_MAX damaged values."""
-        summary, own = self._summary, epoch_folder(self._cluster, self._epoch.id)
+        summary = self._summary
+        own = epoch_folder(self._cluster, self._epoch.id)
         folders = epoch_folders(repeated(partial(self._bucket.list, "")))
         summary.other_folders = [
             name for name, ids in folders.items() if ids[0] == self._cluster.hex() and name != own
@@ -116,7 +121,7 @@ class BucketScrub:
                 rows = list(islice(txn.all_rows(after), _SLICE_ROWS))
             if not rows:
                 return
-            yield from (one for one in rows if is_object(one[2]))
+            yield from (keyed_row for keyed_row in rows if is_object(keyed_row[2]))
             after = rows[-1][:2]
 
     def _checked_rows(self) -> Iterator[tuple[KeyedRow, ValueObject, str]]:
@@ -125,15 +130,17 @@ class BucketScrub:
         due = time.monotonic()
         with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
             for keyed_row in self._rows():
-                stored = decode_object(keyed_row[2][row_value_at(keyed_row[2]) :])
+                _, _, row = keyed_row
+                stored = decode_object(row[row_value_at(row) :])
                 if self._rate:
                     time.sleep(max(0.0, due - time.monotonic()))
                     due = max(due, time.monotonic() - 1) + stored.chunks.value_bytes / self._rate
                 running.append((keyed_row, stored, pool.submit(self._check, stored)))
                 if len(running) == _REQUESTS_MAX:
-                    first = running.popleft()
-                    yield *first[:2], first[2].result()
-            yield from ((*one[:2], one[2].result()) for one in running)
+                    first_row, first_object, check = running.popleft()
+                    yield first_row, first_object, check.result()
+            for keyed_row, stored, check in running:
+                yield keyed_row, stored, check.result()
 
     def _check(self, stored: ValueObject) -> str:
         """Return the damage of the first object that a reader would find, or ""."""
@@ -156,7 +163,8 @@ class BucketScrub:
         return "" if tuple(ids) == stored.chunks.ids else "was changed"
 
     def _find_orphans(self, named: sqlite3.Connection, objects: str) -> None:
-        summary, folders = self._summary, [objects]
+        summary = self._summary
+        folders = [objects]
         while folders:
             listing = repeated(partial(self._bucket.list, folders.pop()), _PAUSES_SECONDS)
             folders += listing.folders

@@ -6,7 +6,7 @@ Keeps true:
   use, on the condition that the token's row has not changed. So a refused machine uses nothing.
 * Only a token for members yields the cluster's key. An edge learns nothing that is secret.
 * An edge may repeat its request, for example because the answer was lost. That is no further use.
-  A member may not: its request has no secret but the token, which others may have found since.
+  A member may not: the token is the only secret in its request, and may have leaked since.
 In and out: requests from the mesh port in; writes to the leader, and the fields of a welcome out.
 """
 
@@ -63,7 +63,8 @@ from kvp2p.store.lmdb_store import LmdbStore
 _WAIT_SECONDS: Final = 8.0
 # Each waiting join holds a place for handshakes. So further joins are refused, and retry later.
 _WAITING_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
-_JITTER_SECONDS: Final = 0.05  # after another member was faster; about the time of a write
+# The pause after a conflict with another member's write: about the time of one write.
+_JITTER_SECONDS: Final = 0.05
 _CREATE: Final = "Create a new join token with `kvp2p join-token create`"
 _EXPIRED: Final = refused("unauthorized", f"the join token has expired. {_CREATE}")
 _PARENT_ENDED: Final = (
@@ -117,7 +118,7 @@ class Admissions:
             known = decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(edge.name)), EdgeRow)
             if known is not None and known.public_key == edge.public_key:
                 return None
-            if known is not None or any(one.name == edge.name for one in _members(txn)):
+            if known is not None or any(member.name == edge.name for member in _members(txn)):
                 hint = f", or run `kvp2p edge remove {edge.name}`" if known else ""
                 raise RequestError(
                     "bad_request",
@@ -217,7 +218,7 @@ class Admissions:
     def _parent_lineage(
         self, txn: ReadTransaction, token_hash: bytes, address: str
     ) -> tuple[str, ...]:
-        """Return the lineage of a join token's parent, if that could be used now from there."""
+        """Return the lineage of a join token's parent, which must be valid at this address."""
         if not token_hash:
             return ()
         row = txn.row(SYSTEM_NAMESPACE, token_key(token_hash))
@@ -245,7 +246,11 @@ def _fingerprint(txn: ReadTransaction) -> bytes:
 
 def _members(txn: ReadTransaction) -> tuple[Address, ...]:
     removed = removed_members_of(txn)
-    return tuple(Address(one.name, one.mesh_url) for one in txn.members if one.node not in removed)
+    return tuple(
+        Address(member.name, member.mesh_url)
+        for member in txn.members
+        if member.node not in removed
+    )
 
 
 def _enrolment(txn: ReadTransaction) -> Enrolment:

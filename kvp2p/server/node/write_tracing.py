@@ -2,7 +2,7 @@
 
 Keeps true:
 * Recording slows a node down, so the node records marks only while a program requests them. The
-  first `take` puts a wrapper around the replica machine, which records the marks. SPANS_SECONDS
+  first `take` puts a wrapper around the member machine, which records the marks. SPANS_SECONDS
   after the last `take`, the wrapper is removed.
 * I9. At most SPAN_MARKS_MAX marks are kept. The document says how many were lost.
 In and out: in, events and effects of the machine; out, the document `spans` of the unix socket. It

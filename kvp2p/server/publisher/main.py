@@ -54,7 +54,7 @@ from kvp2p.server.node.status import PublisherSamples
 from kvp2p.server.publisher.writes import PassedWrites
 from kvp2p.store.reads.replica import Replica
 
-NICENESS: Final = 5  # that of the api process
+NICENESS: Final = 5  # the same as for the api process
 REPORT_SECONDS: Final = 1.0
 # The publisher waits this long after a commit. So the answer to the write gets the processor before
 # a thousand links do, and commits that follow at once share a delta. Guess.
@@ -122,7 +122,7 @@ class PublisherHost:
         self._position = VERSION_ZERO  # at the last event
         self._clock = MemberClock(0)
         self._has_clock = trio.Event()
-        self._silent_since_ms = 0  # of the node process; 0 while it answers
+        self._silent_since_ms = 0  # since when the node process is silent; 0 while it answers
         self._timer = trio.CancelScope()
         self._timer_ns = NEVER
         self._has_links = trio.Event()
@@ -144,7 +144,7 @@ class PublisherHost:
                 nursery.start_soon(self.links.accept, await handover.receive())
 
     def handle(self, event: PublisherEvent) -> None:
-        """Handle an event. One that an effect causes waits for the other effects."""
+        """Handle an event. If an effect has caused it, it waits until all effects are done."""
         events = self._events
         events.append(event)
         if len(events) > 1:
@@ -178,11 +178,22 @@ class PublisherHost:
 
     def _on_query(self, query: Query) -> None:
         """Answer `contacts?NAME` with a page of the contacts that follow this name."""
-        after, contacts = query.what.removeprefix("contacts?"), self.machine.contacts
-        times = (self._started_ns, time.monotonic_ns())
+        after = query.what.removeprefix("contacts?")
+        contacts = self.machine.contacts
+        now_ns = time.monotonic_ns()
         signing = self.machine.directory.signing
         key = signing.keys[-1].id if signing else None
-        pages = (page_of(contacts, after, count, *times, key) for count in _PAGE_SIZES)
+        pages = (
+            page_of(
+                contacts,
+                after=after,
+                count=count,
+                started_ns=self._started_ns,
+                now_ns=now_ns,
+                key=key,
+            )
+            for count in _PAGE_SIZES
+        )
         self._node.answer(query, first_that_fits(pages))
 
     async def _run_timer(self) -> None:
@@ -197,7 +208,8 @@ class PublisherHost:
         """Wake the machine after each commit. Without links, ask the node nothing."""
         while True:
             if not self.machine.sessions:
-                self._has_links, self._silent_since_ms = trio.Event(), 0
+                self._has_links = trio.Event()
+                self._silent_since_ms = 0
                 self._follow_clock()
                 await self._has_links.wait()
             asked_ms = time.monotonic_ns() // MS
@@ -210,7 +222,8 @@ class PublisherHost:
             self.handle(Wake())
 
     def _follow_clock(self) -> None:
-        report, clock = self._node.readiness, self._clock
+        report = self._node.readiness
+        clock = self._clock
         if self._node.connected and report.clock_ahead_ms and not self._silent_since_ms:
             clock = MemberClock(report.clock_ahead_ms, report.behind_since_ms)
             self._has_clock.set()
@@ -231,7 +244,8 @@ class PublisherHost:
             await trio.sleep(REPORT_SECONDS)
 
     def _samples(self) -> PublisherSamples:
-        machine, counters = self.machine, self.links.counters
+        machine = self.machine
+        counters = self.links.counters
         return PublisherSamples(
             links=len(machine.sessions),
             streams=len(machine.streams),

@@ -48,7 +48,7 @@ def _parse(arguments: list[str]) -> tuple[Path, dict[str, object]]:
 
 
 def replace_process(directory: Path, overrides: dict[str, object]) -> NoReturn:
-    """Go on as this program. That frees the 9 MB of the command line's libraries (measured)."""
+    """Execute this module in place of the command line, whose libraries take 9 MB (measured)."""
     given = {name: value for name, value in overrides.items() if value is not None}
     # Search the working directory for modules only if this process does.
     flags = ["-X", "utf8"] if {"", str(Path.cwd())} & set(sys.path) else ["-X", "utf8", "-P"]

@@ -1,4 +1,4 @@
-"""`kvp2p serve`: claim the directory and the ports, then run node, api and gateways.
+"""`kvp2p serve`: claim the directory and the ports, then run the processes of the node.
 
 Decides: the order of the start, and the child processes of a node.
 Keeps true: all checks run before the first fork. A failed check raises an error of
@@ -121,7 +121,8 @@ def child_specs(
 ) -> list[ChildSpec]:
     """Return the child processes of a member. `stack` closes the descriptors that they share.
 
-    The node process starts the publisher through a socket, and the last two through an eventfd.
+    The node process starts the publisher through a socket, and the archiver and the bucket process
+    each through an eventfd.
     """
     rates = SharedRates()  # a limit of a token holds for all processes together
     edges = stack.enter_context(closing(EdgeHandover()))
@@ -129,7 +130,8 @@ def child_specs(
     stack.callback(os.close, archive)
     stack.callback(os.close, bucket)
     writes = open_unix_listener(BUCKET_SOCKET_FILE, backlog=API_BACKLOG_MAX, mode=0o600)
-    listeners = (stack.enter_context(writes), stack.enter_context(open_cache_listener()))
+    stack.enter_context(writes)
+    misses = stack.enter_context(open_cache_listener())
 
     def when_needed(role: str, descriptor: int, *arguments: object) -> ChildSpec:
         spec = _spec(config, role, role, *arguments)
@@ -141,7 +143,7 @@ def child_specs(
         _spec(config, "api", "api", rates, follows_address),
         when_needed("publisher", edges.fileno(), rates, edges),
         when_needed("archiver", archive, archive),
-        when_needed("bucket", bucket, *listeners),
+        when_needed("bucket", bucket, writes, misses),
     ]
 
 

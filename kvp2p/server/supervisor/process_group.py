@@ -72,7 +72,7 @@ def signal_group(group: int, directory: Path, number: signal.Signals) -> list[Pr
     supervisor = _member(group, group, directory)
     members = [] if supervisor is None else [supervisor]
     _signal(members, number)
-    others = [one for one in group_members(group, directory) if one.process_id != group]
+    others = [process for process in group_members(group, directory) if process.process_id != group]
     _signal(others, number)
     return members + others
 

@@ -125,11 +125,11 @@ def check_ports(config: NodeConfig) -> None:
     for host in data_hosts(config):
         check_port("data", "data_port", host, config.data_port)
     check_port("mesh", "mesh_port", config.host, config.mesh_port)
-    for one in config.namespace_ports:
-        if one.port:
-            check_port("bound", "port in bind_namespaces", LOOPBACK, one.port)
+    for bound in config.namespace_ports:
+        if bound.port:
+            check_port("bound", "port in bind_namespaces", LOOPBACK, bound.port)
         else:
-            _check_socket(config.directory / one.path)
+            _check_socket(config.directory / bound.path)
 
 
 def check_port(word: str, setting: str, host: str, port: int) -> None:
@@ -214,7 +214,8 @@ def check_dial_from(config: NodeConfig) -> None:
 
 def check_certificate(config: NodeConfig) -> None:
     """Raise ConfigError if the certificate that the operator has set cannot be used."""
-    certificate, key = config.http.certificate_file, config.http.key_file
+    certificate = config.http.certificate_file
+    key = config.http.key_file
     if certificate is not None and key is not None:
         load_certificate_files(client_port_context(), Path(certificate), Path(key))
 

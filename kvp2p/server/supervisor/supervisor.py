@@ -9,7 +9,7 @@ Keeps true:
   this status for *refused*.
 * The node also ends in this way when a child fails STARTS_MAX times before the node was ever ready.
   Failures of the disk do not count. A fork that fails is a failure of the child.
-* Draining first ends the gateways and the api process, so that no new requests reach the node
+* Draining first ends the other children, so that no new requests reach the node
   process. Then it ends the node process. Children that still run after STOP_SECONDS are killed.
 * A second SIGTERM kills all children immediately. Exception: within 0.5 s of the first one it is
   ignored, because service managers signal first the supervisor, and then its whole process group.
@@ -150,14 +150,16 @@ class Supervisor:
         stuck = self._is_killed and time.monotonic() > self._stop_at + STOP_SECONDS + REAP_SECONDS
         if stuck:
             self._log.error(
-                "children_stuck", pids=[one.process_id for one in self._children if one.process_id]
+                "children_stuck",
+                pids=[child.process_id for child in self._children if child.process_id],
             )
         return stuck
 
     # --- starting
 
     def _start_when_needed(self, child: _Child, descriptor: int) -> None:
-        child.restart_at, self._unneeded[descriptor] = None, child
+        child.restart_at = None
+        self._unneeded[descriptor] = child
         self._poll.register(descriptor, select.POLLIN)
 
     def _start_due_children(self) -> None:
@@ -165,7 +167,9 @@ class Supervisor:
             return
         now = time.monotonic()
         due = [
-            one for one in self._children if one.restart_at is not None and one.restart_at <= now
+            child
+            for child in self._children
+            if child.restart_at is not None and child.restart_at <= now
         ]
         for child in due:
             if self._stop_at is None:  # the failed fork of an earlier child may have begun a stop
@@ -175,7 +179,7 @@ class Supervisor:
 
     def _start(self, child: _Child) -> None:
         child.spec.prepare()
-        ready_fds = [one.ready_fd for one in self._children if one.ready_fd is not None]
+        ready_fds = [started.ready_fd for started in self._children if started.ready_fd is not None]
         child.started = time.monotonic()
         child.restart_at = None
         try:
@@ -194,7 +198,7 @@ class Supervisor:
     # --- waiting
 
     def _wait(self) -> None:
-        wake_at = [one.restart_at for one in self._children if one.restart_at is not None]
+        wake_at = [child.restart_at for child in self._children if child.restart_at is not None]
         if self._stop_at is not None:
             wake_at = [
                 self._stop_at + REQUESTS_DRAIN_SECONDS,
@@ -246,15 +250,15 @@ class Supervisor:
         self._signal(self._others(), signal.SIGTERM)
 
     def _read_ready(self, descriptor: int) -> None:
-        child = next(one for one in self._children if one.ready_fd == descriptor)
+        child = next(child for child in self._children if child.ready_fd == descriptor)
         is_ready = os.read(descriptor, 1) == b"\x01"
         self._close_ready(child)
         if not is_ready:
             return  # the child is ending, and will be reaped in a moment
         child.is_ready = True
         self._log.debug("child_ready", child=child.spec.name, pid=child.process_id)
-        needed = (one for one in self._children if one.spec.starts_on is None)
-        if not self._was_ready and all(one.is_ready for one in needed):
+        needed = (child for child in self._children if child.spec.starts_on is None)
+        if not self._was_ready and all(child.is_ready for child in needed):
             self._was_ready = True
             self._log.info("all_children_ready")
             notify_systemd("READY=1")
@@ -321,17 +325,19 @@ class Supervisor:
         if elapsed >= STOP_SECONDS:
             self._log.warning(
                 "drain_took_too_long",
-                left=[one.spec.name for one in self._children if one.process_id],
+                left=[child.spec.name for child in self._children if child.process_id],
             )
             self._kill_all()
             return
-        others = [one for one in self._others() if one.process_id]
+        others = [child for child in self._others() if child.process_id]
         if not self._is_node_signalled and (not others or elapsed >= REQUESTS_DRAIN_SECONDS):
             self._is_node_signalled = True
-            self._signal((one for one in self._children if one.spec.role == "node"), signal.SIGTERM)
+            self._signal(
+                (child for child in self._children if child.spec.role == "node"), signal.SIGTERM
+            )
 
     def _others(self) -> list[_Child]:
-        return [one for one in self._children if one.spec.role != "node"]
+        return [child for child in self._children if child.spec.role != "node"]
 
     def _kill_all(self) -> None:
         self._is_killed = True
@@ -346,7 +352,7 @@ class Supervisor:
 
     def _write_pids(self) -> None:
         def of(role: str) -> list[int | None]:
-            return [one.process_id for one in self._children if one.spec.role == role]
+            return [child.process_id for child in self._children if child.spec.role == role]
 
         roles = ("node", "api", "publisher", "archiver", "bucket")
         single = {role: (of(role) or [None])[0] for role in roles}

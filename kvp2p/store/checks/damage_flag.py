@@ -1,4 +1,4 @@
-"""The file `damaged` beside the data file: any process tells the node that it has met damage.
+"""The file `damaged` beside the data file: through it, any process reports damage to the node.
 
 Decides: the file has 8 bytes, the number of the LMDB transaction that has met damage, or 0. With
 the number, the node ignores a reader that is older than its last salvage.

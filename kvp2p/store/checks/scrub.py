@@ -5,7 +5,8 @@ Keeps true
 * The check works in slices. Normally each slice has its own short transaction, because LMDB
   cannot reuse free pages while a transaction is open.
 * I9: the check reports at most SCRUB_DAMAGE_MAX damaged places, and only counts the others.
-* At the first damaged record, the check only lists all such records. Comparisons need a salvage.
+* Once it finds a damaged record, the check only lists the damaged records. It can compare the
+  tables again after a salvage.
 In and out: a directory in, `Damage` out. `python -m kvp2p.store.checks.scrub` runs the check in a
 process of its own and prints JSON lines. Damage can end this process: LMDB aborts it at certain
 damaged pages (SIGABRT), and the kernel kills it when the file is truncated (SIGBUS). The program
@@ -128,7 +129,9 @@ class _Scrub:
 
     def take_slice(self, file_copy: FileCopy) -> None:
         begun = time.monotonic()
-        check, reader, bytes_in_use = self.check, file_copy.reader, file_copy.bytes_in_use
+        check = self.check
+        reader = file_copy.reader
+        bytes_in_use = file_copy.bytes_in_use
         slice_bytes = SCRUB_SLICE_BYTES
         if self.rate is not None:
             slice_bytes = max(1, min(slice_bytes, int(self.rate * _SLICE_SECONDS)))
@@ -137,18 +140,20 @@ class _Scrub:
         except lmdb.Error as error:
             check.give_up()
             message = f"LMDB cannot read the rest of the file: {error}"
-            damage, bytes_seen = [*check.damage, Damage("file", None, None, message)], 0
+            damage = [*check.damage, Damage("file", None, None, message)]
+            bytes_seen = 0
         except StoreCorrupt as error:
             check.give_up()
             records = [*_damaged_records(self.store)] or [Damage("record", None, None, str(error))]
-            damage, bytes_seen = [*check.damage, *records], 0
+            damage = [*check.damage, *records]
+            bytes_seen = 0
         if any(found.what in _SALVAGED for found in damage):
             report_damage(self.store.directory, self.store.last_commit)
         self.bytes_seen += bytes_seen
-        for one in damage:
+        for damaged in damage:
             self.damaged += 1
             if self.damaged <= SCRUB_DAMAGE_MAX:
-                self.on_found(Finding(one, title_of(reader, one.namespace)))
+                self.on_found(Finding(damaged, title_of(reader, damaged.namespace)))
         total = max(self.bytes_seen, bytes_in_use)
         self.on_progress(
             ScrubProgress(
@@ -196,7 +201,9 @@ def main() -> int:
     """Run a check. The arguments are the directory, bytes per second (0: no limit) and the mode
     (`slices` or `consistent`).
     """
-    path, bytes_per_second, mode = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+    path = Path(sys.argv[1])
+    bytes_per_second = int(sys.argv[2])
+    mode = sys.argv[3]
     reported_at = 0.0
 
     def report(**document: Any) -> None:
@@ -223,7 +230,12 @@ def main() -> int:
     except StoreError as error:
         report(error=str(error))
         return 0
-    report(done={**done._asdict(), "not_compared": [one.hex() for one in done.not_compared]})
+    report(
+        done={
+            **done._asdict(),
+            "not_compared": [namespace.hex() for namespace in done.not_compared],
+        }
+    )
     return 0
 
 

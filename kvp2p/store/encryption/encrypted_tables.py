@@ -206,7 +206,8 @@ class EncryptedTables(LmdbTables):
     def _entries(
         self, table: str, after: bytes, bytes_max: int
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None, int]:
-        entries, seen = [], 0
+        entries = []
+        seen = 0
         for key, value in super().scan(table, after, after=bool(after)):
             entries.append((key, value))
             seen += len(key) + len(value) + _ENTRY_BYTES

@@ -36,7 +36,8 @@ def with_checksums(table: str, key: bytes, value: bytes) -> bytes:
 
 def intact_value(table: str, key: bytes, stored: bytes) -> bytes | None:
     """Return the value of a record, or None if any of its bytes is damaged."""
-    key_hash, value = xxh3_64_intdigest(key, _SEEDS[table]), stored[_VALUE]
+    key_hash = xxh3_64_intdigest(key, _SEEDS[table])
+    value = stored[_VALUE]
     is_intact = stored[_END] == _pack(key_hash >> 32, xxh3_64_intdigest(value, key_hash))
     return value if is_intact else None
 

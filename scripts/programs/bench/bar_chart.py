@@ -9,7 +9,9 @@ from typing import Any, Final
 from scripts.programs.bench.bench_report import shown
 
 WIDTH, LABEL_WIDTH, BAR_WIDTH = 800, 320, 360  # the numbers stand to the right of the bars
-LINE, BAR, MARGIN = 24, 14, 16
+LINE = 24
+BAR = 14
+MARGIN = 16
 _STYLE: Final = """
 text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 .title { font-weight: 600 }

@@ -4,7 +4,7 @@ Keeps true: an edge authenticates, subscribes and reports as a real one does. Ea
 verified once. A delta that leaves a gap is an error.
 
 The edges share the processors with the member that is measured. So one task reads all sockets, and
-cuts their frames itself: with `EdgeLinks`, they would need four times as long as the publisher.
+parses their frames itself: with `EdgeLinks`, they would need four times as long as the publisher.
 """
 
 from __future__ import annotations
@@ -118,8 +118,19 @@ class BareEdges:
             for edge in list(self.edges):
                 await trio.sleep(REPORT_NS / 1e9 / len(self.edges))
                 if edge.head is not None and self.latest is not None:
-                    facts = (self.latest.clock_ms, edge.head, 0, "", "", "", self.signing_key.id)
-                    body = messages.encode(messages.EdgeReport(edge.name, bytes(4), *facts))
+                    body = messages.encode(
+                        messages.EdgeReport(
+                            name=edge.name,
+                            instance=bytes(4),
+                            clock_ms=self.latest.clock_ms,
+                            position=edge.head,
+                            lag_ms=0,
+                            upstream="",
+                            version="",
+                            problem="",
+                            key=self.signing_key.id,
+                        )
+                    )
                     self.send(edge, messages.PassReport(edge.key.sign(covered, body)))
             await trio.lowlevel.checkpoint()
 

@@ -62,7 +62,9 @@ def _tables(rows: Sequence[_Row]) -> list[list[_Row]]:
     """Group the rows into tables. A row joins the last table if they have a column in common."""
     tables: list[list[_Row]] = []
     for row in rows:
-        if tables and any(column in one["cells"] for one in tables[-1] for column in row["cells"]):
+        if tables and any(
+            column in earlier["cells"] for earlier in tables[-1] for column in row["cells"]
+        ):
             tables[-1].append(row)
         else:
             tables.append([row])

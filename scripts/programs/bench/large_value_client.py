@@ -77,7 +77,8 @@ class Connection:
         head, _, body = data.partition(b"\r\n\r\n")
         lines = head.decode("latin-1").split("\r\n")
         headers = dict(line.lower().split(": ", 1) for line in lines[1:])
-        received, length = len(body), int(headers["content-length"])
+        received = len(body)
+        length = int(headers["content-length"])
         while received < length:
             more = await self._stream.receive_some(PIECE_BYTES)
             if not more:

@@ -101,10 +101,10 @@ class Transfers:
         output, _ = await trio.to_thread.run_sync(process.communicate, abandon_on_cancel=True)
         if process.returncode:
             raise CannotMeasure("the client process of large values failed, see above")
-        transfers = [Transfer(**one) for one in json.loads(output)]
+        transfers = [Transfer(**fields) for fields in json.loads(output)]
         if not transfers:
             raise CannotMeasure("no large value was transferred")
-        sizes = sorted({one.value_bytes for one in transfers})
+        sizes = sorted({transfer.value_bytes for transfer in transfers})
         if sizes != [self._value_bytes]:
             raise CannotMeasure(f"values of {self._value_bytes} B came with {sizes} B")
         return transfers

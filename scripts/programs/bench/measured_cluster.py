@@ -87,12 +87,22 @@ def _describe(directory: Path) -> Cluster:
     state = read_state(directory)
     nodes = []
     for node in state.nodes:
-        status, pids = ask_status(state, node), read_pids(node)
+        status = ask_status(state, node)
+        pids = read_pids(node)
         if status is None or pids is None:
             raise CannotError(f"{node.name} does not report its status")
-        processes = (pids["node"], pids["api"], tuple(pids["gateways"]))
-        fixed = (node.name, status["node_id"], node.data_url, node.directory, status["leader"])
-        nodes.append(Node(*fixed, *processes))
+        nodes.append(
+            Node(
+                name=node.name,
+                node_id=status["node_id"],
+                data_url=node.data_url,
+                directory=node.directory,
+                is_leader=status["leader"],
+                node_process=pids["node"],
+                api_process=pids["api"],
+                gateway_processes=tuple(pids["gateways"]),
+            )
+        )
     return Cluster(directory, state.admin_token, tuple(nodes))
 
 

@@ -74,11 +74,11 @@ class Row:
             "cells": {column: asdict(spread) for column, spread in self.cells.items()},
             "budgets": [
                 {
-                    "column": one.column,
-                    "at_most" if one.is_most else "at_least": one.limit,
-                    "is_kept": one.is_kept_by(self.cells[one.column]),
+                    "column": budget.column,
+                    "at_most" if budget.is_most else "at_least": budget.limit,
+                    "is_kept": budget.is_kept_by(self.cells[budget.column]),
                 }
-                for one in self.budgets
+                for budget in self.budgets
             ],
         }
 

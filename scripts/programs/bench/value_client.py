@@ -1,6 +1,6 @@
 """A client for values of any size. It sends the requests of workerd, one after the other.
 
-Keeps true: it receives a value into one buffer, so that its own copies add little to a time.
+Keeps true: it receives a value into one buffer, so that its own copies add little to the result.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ class ValueClient:
         self._numbers: deque[int] = deque()
         put = WORKER_PUT._replace(head=WORKER_PUT.head.replace("{length}", "LENGTH"), body="")
         numbers = iter(self._numbers.popleft, None)
-        self._gets, self._puts = (one.requests(address, numbers) for one in (WORKER_GET, put))
+        self._gets, self._puts = (
+            template.requests(address, numbers) for template in (WORKER_GET, put)
+        )
 
     def close(self) -> None:
         self._stream.close()

@@ -128,7 +128,7 @@ class WatchClient:
             self._watch(connection, number % self._prefixes)
             self._watcher_poll.register(connection, select.EPOLLIN)
             self._watchers.append(recording)
-        self._wait_until(lambda: all(one.has(_READY, 1) for one in self._watchers))
+        self._wait_until(lambda: all(watcher.has(_READY, 1) for watcher in self._watchers))
 
     def run(self, writes: int, writes_per_s: float) -> None:
         """Write to each prefix in turn, and read `key/0` meanwhile. Call this once."""
@@ -159,7 +159,9 @@ class WatchClient:
         statuses = {status for status, _ in responses + self._written.find(_RESPONSE)}
         if statuses != {200}:
             raise CannotMeasure(f"the responses have the statuses {sorted(statuses)}")
-        self._wait_until(lambda: all(one.has(_PUT_EVENT, len(wanted)) for one, wanted in watchers))
+        self._wait_until(
+            lambda: all(watcher.has(_PUT_EVENT, len(wanted)) for watcher, wanted in watchers)
+        )
         return Times(
             [
                 (at - self._writes_at[number]) * 1e3

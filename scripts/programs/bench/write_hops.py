@@ -4,7 +4,7 @@ The times come from the client, and from marks that the nodes recorded
 (`kvp2p/server/node/write_tracing.py`). A mark is the time at which a node handled an event of a
 write.
 
-Decides: a hop ends when a replica machine handles an event. So the time that the event spends in a
+Decides: a hop ends when a member machine handles an event. So the time that the event spends in a
 queue belongs to this hop. On the way to the leader, the marks of a write are found by the number of
 its request, and from there on by its version. The time at which the gateway accepted the write is
 calculated from the write's deadline.
@@ -93,7 +93,8 @@ class NodeMarks:
             self._add(mark)
 
     def _add(self, mark: Sequence[str | int]) -> None:
-        kind, at_ns = mark[0], int(mark[1])
+        kind = mark[0]
+        at_ns = int(mark[1])
         match kind:
             case "write":
                 self.writes[mark[2]] = (at_ns, int(mark[3]))
@@ -182,7 +183,8 @@ def digest_gaps_ms(marks: Iterable[Iterable[Sequence[str | int]]]) -> list[float
         latest: dict[str | int, int] = {}
         for mark in of_node:
             if mark[0] == "digest":
-                at_ns, peer = int(mark[1]), mark[2]
+                at_ns = int(mark[1])
+                peer = mark[2]
                 if peer in latest:
                     gaps.append((at_ns - latest[peer]) / MS)
                 latest[peer] = at_ns

@@ -37,8 +37,8 @@ def run_kvp2p(directory: Path, *arguments: str) -> Any:
 def call_kvp2p(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run a command with --json against the running members. Its files stay in `directory`."""
     state = read_state(directory)
-    nodes = [one for one in state.nodes if one.is_alive()] or state.nodes
-    variables = {"KVP2P_URL": ",".join(one.data_url for one in nodes)}
+    nodes = [node for node in state.nodes if node.is_alive()] or state.nodes
+    variables = {"KVP2P_URL": ",".join(node.data_url for node in nodes)}
     variables |= {"KVP2P_CA_FILE": nodes[0].ca_file} if nodes[0].is_alive() else {}
     as_json = () if arguments[0] == "export" else ("--json",)  # an export is always JSON
     return subprocess.run(
@@ -59,10 +59,13 @@ def start_archive(directory: Path, url: str) -> None:
 
 def wait_until_archived(directory: Path) -> dict[str, Any]:
     """Wait until all members show that the archive has all writes. Return its status."""
-    state, deadline = read_state(directory), time.monotonic() + ARCHIVED_SECONDS_MAX
+    state = read_state(directory)
+    deadline = time.monotonic() + ARCHIVED_SECONDS_MAX
     while True:
         found = [(ask_status(state, node) or {}).get("archive") for node in state.nodes]
-        if found[0] and all(one and not (one["age_ms"] or one["problem"]) for one in found):
+        if found[0] and all(
+            archive and not (archive["age_ms"] or archive["problem"]) for archive in found
+        ):
             return dict(found[0])
         if time.monotonic() > deadline:
             raise CannotError(f"the archive is behind after {ARCHIVED_SECONDS_MAX:g} s: {found}")
@@ -81,9 +84,12 @@ def delete_members(directory: Path) -> None:
 def restore_first_member(directory: Path, url: str, *options: str) -> dict[str, Any]:
     """Make the data directory of the first member from the archive. Return what was restored."""
     state = read_state(directory)
-    first, key = state.nodes[0], f"file:{directory / KEY_FILE}"
+    first = state.nodes[0]
+    key = f"file:{directory / KEY_FILE}"
     restored = run_kvp2p(directory, "restore", url, first.data_dir, "--key", key, *options)
-    settings = {name: one for name, one in settings_of(first, state).items() if one is not None}
+    settings = {
+        name: value for name, value in settings_of(first, state).items() if value is not None
+    }
     write_settings(first.directory / CONFIG_FILE, first.name, settings)
     return dict(restored)
 

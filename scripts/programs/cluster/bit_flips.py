@@ -73,7 +73,8 @@ def _without_writers(directory: Path) -> Iterator[tuple[lmdb.Transaction[bytes],
 
 def _flip(directory: Path, flip: Flip, stored: bytes) -> None:
     """Change the record wherever the file has it. The other places are unused pages."""
-    key, at = flip.key, flip.bit // 8
+    key = flip.key
+    at = flip.bit // 8
     if flip.is_in_key:
         at += _NODE_HEAD.size
         patterns = [
@@ -81,7 +82,8 @@ def _flip(directory: Path, flip: Flip, stored: bytes) -> None:
             _NODE_HEAD.pack(len(stored), _OVERFLOWS, len(key)) + key,
         ]
     else:
-        at, patterns = at - len(key), [stored]
+        at = at - len(key)
+        patterns = [stored]
     with (directory / DATA_FILE).open("r+b") as file, mmap.mmap(file.fileno(), 0) as content:
         starts = [start for pattern in patterns for start in _starts(content, pattern)]
         assert starts, "the file has the record"

@@ -53,7 +53,7 @@ def make_cluster(
     from kvp2p.core.errors import KvError
     from kvp2p.server.offline.data_directory import create_cluster
 
-    found = [one.name for one in directory.iterdir() if one.name != STATE_LOCK_FILE]
+    found = [path.name for path in directory.iterdir() if path.name != STATE_LOCK_FILE]
     if found:
         raise CannotError(
             f"{directory} has {', '.join(sorted(found)[:5])}, but no {STATE_FILE}; "
@@ -63,10 +63,14 @@ def make_cluster(
     chosen = [name for name in given if name in {*_OWN_SETTINGS, "host", "advertise", "join"}]
     if chosen:
         raise UsageError(f"{chosen[0]} cannot be set: this program chooses it for each node")
-    each = PORTS_PER_NODE + has_faults
-    ports = choose_ports(each * count) if base_port is None else ports_from(base_port, each * count)
+    node_ports = PORTS_PER_NODE + has_faults
+    ports = (
+        choose_ports(node_ports * count)
+        if base_port is None
+        else ports_from(base_port, node_ports * count)
+    )
     nodes = [
-        _new_node(directory, f"n{index + 1}", ports[each * index :][:each], given)
+        _new_node(directory, f"n{index + 1}", ports[node_ports * index :][:node_ports], given)
         for index in range(count)
     ]
     state = State("", "", "", gateways, nodes, has_faults, settings=dict(given))

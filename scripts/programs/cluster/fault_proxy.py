@@ -80,7 +80,7 @@ class FaultProxy:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Relay connections until cancelled."""
+        """Forward connections until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await trio.sleep_forever()
@@ -141,8 +141,12 @@ class FaultProxy:
         """Serve a connection from one node to another."""
         try:
             if near.getpeername()[0] == HOST:
-                links = FaultLink("", route.name), FaultLink(route.name, "")
-                await Connection(*links, near, await _connect(HOST, route.mesh_port)).run()
+                await Connection(
+                    there=FaultLink("", route.name),
+                    back=FaultLink(route.name, ""),
+                    near=near,
+                    far=await _connect(HOST, route.mesh_port),
+                ).run()
                 return
             dialler = self._routes.get(near.getpeername()[0])
             there = self.links.get((dialler.name, route.name)) if dialler is not None else None

@@ -267,13 +267,13 @@ class Connection:
         self._scope.cancel()
 
     async def run(self) -> None:
-        """Relay bytes until both directions have ended, or until one end fails or is reset. Then
+        """Forward bytes until both directions have ended, or until one end fails or is reset. Then
         close both sockets.
         """
         for link in self._ends:
             link.connections.append(self)
         try:
-            await self._relay()
+            await self._forward()
             if len(self._reset) == 1:
                 await self._end_the_other(*self._reset)
         finally:
@@ -281,7 +281,7 @@ class Connection:
                 link.connections.remove(self)
                 close(end, by_reset=bool(self._reset))
 
-    async def _relay(self) -> None:
+    async def _forward(self) -> None:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:

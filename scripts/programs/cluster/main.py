@@ -3,7 +3,7 @@
 DIR is the directory of the cluster. Its file `cluster.json` describes the cluster and contains the
 admin token, so only the owner can read it. Each node has a data directory `nX` in DIR, and writes
 its output to `nX/log`. Nodes keep running after this program has ended. `add --edge` makes the
-edges e1, e2, …. All commands take their names as they take those of the members.
+edges e1, e2, …. Commands accept these names like those of members.
 
 `start --faults` makes a cluster in which all connections between nodes pass through one more
 process, the fault proxy. In such a cluster `partition`, `heal` and `link` can cut, delay and reset
@@ -195,18 +195,20 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     def command(
         run: Any, text: str, *, json_form: bool = False, name: bool = False
     ) -> argparse.ArgumentParser:
-        one = commands.add_parser(run.__name__, help=text, description=text, allow_abbrev=False)
-        one.set_defaults(run=run)
-        one.add_argument(
+        subparser = commands.add_parser(
+            run.__name__, help=text, description=text, allow_abbrev=False
+        )
+        subparser.set_defaults(run=run)
+        subparser.add_argument(
             "--dir", type=Path, required=True, metavar="DIR", help="the directory of the cluster"
         )
         if json_form:
-            one.add_argument(
+            subparser.add_argument(
                 "--json", action="store_true", help="print one JSON document and nothing else"
             )
         if name:
-            one.add_argument("name", metavar="NAME", help="the node: n1, n2, …, or e1, e2, …")
-        return one
+            subparser.add_argument("name", metavar="NAME", help="the node: n1, n2, …, or e1, e2, …")
+        return subparser
 
     starting = command(
         start,
@@ -217,7 +219,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--nodes",
         type=count_of(1, 32),
         metavar="N",
-        help="the number of nodes of a new cluster (default: 3)",
+        help="the number of members of a new cluster (default: 3)",
     )
     starting.add_argument(
         "--gateways",
@@ -258,7 +260,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     starting.add_argument(
         "--bucket",
         metavar="URL",
-        help="let namespaces store their values in such a URL (`kvp2p namespace create NAME "
+        help="let namespaces store their values at this URL (`kvp2p namespace create NAME "
         "--storage bucket`); --set store.cache_bytes_max=BYTES limits the cache of each node",
     )
     command(status, "show the state of each node", json_form=True)

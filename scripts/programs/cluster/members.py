@@ -21,7 +21,8 @@ POLL_SECONDS = 0.1
 def move_leader(directory: Path, successor: str) -> None:
     """Let the leader hand over to another node. Raises CannotError."""
     state = read_state(directory)
-    found, status = find_leader(state), ask_status(state, state.node(successor))
+    found = find_leader(state)
+    status = ask_status(state, state.node(successor))
     if found is None or status is None:
         raise CannotError("no node leads" if found is None else f"{successor} does not answer")
     leader, _ = found
@@ -61,7 +62,7 @@ def remove_member(directory: Path, name: str) -> None:
         found = find_leader(state)
         if found is not None:
             leader, status = found
-            ids = [one["node_id"] for one in status["members"] if one["name"] == name]
+            ids = [member["node_id"] for member in status["members"] if member["name"] == name]
             paths = [f"/admin/v1/members/{node}" for node in ids]
             if state.node(name).is_edge:
                 paths = [f"/admin/v1/edges/{name}"]

@@ -32,7 +32,9 @@ def read_leader_clock_ms(node: Node, at_ns: int) -> int:
     estimate to decide which values have expired. Raises CannotError.
     """
     readiness = next(
-        one for one in _answers(node) if isinstance(one, ReadinessReport) and one.clock_ahead_ms
+        answer
+        for answer in _answers(node)
+        if isinstance(answer, ReadinessReport) and answer.clock_ahead_ms
     )
     return at_ns // 1_000_000 + readiness.clock_ahead_ms
 

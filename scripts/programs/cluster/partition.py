@@ -20,7 +20,7 @@ def partition(directory: Path, groups: Sequence[str]) -> list[list[str]]:
     state = require_faults(directory)
     named = [group.split(",") for group in groups]
     seen: set[str] = set()
-    for name in (one for group in named for one in group):
+    for name in (node_name for group in named for node_name in group):
         state.node(name)
         if name in seen:
             raise UsageError(f"{name} is in two groups, or twice in one")
@@ -32,7 +32,10 @@ def partition(directory: Path, groups: Sequence[str]) -> list[list[str]]:
             "all nodes are in one group, so there is nothing to cut; `heal` mends all links"
         )
     group_of = {name: number for number, group in enumerate(whole) for name in group}
-    cuts = {(one, other): group_of[one] != group_of[other] for one, other in _all_pairs(state)}
+    cuts = {
+        (sender, receiver): group_of[sender] != group_of[receiver]
+        for sender, receiver in _all_pairs(state)
+    }
     _set_faults(directory, {pair: {"cut": is_cut} for pair, is_cut in cuts.items()})
     return whole
 
@@ -62,7 +65,7 @@ def change_links(
         faults = ask_proxy(directory, {"do": "show"})
     if reset:
         faults = ask_proxy(directory, {"do": "reset", "links": pairs})
-    return [one for one in faults if (one["from"], one["to"]) in pairs]
+    return [fault for fault in faults if (fault["from"], fault["to"]) in pairs]
 
 
 def show_fault(fault: dict[str, Any]) -> str:
@@ -77,7 +80,7 @@ def show_fault(fault: dict[str, Any]) -> str:
 
 def _all_pairs(state: State) -> list[Pair]:
     names = [node.name for node in state.all_nodes]
-    return [(one, other) for one in names for other in names if one != other]
+    return [(sender, receiver) for sender in names for receiver in names if sender != receiver]
 
 
 def _set_faults(directory: Path, changes: dict[Pair, dict[str, Any]]) -> list[dict[str, Any]]:

@@ -32,7 +32,8 @@ class SeaweedFs:
     """A server with its data in `folder`. After `kill`, `start` finds the same ports and data."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._ports = folder, choose_ports(2 * len(_SERVERS))
+        self._folder = folder
+        self._ports = choose_ports(2 * len(_SERVERS))
         self._process: subprocess.Popen[bytes] | None = None
         secret = os.urandom(16).hex()
         self.variables = {

@@ -59,18 +59,24 @@ def signal_node(node: Node, number: signal.Signals) -> None:
     while members:
         if number is signal.SIGSTOP:
             left = wait_for_group(
-                node.pid, node.directory, lambda now: all(one.is_stopped for one in now), 0.5
+                node.pid,
+                node.directory,
+                lambda now: all(process.is_stopped for process in now),
+                0.5,
             )
-            members = [one for one in left if not one.is_stopped]
+            members = [process for process in left if not process.is_stopped]
         elif number is signal.SIGCONT:
             left = wait_for_group(
-                node.pid, node.directory, lambda now: not any(one.is_stopped for one in now), 0.5
+                node.pid,
+                node.directory,
+                lambda now: not any(process.is_stopped for process in now),
+                0.5,
             )
-            members = [one for one in left if one.is_stopped]
+            members = [process for process in left if process.is_stopped]
         else:
             members = wait_for_group(node.pid, node.directory, lambda now: not now, 0.5)
         if members and time.monotonic() > deadline:
-            processes = ", ".join(f"{one.process_id} ({one.state})" for one in members)
+            processes = ", ".join(f"{process.process_id} ({process.state})" for process in members)
             raise CannotError(
                 f"{number.name} had no effect on process {processes} of {node.name} "
                 f"within {STOP_SECONDS:.0f} s"

@@ -114,8 +114,8 @@ def start_cluster(
         wait_until_ready(state.all_nodes, launches)
         wait_for_leader(state, spare_voters=int(is_new and len(state.nodes) >= 3))
     except (CannotError, KeyboardInterrupt):
-        for one in launches.values():
-            signal_node(one.node, signal.SIGKILL)
+        for launched in launches.values():
+            signal_node(launched.node, signal.SIGKILL)
         if is_new_proxy:
             end_proxy(read_state(directory))
         if not all(node.directory.is_dir() for node in state.nodes):
@@ -160,7 +160,7 @@ def add_edges(
     names = [join_edge(directory, namespaces, site, is_writable=is_writable) for _ in range(count)]
     ensure_proxy(directory)
     launches = {name: launch(directory, name) for name in names}
-    edges = [one.node for one in launches.values()]
+    edges = [launched.node for launched in launches.values()]
     wait_until_ready(edges, launches)
     return edges
 
@@ -231,9 +231,9 @@ def wait_until_ready(
         if time.monotonic() > deadline:
             raise CannotError(
                 "\n".join(
-                    f"{one.name} was not ready within {seconds:.0f} s{_hint(one)}; its log says\n"
-                    f"{_log_tail(one, launches.get(one.name))}"
-                    for one in waiting
+                    f"{node.name} was not ready within {seconds:.0f} s{_hint(node)}; its log says\n"
+                    f"{_log_tail(node, launches.get(node.name))}"
+                    for node in waiting
                 )
             )
         time.sleep(POLL_SECONDS)

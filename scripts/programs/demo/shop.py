@@ -73,7 +73,7 @@ class _Shop:
 
     async def _show_tree(self) -> None:
         def has_one_root(statuses: _Statuses) -> bool:
-            upstreams = [one["upstream"] for one in statuses.values()]
+            upstreams = [status["upstream"] for status in statuses.values()]
             return all(upstreams) and upstreams.count("n1") == 1
 
         for name, status in (await self._wait_for("formed one tree", has_one_root)).items():
@@ -91,7 +91,7 @@ class _Shop:
         await trio.to_thread.run_sync(partition, self._directory, [",".join(self._edges)])
         await _set_prices(member, NEW_PRICE)
         statuses = await self._wait_for(
-            "noticed the cut", lambda found: all(one["lag_ms"] for one in found.values())
+            "noticed the cut", lambda found: all(status["lag_ms"] for status in found.values())
         )
         counts = await self._count(OLD_PRICE)
         for name, count in counts.items():
@@ -99,7 +99,8 @@ class _Shop:
                 f"  {name} answers {count} reads with the old price, and reports a lag of "
                 f"{statuses[name]['lag_ms'] / 1_000:.1f} s"
             )
-        answered, asked = sum(counts.values()), EDGES * len(KEYS)
+        answered = sum(counts.values())
+        asked = EDGES * len(KEYS)
         self._summary.add(
             "reads at edges that are cut off", f"{answered} of {asked}", good=answered == asked
         )
@@ -109,10 +110,11 @@ class _Shop:
         await trio.to_thread.run_sync(heal, self._directory)
         began = trio.current_time()
         await self._wait_for(
-            "caught up", lambda found: not any(one["lag_ms"] for one in found.values())
+            "caught up", lambda found: not any(status["lag_ms"] for status in found.values())
         )
         seconds = trio.current_time() - began
-        new, asked = sum((await self._count(NEW_PRICE)).values()), EDGES * len(KEYS)
+        new = sum((await self._count(NEW_PRICE)).values())
+        asked = EDGES * len(KEYS)
         console.print(f"  After {seconds:.1f} s no edge lags, and {new} reads get the new price.")
         self._summary.add(
             "new prices at the edges", f"{new} of {asked}, after {seconds:.1f} s", good=new == asked

@@ -114,8 +114,8 @@ class Demo:
     async def compare(self, clients: dict[str, OutcomeClient], what: str) -> None:
         """Compare all entries at all nodes, and add the result to the summary."""
         compared, different = await compare(clients, self.entries, self.newest, "compared")
-        for one in different[:5]:
-            console.print(f"  [red]different[/red] {one}", markup=True)
+        for difference in different[:5]:
+            console.print(f"  [red]different[/red] {difference}", markup=True)
         self.comparisons += compared
         expected = len(self.entries) * len(clients)
         self.summary.add(
@@ -324,7 +324,8 @@ async def measure_visibility(
 
     async def write(number: int, due: float) -> None:
         await trio.sleep_until(due)
-        key, value = f"measured/{number}", f"{time.time_ns()}".encode()
+        key = f"measured/{number}"
+        value = f"{time.time_ns()}".encode()
         outcome = await writer.put(NAMESPACE, key, value)
         if not isinstance(outcome, Acked):
             raise StepFailed(f"the write of {key!r} was not acknowledged: {outcome}")

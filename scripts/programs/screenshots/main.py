@@ -126,14 +126,14 @@ def show_usual(camera: Camera, node: Node) -> None:
 
 def show_edges(camera: Camera, state: State) -> None:
     camera.visit("empty-edges", "edges", "No edges")
-    edges = sample_mesh([one.name for one in state.nodes], 500, 20)
-    usual = [one for index, one in enumerate(edges[:160]) if index % 20 < 7]
+    edges = sample_mesh([node.name for node in state.nodes], 500, 20)
+    usual = [edge for index, edge in enumerate(edges[:160]) if index % 20 < 7]
     usual.append(SampleEdge("kiosk", None, "n1", "n1"))
     admit(state.nodes[0], usual)
     report(state.nodes, usual)
     camera.visit("usual-edges", "edges", "without a site")
     camera.visit("usual-site", "edges/paris-1", "paris-1-till-7")
-    admit(state.nodes[0], [one for one in edges if one not in usual])
+    admit(state.nodes[0], [edge for edge in edges if edge not in usual])
     report(state.nodes, edges)
     camera.visit("full-edges", "edges", "in 500 sites")
     report(state.nodes, edges[:80])
@@ -154,7 +154,7 @@ def show_full(camera: Camera, node: Node, state: State, keys: int) -> None:
     camera.visit("full-namespaces", "keys", "tenant-39")
     camera.visit("full-tokens", "tokens", "tenant-39")
     for name, begin in (("html", "<img"), ("long", "long"), ("deep", "deep")):
-        key = next(one for one in HOSTILE if one.startswith(begin))
+        key = next(text for text in HOSTILE if text.startswith(begin))
         camera.visit(f"full-{name}", f"keys/big?key={quote(key, safe='')}", "History")
     camera.visit("full-list", "keys/big?view=list", "Show more")
     began = time.monotonic()
@@ -182,11 +182,12 @@ def invent_traffic(route: Route) -> None:
     answer = route.fetch()
     document = answer.json()
     if answer.ok:
-        step, buckets = document["interval_s"], range(len(document["bounds_s"]) + 1)
+        step = document["interval_s"]
+        buckets = range(len(document["bounds_s"]) + 1)
 
         def counts(rate: float, usual: int, end: int) -> list[int]:
             middle, size = usual + random.gauss(0, 0.1), rate * (2 + math.sin(end / 300))
-            return [round(size * math.exp(-((one - middle) ** 2))) for one in buckets]
+            return [round(size * math.exp(-((bucket - middle) ** 2))) for bucket in buckets]
 
         last = document["now"] // step * step
         document["intervals"] = [
@@ -206,9 +207,17 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--dir", type=Path, default="screenshots", help="default: screenshots")
     parser.add_argument(
-        "--keys", type=int, default=1_000_000, help="in the full cluster (default: 1000000)"
+        "--dir",
+        type=Path,
+        default="screenshots",
+        help="where to save the pictures (default: screenshots)",
+    )
+    parser.add_argument(
+        "--keys",
+        type=int,
+        default=1_000_000,
+        help="the number of keys in the full cluster (default: 1000000)",
     )
     arguments = parser.parse_args()
     if arguments.keys < 1_000:

@@ -54,7 +54,8 @@ class Node:
     """A node, used with one token. Each method raises unless it succeeds."""
 
     def __init__(self, data_url: str, token: str, ca_file: str | None = None) -> None:
-        self.data_url, self.token = data_url, token
+        self.data_url = data_url
+        self.token = token
         headers = {"Authorization": f"Bearer {token}"}
         self.http = httpx.Client(
             base_url=data_url,
@@ -101,7 +102,7 @@ class Node:
     def keys(self, namespace: str) -> list[str]:
         """Return the first thousand keys."""
         page = self.http.get(f"/v1/{namespace}").raise_for_status().json()
-        return [one["name"] for one in page["keys"]]
+        return [key["name"] for key in page["keys"]]
 
     def admin(self, method: str, path: str, document: object = None) -> Any:
         answer = self.http.request(method, f"/admin/v1/{path}", json=document)

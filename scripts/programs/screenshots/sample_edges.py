@@ -1,4 +1,4 @@
-"""A mesh of edges that do not run. Their rows are real, and members get their signed reports."""
+"""Sample edges for the console, without processes. They have real rows and signed reports."""
 
 from __future__ import annotations
 
@@ -47,7 +47,8 @@ def sample_mesh(members: Sequence[str], sites: int, edges_per_site: int) -> list
     edges = []
     for number in range(sites):
         site = f"{_CITIES[number % len(_CITIES)]}-{number // len(_CITIES) + 1}"
-        member, kind = members[number % len(members)], number % 40
+        member = members[number % len(members)]
+        kind = number % 40
         for till in range(1, edges_per_site + 1):
             upstream = member if till == 1 else f"{site}-till-{till // 2}"
             edge = SampleEdge(f"{site}-till-{till}", site, member, upstream)
@@ -65,8 +66,8 @@ def admit(node: Node, edges: Sequence[SampleEdge]) -> None:
     """Write the rows of edges."""
     for start in range(0, len(edges), ATOMIC_OPERATIONS_MAX):
         puts = tuple(
-            edge_put(one.name, EdgeRow(_key(one).public_key, PATTERNS, one.site), None)
-            for one in edges[start : start + ATOMIC_OPERATIONS_MAX]
+            edge_put(edge.name, EdgeRow(_key(edge).public_key, PATTERNS, edge.site), None)
+            for edge in edges[start : start + ATOMIC_OPERATIONS_MAX]
         )
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * 1_000_000
         outcome = send_request(node, SubmitWrite(1, deadline_ns, puts))
@@ -77,7 +78,7 @@ def admit(node: Node, edges: Sequence[SampleEdge]) -> None:
 def report(nodes: Sequence[Node], edges: Sequence[SampleEdge], instance: bytes = b"1234") -> None:
     """Send one report of each edge, and wait until the members have read them."""
     for node in nodes:
-        trio.run(_report, node, [one for one in edges if one.member == node.name], instance)
+        trio.run(_report, node, [edge for edge in edges if edge.member == node.name], instance)
 
 
 def _key(edge: SampleEdge) -> PrivateKey:
@@ -95,14 +96,22 @@ async def _report(node: Node, edges: Sequence[SampleEdge], instance: bytes) -> N
                 relay = links.dial(some[-1].name)
                 while not (renewal := await _next_renewal(relay)):
                     relay = links.dial(some[-1].name)  # the member may lack the row for a moment
-                for one in some:
-                    times = (renewal.clock_ms - one.age_ms, one.position, one.lag_ms)
-                    texts = (one.upstream, __version__, one.problem)
-                    key = one.key or links.signing_key.id
+                for edge in some:
+                    key = edge.key or links.signing_key.id
                     body = messages.encode(
-                        messages.EdgeReport(one.name, instance, *times, *texts, key)
+                        messages.EdgeReport(
+                            name=edge.name,
+                            instance=instance,
+                            clock_ms=renewal.clock_ms - edge.age_ms,
+                            position=edge.position,
+                            lag_ms=edge.lag_ms,
+                            upstream=edge.upstream,
+                            version=__version__,
+                            problem=edge.problem,
+                            key=key,
+                        )
                     )
-                    links.send(relay, messages.PassReport(_key(one).sign(covered, body)))
+                    links.send(relay, messages.PassReport(_key(edge).sign(covered, body)))
                 links.send(relay, messages.Renew())  # its answer follows the reports
                 if not await _next_renewal(relay):
                     raise CannotError(f"{node.name} has closed the link: {relay.ending}")

@@ -35,16 +35,21 @@ async def read_everything(
     try:
         await client.reconnect()
         namespaces = await client.list_namespaces()
-        found = {one.id: await _list_keys(client, one.id) for one in namespaces}
-        found[NAMESPACES] = [FoundKey(one.id, content=one.title) for one in namespaces]
+        found = {namespace.id: await _list_keys(client, namespace.id) for namespace in namespaces}
+        found[NAMESPACES] = [
+            FoundKey(namespace.id, content=namespace.title) for namespace in namespaces
+        ]
         found[SYSTEM] = await _list_tokens(journal, state, node)
-        accounts = [one for one in await client.get_many(bank, ACCOUNTS) if one is not None]
+        accounts = [
+            account for account in await client.get_many(bank, ACCOUNTS) if account is not None
+        ]
     except RequestFailed as error:
         journal.add_alarm(node, "L", f"a read failed after the last repair: {error}")
         return
     for namespace, keys in found.items():
         journal.add(LinearizableRead(journal.now_ns(), began_ns, node, namespace, tuple(keys)))
-    total, opened = sum(balance_of(one.value) for one in accounts), OPENING_BALANCE * len(ACCOUNTS)
+    total = sum(balance_of(account.value) for account in accounts)
+    opened = OPENING_BALANCE * len(ACCOUNTS)
     if accounts and total != opened:
         journal.add_alarm(node, "C9", f"the accounts have a total of {total}, not {opened}")
 
@@ -54,7 +59,7 @@ async def _list_keys(client: OutcomeClient, namespace: str) -> list[FoundKey]:
     cursor = None
     while True:
         page = await client.list_keys(namespace, cursor=cursor)
-        found += [FoundKey(one.name.encode().hex(), one.version) for one in page.keys]
+        found += [FoundKey(key.name.encode().hex(), key.version) for key in page.keys]
         if (cursor := page.cursor) is None:
             return found
 

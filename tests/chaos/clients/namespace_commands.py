@@ -48,7 +48,8 @@ class CounterHistory:
 
 async def count(target: TargetCluster, strike: Strike) -> Effect:
     """Let clients compete for a counter. No increment is lost, and none counts twice."""
-    client, counter = PatientClient(target, strike), CounterHistory()
+    client = PatientClient(target, strike)
+    counter = CounterHistory()
 
     async def keep_adding(namespace: str) -> None:
         for _ in client.steps():

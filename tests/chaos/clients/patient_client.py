@@ -1,4 +1,4 @@
-"""A client that gets a request done while faults strike, in a namespace of its own.
+"""A client that retries its requests while faults strike, in a namespace of its own.
 
 The checkers of the history do not know its writes. So its caller checks the answers, and its
 namespaces are deleted forever before the stores are read.
@@ -53,7 +53,9 @@ class PatientClient:
     def __init__(self, target: TargetCluster, strike: Strike, token: str = "") -> None:
         self.random = random.Random(strike.at_s)
         self.title = f"{OWN_PREFIX}{strike.kind}-{strike.at_s:.3f}"
-        self._target, self._strike, self._token = target, strike, token
+        self._target = target
+        self._strike = strike
+        self._token = token
 
     def alarm(self, claim: str, text: str) -> None:
         """Record a violation."""
@@ -61,7 +63,8 @@ class PatientClient:
 
     def steps(self) -> Iterator[int]:
         """Count from 1 for the planned time of the command."""
-        step, ends_at = 0, trio.current_time() + self._strike.hold_s
+        step = 0
+        ends_at = trio.current_time() + self._strike.hold_s
         while not step or trio.current_time() < ends_at:
             step += 1
             yield step

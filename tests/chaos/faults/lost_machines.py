@@ -38,7 +38,8 @@ def bucket_of(directory: Path) -> Path:
 
 async def disturb_bucket(target: TargetCluster, seconds: float, randomness: random.Random) -> None:
     """Take the bucket away for some seconds, again and again. Some outages make members resign."""
-    bucket, outages = bucket_of(target.directory), 0
+    bucket = bucket_of(target.directory)
+    outages = 0
     away = bucket.with_suffix(".away")
     with trio.move_on_after(seconds):
         while True:
@@ -64,7 +65,8 @@ def _put_back(away: Path, bucket: Path) -> None:
 async def export_objects(target: TargetCluster) -> None:
     """Check that the archive gives the values that are in the cluster's bucket, if it has one."""
     if target.objects is not None:
-        url, key = bucket_of(target.directory).as_uri(), target.directory / archive.KEY_FILE
+        url = bucket_of(target.directory).as_uri()
+        key = target.directory / archive.KEY_FILE
         with suppress(CannotError):  # `lose_all_machines` reports an archive that stays behind
             await in_thread(archive.wait_until_archived, target.directory)
         options = ("--from-archive", url, "--key", f"file:{key}")
@@ -109,8 +111,8 @@ def _rows_of(node: Node) -> set[StoredRow]:
     with Replica(node.directory) as replica, replica.store.read() as txn:
         rows = state_of(txn, node.name, 0).rows
     return {
-        one
-        for one in rows
-        if not one.is_tombstone
-        and (one.namespace != SYSTEM or one.key.startswith(_KEPT_SYSTEM_KEYS))
+        row
+        for row in rows
+        if not row.is_tombstone
+        and (row.namespace != SYSTEM or row.key.startswith(_KEPT_SYSTEM_KEYS))
     }

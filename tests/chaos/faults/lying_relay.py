@@ -91,7 +91,7 @@ class LyingLinks(EdgeLinks):
         """Send the lies that need no delta, also to members and to neighbours that have left."""
         while True:
             await trio.sleep(_TICK_SECONDS)
-            links = tuple(one.number for one in self.state.links.values() if one.is_open)
+            links = tuple(link.number for link in self.state.links.values() if link.is_open)
             if links and len(self.passed) >= _HONEST_DELTAS:
                 self._tell(links, None)
 
@@ -114,7 +114,8 @@ def _forge(liar: LyingLinks, push: Push | None) -> Sequence[EdgeMessage]:
     """Invent the values of a delta. Keep the member's signature, or sign with the edge's key."""
     if push is None:
         return []
-    delta, state = decode_signed(push.signed, Delta), liar.state
+    delta = decode_signed(push.signed, Delta)
+    state = liar.state
     writes = tuple(
         (namespace, key, encode_row(Kind.VALUE, b"forged", None, 0, row_version(row)), position)
         for namespace, key, row, position in delta.writes

@@ -29,8 +29,8 @@ RESET_SECONDS_MAX = 5.0  # how long nodes may take to notice a reset
 async def cut(target: TargetCluster, strike: Strike) -> Effect:
     """Cut all links between some nodes and the others, in both directions."""
     others = [name for name in target.names if name not in strike.nodes]
-    pairs = [(one, other) for one in strike.nodes for other in others]
-    both_ways = [*pairs, *((other, one) for one, other in pairs)]
+    pairs = [(struck, other) for struck in strike.nodes for other in others]
+    both_ways = [*pairs, *((other, struck) for struck, other in pairs)]
     return await hold(target, strike, both_ways, {"cut": True})
 
 
@@ -46,26 +46,26 @@ async def stall(target: TargetCluster, strike: Strike) -> Effect:
 
 async def slow(target: TargetCluster, strike: Strike) -> Effect:
     """Delay a link and limit its rate, in both directions."""
-    one, other = _pair(strike)
+    node, other = _pair(strike)
     faults = {"delay_ms": strike.amount, "rate_kbps": RATE_KBPS}
-    return await hold(target, strike, [(one, other), (other, one)], faults)
+    return await hold(target, strike, [(node, other), (other, node)], faults)
 
 
 async def reset(target: TargetCluster, strike: Strike) -> Effect:
     """Reset the connections between two nodes, which loses the bytes on their way."""
-    one, other = _pair(strike)
-    watch = await in_thread(LinkWatch, target, other, [one])
+    node, other = _pair(strike)
+    watch = await in_thread(LinkWatch, target, other, [node])
     await in_thread(
-        partial(change_links, target.directory, [(one, other), (other, one)], {}, reset=True)
+        partial(change_links, target.directory, [(node, other), (other, node)], {}, reset=True)
     )
     mending_at = trio.current_time()
     is_felt = await target.until(watch.is_lost, RESET_SECONDS_MAX)
-    return Effect(f"{one} lost its link to {other}" if is_felt else "", mending_at)
+    return Effect(f"{node} lost its link to {other}" if is_felt else "", mending_at)
 
 
 def _pair(strike: Strike) -> Pair:
-    one, other = strike.nodes
-    return one, other
+    node, other = strike.nodes
+    return node, other
 
 
 async def hold(
@@ -78,7 +78,7 @@ async def hold(
         found = await in_thread(
             partial(change_links, target.directory, pairs, changes, reset=False)
         )
-        return sum(one["waiting_bytes"] for one in found)
+        return sum(link["waiting_bytes"] for link in found)
 
     try:
         await change(faults)

@@ -21,7 +21,9 @@ THIRD = value_of("a", 3)
     ids=["absent", "short", "mixed", "of another key", "not sent", "refused", "older"],
 )
 def test_wrong_value_is_found(value: bytes | None, problem: str) -> None:
-    history, place = KeyHistory("a"), ("n1", 0)
-    history.sent, history.refused = 4, {4}
+    history = KeyHistory("a")
+    place = ("n1", 0)
+    history.sent = 4
+    history.refused = {4}
     assert history.judge(THIRD, 0, place) == ""
     assert problem in history.judge(value, history.shown[place], place)

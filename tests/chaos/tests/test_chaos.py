@@ -128,7 +128,7 @@ async def test_nodes_become_equal_when_a_partition_outlasts_the_load(directory: 
     # off a follower.
     document = await run(preset, 281, directory)
     assert document["violations"] == []
-    last = max(document["load"]["outages"], key=lambda one: one["ended_at"])
+    last = max(document["load"]["outages"], key=lambda outage: outage["ended_at"])
     assert last["ended_at"] > 12, "the partition must outlast the load"
     assert document["load"]["partition_seconds"] >= 2
     assert document["outcomes"]["unknown"] > 0, "writes at the node that was cut off"

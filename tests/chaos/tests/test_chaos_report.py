@@ -64,8 +64,20 @@ def good_history() -> list[Record]:
     ]
     row = StoredRow(*PLACE, version(5), f"{5:024x}", is_tombstone=False)
     for node in ("n1", "n2"):
-        log = (FIRST_EPOCH.hex(), version(5), VERSION_ZERO.hex(), version(5))
-        state = StoreState(node, True, *log, "0", "0", (PLACE[0],), (row,), (), clock_ms=1)
+        state = StoreState(
+            node=node,
+            bootstrapped=True,
+            epoch=FIRST_EPOCH.hex(),
+            position=version(5),
+            gc_horizon=VERSION_ZERO.hex(),
+            log_start=version(5),
+            state_hash="0",
+            recount="0",
+            namespaces=(PLACE[0],),
+            rows=(row,),
+            log=(),
+            clock_ms=1,
+        )
         records.append(replace(state, leads=node == "n1"))
     return records
 
@@ -114,18 +126,22 @@ def test_lost_write_in_a_file_is_found_again(
         state, rows=(replace(state.rows[0], version=version(4), content=f"{4:024x}"),)
     )
     assert judge_again(tmp_path, history) == 1
-    assert any(one.startswith("C2") for one in json.loads(capsys.readouterr().out)["violations"])
+    assert any(
+        violation.startswith("C2")
+        for violation in json.loads(capsys.readouterr().out)["violations"]
+    )
 
 
 def test_run_fails_when_a_fault_had_too_few_effects(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     history = [
-        replace(one, fired_min=2) if isinstance(one, Expected) else one for one in good_history()
+        replace(record, fired_min=2) if isinstance(record, Expected) else record
+        for record in good_history()
     ]
     assert judge_again(tmp_path, history) == 1
     violations = json.loads(capsys.readouterr().out)["violations"]
-    assert [one.partition(";")[0] for one in violations] == [
+    assert [violation.partition(";")[0] for violation in violations] == [
         f"harness: the fault {kind} had 1 effects" for kind in ("kill", "cut")
     ]
 

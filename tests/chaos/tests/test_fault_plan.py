@@ -56,8 +56,11 @@ def test_strikes_are_possible(seed: int) -> None:
 
 def test_faults_of_edges_strike_only_edges_and_leave_the_others_as_they_are() -> None:
     strikes = plan(NAMES, 600, 7, ALL_KINDS, 3, edges=("e1", "e2"))
-    assert [one for one in strikes if one.kind in KINDS] == plan(NAMES, 600, 7, KINDS, 3)
-    assert {name for one in strikes if one.kind in EDGE_KINDS for name in one.nodes} == {"e1", "e2"}
+    assert [strike for strike in strikes if strike.kind in KINDS] == plan(NAMES, 600, 7, KINDS, 3)
+    assert {name for strike in strikes if strike.kind in EDGE_KINDS for name in strike.nodes} == {
+        "e1",
+        "e2",
+    }
 
 
 def test_leader_is_killed_first_and_every_second_time_in_the_presets_for_it() -> None:

@@ -1,4 +1,4 @@
-"""When `scripts/chaos` finds a majority of the voters healthy, so that writes must go on."""
+"""How `scripts/chaos` decides that a majority of the voters is healthy."""
 
 from typing import Any
 

@@ -15,10 +15,10 @@ from tests.documents.test_documents import run_shell, shell_environment
 
 
 def test_list_has_every_file_of_the_folder() -> None:
-    found = {one.name for one in FOLDER.iterdir() if one.is_file() and one.suffix != ".py"}
+    found = {path.name for path in FOLDER.iterdir() if path.is_file() and path.suffix != ".py"}
     assert found == FILES.keys() - {"deployment.md", "metrics.md"}
     guide = path_of("deployment.md").read_text()
-    assert [name for name in found if f"](../cli/deploy/{name}" not in guide] == []
+    assert [name for name in found if f"/cli/deploy/{name})" not in guide] == []
 
 
 @pytest.mark.long

@@ -49,13 +49,13 @@ from tests.system.cluster.rig import SECONDS_MAX
 from tests.waiting import wait_until
 
 OBJECTS = {
-    (one["kind"], one["metadata"]["name"]): one
-    for one in yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text())
+    (resource["kind"], resource["metadata"]["name"]): resource
+    for resource in yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text())
 }
 POD = OBJECTS["StatefulSet", "kvp2p"]["spec"]["template"]["spec"]
 (PREPARE,), (SERVE,) = POD["initContainers"], POD["containers"]
 SETTINGS = OBJECTS["ConfigMap", "kvp2p"]["data"]["kvp2p.toml"]
-PORTS = {one["name"]: one["containerPort"] for one in SERVE["ports"]}
+PORTS = {port["name"]: port["containerPort"] for port in SERVE["ports"]}
 ADVERTISED = "${POD_NAME}.kvp2p-nodes.${POD_NAMESPACE}.svc"
 NO_CLUSTER = "https://127.0.0.1:1"
 
@@ -296,11 +296,13 @@ def test_invalid_setting_is_reported_before_anything_is_created(
 
 
 def test_mounts_and_user_of_the_pod_fit_its_commands_and_the_image() -> None:
-    volumes = {one["name"] for one in POD["volumes"]} | {"data"}
+    volumes = {volume["name"] for volume in POD["volumes"]} | {"data"}
     for container in (PREPARE, SERVE):
-        assert {one["name"] for one in container["volumeMounts"]} <= volumes
-        mounts = tuple(one["mountPath"] for one in container["volumeMounts"])
-        paths = [one.partition("=")[2] for one in container["command"] if "=/" in one]
+        assert {mount["name"] for mount in container["volumeMounts"]} <= volumes
+        mounts = tuple(mount["mountPath"] for mount in container["volumeMounts"])
+        paths = [
+            argument.partition("=")[2] for argument in container["command"] if "=/" in argument
+        ]
         assert paths
         assert all(path.startswith(mounts) for path in paths)
     user = "USER {runAsUser}:{runAsGroup}\n".format(**POD["securityContext"])

@@ -171,10 +171,10 @@ def test_every_alert_has_a_case_in_which_it_fires() -> None:
 def test_panels_fit_the_grid_without_overlapping() -> None:
     places = [panel["gridPos"] for panel in PANELS]
     cells = [
-        (one["x"] + x, one["y"] + y)
-        for one in places
-        for x in range(one["w"])
-        for y in range(one["h"])
+        (place["x"] + x, place["y"] + y)
+        for place in places
+        for x in range(place["w"])
+        for y in range(place["h"])
     ]
     assert len(set(cells)) == len(cells)
     assert max(x for x, _ in cells) == 23
@@ -256,7 +256,7 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
 
         def firing() -> set[str]:
             alerts = query(prometheus, 'ALERTS{alertstate="firing"}')
-            return {one["metric"]["alertname"] for one in alerts}
+            return {alert["metric"]["alertname"] for alert in alerts}
 
         def have_numbers(texts: list[str]) -> bool:
             for method in ("PUT", "GET"):  # without requests, their durations are NaN

@@ -40,7 +40,7 @@ def answered(
                 "ready_reason": "",
                 "voters": list(voters),
                 "spare_voters": spare,
-                "members": [{"node_id": one, "linked": one in names} for one in voters],
+                "members": [{"node_id": voter, "linked": voter in names} for voter in voters],
                 **more.get(name, {}),
             },
         }

@@ -19,6 +19,6 @@ def test_status_advises_to_join_only_an_address_that_others_can_reach(
     members = [{"node_id": "a", "linked": True, "mesh_url": url}, {"node_id": "b", "linked": False}]
     moved = {"node_id": "a", "moved_from": "wss://10.0.0.1:8789", "members": members}
     remarks = remarks_about(answered("a", voters="ab", spare=-1, a=moved))
-    (text,) = [one.text for one in remarks if "has moved" in one.text]
+    (text,) = [remark.text for remark in remarks if "has moved" in remark.text]
     assert text.startswith(f"a has moved from wss://10.0.0.1:8789 to {url}")
     assert advice in text

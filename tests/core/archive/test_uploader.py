@@ -1,4 +1,4 @@
-"""Who uploads, when, and what happens if the bucket or a member fails."""
+"""Which member uploads, when, and what happens if the bucket or a member fails."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_failed_put_is_repeated_under_a_new_name_and_shown_until_it_succeeds() -
     world.fails = never
     assert world.settle() <= 5
     assert world.progress.problem == ""
-    names = [one.name for one in world.sent if isinstance(one, PutObject)]
+    names = [action.name for action in world.sent if isinstance(action, PutObject)]
     assert len(names) == len(set(names)) < 25
 
 
@@ -184,7 +184,7 @@ def test_two_uploaders_at_once_leave_a_log_that_can_be_restored() -> None:
     world.down, world.hangs = set(), never
     world.log.put(b"three")
     world.settle()
-    afters = [one.after for one in world.objects("log")]
+    afters = [segment.after for segment in world.objects("log")]
     assert len(afters) > len(set(afters)), "two segments overlap"
     assert world.restored() == world.rows()
 
@@ -393,7 +393,7 @@ def test_retention_keeps_all_that_a_restore_within_it_needs_and_removes_the_rest
     ):
         world.restored(earliest_ms - 1)
     floor = world.objects("snapshots")[0].after
-    assert min(one.position for one in world.objects("log") + world.objects("parts")) == floor
+    assert min(stored.position for stored in world.objects("log") + world.objects("parts")) == floor
     assert world.progress.stored_bytes == sum(map(len, world.bucket.objects.values()))
 
 
@@ -448,7 +448,7 @@ def test_nothing_is_removed_unless_the_leader_commits_it(fault: str) -> None:
         world.log.write(Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(raised)))
         world.has_leader = True
     world.run(600, tick_ms=1_000)
-    assert not any(isinstance(one, DeleteObjects) for one in world.sent)
+    assert not any(isinstance(action, DeleteObjects) for action in world.sent)
     world.has_leader = True
     world.run(200 * HOUR_S, tick_ms=1_000 * HOUR_S)
     assert len(world.objects("snapshots")) == 1

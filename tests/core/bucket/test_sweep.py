@@ -27,7 +27,9 @@ def test_unused_objects_go_after_the_hold_and_all_others_stay() -> None:
     world = World(history_ms=20_000, list_ids_max=2, slice_items=2)
     replaced, deleted = world.put_object(b"a"), world.put_object(b"b")
     world.run(10)
-    others = [f"{world.folder}{one}/notes" for one in ("objects", "objects/0000000", "unused")]
+    others = [
+        f"{world.folder}{folder}/notes" for folder in ("objects", "objects/0000000", "unused")
+    ]
     world.bucket.objects.update(dict.fromkeys(others, b""))
     kept, _ = world.put_object(b"a"), world.orphan()
     world.log.delete(b"b")
@@ -36,7 +38,7 @@ def test_unused_objects_go_after_the_hold_and_all_others_stay() -> None:
     assert {replaced, deleted} < world.bucket.objects.keys()
     assert (world.progress.objects, world.progress.stored_bytes) == (4, 4 * len(LARGE))
     assert (world.progress.unused_objects, world.progress.unused_bytes) == (3, 3 * len(LARGE))
-    assert sum(len(one.ids) for one in world.sent if isinstance(one, PutList)) == 3
+    assert sum(len(action.ids) for action in world.sent if isinstance(action, PutList)) == 3
     world.until(lambda: world.progress.objects == 1 and not world.progress.lists, 30)
     assert world.bucket.objects.keys() == {kept, *others}
 
@@ -157,13 +159,15 @@ def test_write_with_an_unknown_outcome_leaves_one_name_of_lists() -> None:
     world.instead = once
     world.until(lambda: world.names("unused"))
     (name,) = world.names("unused")
-    assert [f"{world.folder}unused/{one}-1" for one in world.progress.lists] == [name]
+    assert [f"{world.folder}unused/{list_name}-1" for list_name in world.progress.lists] == [name]
 
 
 def test_read_only_bucket_is_reported_once_and_the_sweep_goes_on_later() -> None:
     world = World(keep_s=5)
     name = world.orphan()
-    world.instead = lambda one: BucketError("denied") if isinstance(one, DeleteObjects) else None
+    world.instead = lambda action: (
+        BucketError("denied") if isinstance(action, DeleteObjects) else None
+    )
     world.run(30)
     assert (world.progress.problem, world.notices) == ("the sweep: denied", ["bucket_work_delayed"])
     world.instead = lambda _: None
@@ -175,7 +179,7 @@ def test_list_that_arrives_after_its_removal_is_deleted_without_a_problem() -> N
     world = World(keep_s=5)
     world.orphan()
     world.until(lambda: world.names("unused"))
-    late = {one: world.bucket.objects[one] for one in world.names("unused")}
+    late = {name: world.bucket.objects[name] for name in world.names("unused")}
     world.until(lambda: not world.progress.lists)
     world.bucket.objects.update(late)
     world.until(lambda: not world.bucket.objects)
@@ -190,7 +194,9 @@ def test_clone_of_a_store_and_its_original_both_stop_before_either_removes_an_ob
         world.run(1, tick_ms=250)
         clone.run(1, tick_ms=250)
     assert name in world.bucket.objects
-    assert all("a copy of a data directory" in one.progress.problem for one in (world, clone))
+    assert all(
+        "a copy of a data directory" in cluster.progress.problem for cluster in (world, clone)
+    )
     world.bucket.delete(world.names("unused"))
     world.until(lambda: not world.progress.problem)
 
@@ -202,7 +208,7 @@ def test_idle_cluster_sweeps_once_a_day_and_writes_its_row_four_times_an_hour() 
     world.run(2)
     entries, world.sent = len(world.log.entries), []
     world.run(DAY_S + 3_600, tick_ms=30_000)
-    assert sum(not isinstance(one, Put) for one in world.sent) == 2
+    assert sum(not isinstance(action, Put) for action in world.sent) == 2
     assert 90 < len(world.log.entries) - entries <= 4 * 25 + 2
 
 
@@ -216,11 +222,11 @@ def test_row_knows_about_thirty_names_of_lists_however_often_it_sweeps() -> None
 
 def test_scan_begins_only_when_the_store_shows_the_cutoff() -> None:
     world = World()
-    world.instead = lambda one: Outcome(Ending.ACKED) if isinstance(one, Put) else None
+    world.instead = lambda action: Outcome(Ending.ACKED) if isinstance(action, Put) else None
     world.run(10)
-    assert [type(one) for one in world.sent] == [ListFolder, Put]
+    assert [type(action) for action in world.sent] == [ListFolder, Put]
     world.instead = lambda _: None
-    world.log.write(*[one for one in world.sent if isinstance(one, Put)])
+    world.log.write(*[action for action in world.sent if isinstance(action, Put)])
     world.until(lambda: world.progress.swept_ms)
 
 
@@ -234,5 +240,5 @@ def test_large_sweep_works_in_slices_and_writes_lists_of_a_limited_size() -> Non
     world.until(lambda: world.row.cutoff_ms)
     assert world.until(lambda: not world.keeper.is_busy) > 0.6
     world.until(lambda: world.progress.swept_ms)
-    assert [len(one.ids) for one in world.sent if isinstance(one, PutList)] == [2, 2, 1]
+    assert [len(action.ids) for action in world.sent if isinstance(action, PutList)] == [2, 2, 1]
     assert len(world.progress.lists) == 1

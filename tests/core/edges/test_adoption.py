@@ -106,15 +106,15 @@ def test_adopted_site_follows_through_its_only_edge_that_reaches_a_member(is_ahe
         for epoch in (b"own1", b"own2"):  # the original gets to a later term, too
             world.apply(ForkBatch(EpochId(epoch), DiskId(b"own disk"), world.now().wall_ms))
         world.put(b"later")
-        world.run_until(lambda: all(one.value(b"later") for one in edges), 60)
+        world.run_until(lambda: all(edge.value(b"later") for edge in edges), 60)
     restored.take_address_of(world.member)
     world.members = [restored]
     world.cut(edges[1:], world.members)
     world.run(30)
-    assert not any(one.value(b"restored") for one in edges)
+    assert not any(edge.value(b"restored") for edge in edges)
     restored.adopt()
-    world.run_until(lambda: all(one.value(b"restored") for one in edges), 90)
-    assert not any(one.value(b"later") for one in edges)
+    world.run_until(lambda: all(edge.value(b"restored") for edge in edges), 90)
+    assert not any(edge.value(b"later") for edge in edges)
 
 
 def test_adopted_edge_rejects_the_original() -> None:

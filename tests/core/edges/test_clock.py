@@ -159,7 +159,7 @@ def test_relay_cannot_hide_a_delay_behind_a_forward_jump_of_the_clock() -> None:
     world.cut([liar, victim], world.members)
     world.put(b"second")
     world.run(20)
-    liar.filter = lambda peer, one: one if one is held else withhold(peer, one)
+    liar.filter = lambda peer, message: message if message is held else withhold(peer, message)
     liar.send(liar.link_to(victim), held)
     world.run(0.1)
     assert (victim.value(b"first"), victim.value(b"second")) == (b"v", None)
@@ -172,7 +172,9 @@ def test_delta_from_before_the_clock_was_set_back_does_not_end_the_lag() -> None
     world = World()
     world.member.handle(events.MemberClock(START_MS + 20_000))
     liar, victim = world.add_site(2)
-    world.member.filter = lambda peer, one: withhold(peer, one) if peer is victim else one
+    world.member.filter = lambda peer, message: (
+        withhold(peer, message) if peer is victim else message
+    )
     liar.filter = withhold
     world.put(b"first")
     world.run(0.1)
@@ -212,7 +214,7 @@ def test_tunnel_cannot_hide_its_delay_by_delaying_the_time_as_well() -> None:
     world = World()
     victim = world.add_edge("victim", relay=world.add_edge("liar"))
     world.cut([victim], world.members)
-    world.tunnel_delay_s = lambda one: 0 if isinstance(one, Challenge) else 8
+    world.tunnel_delay_s = lambda message: 0 if isinstance(message, Challenge) else 8
     world.run(60)
     assert victim.has_same_rows()
     assert victim.lag_ms() >= 7_000

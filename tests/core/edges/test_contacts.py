@@ -28,7 +28,7 @@ def report(
 
 def newest(*reports: LastReport) -> LastReport:
     """Return what counts if each report is at another member. Their order must not matter."""
-    pages = [ContactPage(0, [one]) for one in reports]
+    pages = [ContactPage(0, [report]) for report in reports]
     assert newest_reports(pages) == newest_reports(reversed(pages))
     return newest_reports(pages)["till"]
 
@@ -44,11 +44,11 @@ def test_pages_continue_after_a_name_even_if_that_edge_is_gone() -> None:
     first = page_of(contacts, "", 2, MS, 10 * MS)
     assert (first.listened_ms, first.has_more) == (9, True)
     assert first.reports == [
-        LastReport(one, b"aaaa", 80, 90, 6, 7, "n1", "1.0", "x", 0, key=key) for one in "ab"
+        LastReport(name, b"aaaa", 80, 90, 6, 7, "n1", "1.0", "x", 0, key=key) for name in "ab"
     ]
     del contacts["a"], contacts["b"]
     second = page_of(contacts, "b", 2, MS, 10 * MS)
-    assert ([one.name for one in second.reports], second.has_more) == (["c", "d"], False)
+    assert ([report.name for report in second.reports], second.has_more) == (["c", "d"], False)
 
 
 def test_newest_report_counts_with_the_age_of_the_last_arrival() -> None:
@@ -104,7 +104,7 @@ class Leader:
                 member.heard_ms |= dict.fromkeys(member.alive, self.now_ms)
             if self.forgetting.is_due(self.edges, self.now_ms):
                 self.questions += 1
-                answers = [one.contacts(self.now_ms) for one in self.members]
+                answers = [member.contacts(self.now_ms) for member in self.members]
                 for name in self.forgetting.decide(self.edges, answers, self.now_ms):
                     del self.edges[name]
                     forgotten.append(name)

@@ -27,7 +27,7 @@ Damage = Callable[[StoreWriteTransaction], object]
 
 def found_in(edge: EdgeNode) -> list[str]:
     with edge.store.read() as txn:
-        return [one.what for one in StoreCheck().go_on(txn).damage]
+        return [damage.what for damage in StoreCheck().go_on(txn).damage]
 
 
 def changing(full_key: bytes, change: Callable[[bytes], bytes]) -> Damage:
@@ -85,8 +85,8 @@ def test_edge_repairs_what_a_scrub_finds(kind: str) -> None:
     assert edge.machine.repair.rows == (
         0 if kind in {"totals", "chunk", "extra row", "namespace"} else 1
     )
-    parts = [decode_signed(one.signed, RangeDelta) for one in edge.got(Part)]
-    assert sum(len(one.rows) for one in parts) < 300, "equal runs are not sent"
+    parts = [decode_signed(part.signed, RangeDelta) for part in edge.got(Part)]
+    assert sum(len(part.rows) for part in parts) < 300, "equal runs are not sent"
 
 
 def test_repair_goes_on_after_a_restart() -> None:
@@ -152,7 +152,7 @@ def test_edges_that_have_copied_a_damaged_key_find_it_by_the_state_hash(*, is_bu
     world.put(b"price-2")
     rename_row(world.store, b"price-2", b"price-3")
     edges = world.add_site(2)
-    assert all(one.value(b"price-3") for one in edges)
+    assert all(edge.value(b"price-3") for edge in edges)
     rename_row(world.store, b"price-3", b"price-2")
     for _ in range(60):
         world.write(Delete(MENU if is_busy else SECRETS, b"other"))
@@ -177,7 +177,7 @@ def test_healthy_edge_leaves_a_member_with_a_wrong_state_hash_and_keeps_its_rows
     world.put(b"k")
     edge = world.add_edge("till")
     world.run(5)
-    damaged = next(one for one in world.members if one.links)
+    damaged = next(member for member in world.members if member.links)
     damaged.store = world.store.copy()
     with damaged.store.write() as txn:
         txn.set_totals(MENU, None)

@@ -1,5 +1,7 @@
 """Which rows a stream has, and where its deltas and parts end."""
 
+from base64 import b64encode
+
 import pytest
 
 from kvp2p.core.data.edges import SIGNING_KEY, matches
@@ -90,7 +92,8 @@ def test_edge_gets_only_the_tokens_that_concern_its_namespaces(*, is_live: bool)
     world.run(1)
     assert system_keys(edge) == {namespace_key(MENU), both, world.add_token("writer")}
     sent = b"".join(map(encode, edge.received))
-    assert not any(one in sent for one in (*foreign, SECRETS.hex().encode(), SIGNING_KEY))
+    hidden = (*foreign, SECRETS.hex().encode(), b64encode(SECRETS), SIGNING_KEY)
+    assert not any(secret in sent for secret in hidden)
     with edge.store.read() as txn:
         row = txn.row(SYSTEM_NAMESPACE, both) or b""
     assert decode_token(both, row[ROW_HEAD_BYTES:]).namespaces == frozenset({MENU})
@@ -117,7 +120,7 @@ def test_token_that_was_revoked_since_is_never_sent() -> None:
     world.write(Delete(SYSTEM_NAMESPACE, key))
     edge.start()
     world.run(1)
-    assert not any(key in encode(one) for one in edge.received)
+    assert not any(key in encode(message) for message in edge.received)
     assert edge.machine.state.counters.snapshots == 0
 
 
@@ -134,7 +137,7 @@ def test_delta_never_ends_inside_an_atomic_write() -> None:
         world.write(*puts)
     edge.start()
     world.run_until(edge.has_same_rows)
-    sizes = [len(decode_signed(one.signed, Delta).writes) for one in edge.got(Push)]
+    sizes = [len(decode_signed(push.signed, Delta).writes) for push in edge.got(Push)]
     assert [size for size in sizes if size] == [5, 5, 5]
 
 
@@ -155,8 +158,8 @@ def test_no_row_is_newer_than_its_delta_when_the_history_lacks_one(
     world.run(2)
     assert edge.has_same_rows()
     assert edge.machine.state.counters.snapshots == snapshots
-    for delta in (decode_signed(one.signed, Delta) for one in edge.got(Push)):
-        assert all(row_version(one[2]) <= delta.upto for one in delta.writes)
+    for delta in (decode_signed(push.signed, Delta) for push in edge.got(Push)):
+        assert all(row_version(keyed_row[2]) <= delta.upto for keyed_row in delta.writes)
 
 
 def test_purge_removes_the_same_tombstones_at_an_edge() -> None:
@@ -254,7 +257,7 @@ def test_lost_row_of_a_member_is_not_skipped() -> None:
 def test_forged_and_replayed_reports_are_ignored() -> None:
     world = World()
     root, other = world.add_site(2)
-    old = next(one for one in root.got(PassReport))
+    old = next(report for report in root.got(PassReport))
     world.run(40)
     contact = world.member.machine.contacts["e1"]
     newest = root.got(PassReport)[-1].signed

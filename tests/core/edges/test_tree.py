@@ -39,8 +39,8 @@ FAR = Version(b"\x7f" * 20)
 
 
 def deltas_with_writes(node: Node) -> list[Delta]:
-    deltas = (decode_signed(one.signed, Delta) for one in node.got(Push))
-    return [one for one in deltas if one.writes]
+    deltas = (decode_signed(push.signed, Delta) for push in node.got(Push))
+    return [delta for delta in deltas if delta.writes]
 
 
 def test_edge_gets_old_and_new_writes_of_its_namespaces_only() -> None:
@@ -56,7 +56,7 @@ def test_edge_gets_old_and_new_writes_of_its_namespaces_only() -> None:
     world.run(0.05)
     assert (edge.value(b"old"), edge.value(b"new")) == (None, b"v")
     assert (edge.lag_ms(), edge.machine.unready_reason()) == (0, "")
-    assert not any(encode(one).count(SECRETS) for one in edge.received)
+    assert not any(encode(message).count(SECRETS) for message in edge.received)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -68,9 +68,9 @@ def test_write_crosses_the_uplink_of_a_site_once_and_reaches_each_edge_once(seed
     for index in range(10):
         world.put(b"%d" % index)
         world.run(0.2)
-    assert [len(deltas_with_writes(one)) for one in edges] == [10] * 8
-    assert sum(len(one.machine.sessions) for one in world.members) == 1
-    assert all(one.has_same_rows() for one in edges)
+    assert [len(deltas_with_writes(edge)) for edge in edges] == [10] * 8
+    assert sum(len(member.machine.sessions) for member in world.members) == 1
+    assert all(edge.has_same_rows() for edge in edges)
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
@@ -80,11 +80,11 @@ def test_site_is_current_within_five_seconds_after_its_root_and_its_member_die(
 ) -> None:
     world = World(3, seed)
     root, *others = world.add_site(6)
-    member = next(one for one in world.members if one.machine.sessions)
+    member = next(member for member in world.members if member.machine.sessions)
     root.stop(is_silent=is_silent)
     member.stop(is_silent=is_silent)
     world.put(b"k")
-    world.run_until(lambda: all(one.value(b"k") for one in others), 5)
+    world.run_until(lambda: all(other.value(b"k") for other in others), 5)
     world.run(60)
     assert len(world.roots(others)) == 1
 
@@ -103,12 +103,12 @@ def test_site_that_is_cut_off_converges_by_itself_and_reports_its_lag() -> None:
     world.run_until(edges[2].has_same_rows)
     assert edges[2].got(More)
     world.run(30)
-    assert [one.lag_ms() for one in edges] == [pytest.approx(91_500, abs=1_500)] * 3
-    assert [one.machine.unready_reason() for one in edges] == [""] * 3
+    assert [edge.lag_ms() for edge in edges] == [pytest.approx(91_500, abs=1_500)] * 3
+    assert [edge.machine.unready_reason() for edge in edges] == [""] * 3
     assert "reaches no member" in edges[0].machine.link_problem()
     world.put(b"later")
     world.cuts.clear()
-    world.run_until(lambda: all(one.value(b"later") for one in edges), 20)
+    world.run_until(lambda: all(edge.value(b"later") for edge in edges), 20)
 
 
 def test_edge_asks_a_member_when_no_neighbour_has_kept_its_deltas() -> None:
@@ -188,7 +188,9 @@ def test_false_delta_closes_the_link_and_the_true_one_arrives(kind: str) -> None
     world = World()
     liar, victim = world.add_site(2)
     forge = forgeries(world)[kind]
-    liar.filter = lambda _, one: Push(forge(one.signed)) if isinstance(one, Push) else one
+    liar.filter = lambda _, message: (
+        Push(forge(message.signed)) if isinstance(message, Push) else message
+    )
     world.put(b"k", b"honest")
     world.run_until(lambda: victim.value(b"k"), 3)
     assert victim.value(b"k") == b"honest"
@@ -211,7 +213,7 @@ def test_replayed_delta_brings_back_no_deleted_key() -> None:
 def test_relay_cannot_drop_a_delta_from_the_middle() -> None:
     world = World()
     liar, victim = world.add_site(2)
-    liar.filter = lambda _, one: None if b"dropped" in encode(one) else one
+    liar.filter = lambda _, message: None if b"dropped" in encode(message) else message
     world.put(b"first", b"dropped")
     world.run(0.1)
     world.put(b"second")
@@ -248,7 +250,7 @@ def test_edge_leaves_an_upstream_that_withholds_and_returns_ever_more_seldom() -
 def test_announced_position_repairs_the_tree_before_the_heartbeat_is_missed() -> None:
     world = World()
     root, victim, other = world.add_site(3)
-    root.filter = lambda peer, one: withhold(peer, one) if peer is victim else one
+    root.filter = lambda peer, message: withhold(peer, message) if peer is victim else message
     world.put(b"k")
     world.run_until(lambda: victim.value(b"k"), 0.7)
     assert victim.upstream == other.name
@@ -257,7 +259,9 @@ def test_announced_position_repairs_the_tree_before_the_heartbeat_is_missed() ->
 def test_false_announcement_does_not_change_the_upstream() -> None:
     world = World()
     root, liar = world.add_site(2)
-    liar.filter = lambda peer, one: Announce(FAR, "a", 0) if isinstance(one, Announce) else None
+    liar.filter = lambda peer, message: (
+        Announce(FAR, "a", 0) if isinstance(message, Announce) else None
+    )
     liar.send(liar.link_to(root), Announce(FAR, "a", 0))
     changes = root.machine.state.counters.upstream_changes
     world.run(30)
@@ -268,7 +272,7 @@ def test_root_leaves_a_member_that_is_far_behind_the_leader() -> None:
     world = World(2)
     edge = world.add_edge("till")
     world.run(5)
-    behind = next(one for one in world.members if one.machine.sessions)
+    behind = next(member for member in world.members if member.machine.sessions)
     behind.handle(events.MemberClock(START_MS, behind_since_ms=5_000))
     world.run(6)
     assert edge.lag_ms() > 5_000
@@ -382,13 +386,13 @@ def test_relay_may_ask_for_the_parts_of_two_edges_in_turn() -> None:
 
 def test_root_moves_to_a_nearer_member() -> None:
     world = World(member_count=3)
-    world.opening_ms = {one.url: 200 for one in world.members}
+    world.opening_ms = {member.url: 200 for member in world.members}
     edge = world.add_edge("till")
     world.run(2)
-    near = next(one for one in world.members if not one.links)
+    near = next(member for member in world.members if not member.links)
     world.opening_ms[near.url] = 100
     world.run(10)
-    assert [one for one in world.members if one.links] == [near]
+    assert [member for member in world.members if member.links] == [near]
     assert edge.lag_ms() == 0
     assert not edge.machine.links.failure
 
@@ -421,9 +425,9 @@ def test_root_corrects_the_address_that_a_copy_of_it_has_left_in_its_row() -> No
 def test_roots_merge_without_writes_after_one_has_got_an_old_answer() -> None:
     world = World()
     first, second = edges = world.add_site(2)
-    first.filter = lambda _, one: None if isinstance(one, Push) else one
+    first.filter = lambda _, message: None if isinstance(message, Push) else message
     world.run(5)
-    first.filter = lambda _, one: one
+    first.filter = lambda _, message: message
     for link in second.machine.state.open_links(to_members=False):
         link.lacks = second.machine.state.head
     assert len(world.roots(edges)) == 2
@@ -473,7 +477,7 @@ def test_edge_leaves_a_late_relay_that_was_once_its_only_way_to_a_member() -> No
     victim.machine.links.renew_early()
     world.run(20)
     world.cuts.clear()
-    world.tunnel_delay_s = lambda one: 300 if isinstance(one, Push) else 0
+    world.tunnel_delay_s = lambda message: 300 if isinstance(message, Push) else 0
     delay_deltas(world, liar, victim, 120)
     world.run(150)
     assert (victim.upstream, victim.lag_ms()) == ("member", 0)
@@ -500,11 +504,11 @@ def test_edges_spread_over_the_members_when_all_return_and_when_a_member_dies() 
         edge.stop()
         edge.start()
     world.run(3)
-    before = [len(one.machine.sessions) for one in world.members]
+    before = [len(member.machine.sessions) for member in world.members]
     assert min(before) >= 5
     world.member.stop()
     world.run(3)
-    after = [len(one.machine.sessions) for one in world.members[1:]]
+    after = [len(member.machine.sessions) for member in world.members[1:]]
     assert sum(after) == 30
     assert all(new > old for new, old in zip(after, before[1:], strict=True))
 

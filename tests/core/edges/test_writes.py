@@ -62,7 +62,7 @@ def test_client_reads_its_own_write_and_no_relay_sees_its_token() -> None:
 def test_client_reads_its_own_write_although_the_upstream_withholds() -> None:
     world = World()
     root, edge = world.add_site(2, is_writable=True)
-    root.filter = lambda _, one: None if isinstance(one, Push) else one
+    root.filter = lambda _, message: None if isinstance(message, Push) else message
     assert edge.outcome(edge.write(PUT)).visible
 
 
@@ -199,7 +199,9 @@ def test_deadline_stays_useful_on_a_link_that_is_old() -> None:
 def test_large_value_is_uploaded_and_shown() -> None:
     world, edge = writable()
     put, contents = large_put(b"k", bytes(range(251)) * 8_000)
-    assert [edge.outcome(one).ending for one in upload(edge, contents)] == [Ending.ACKED] * 8
+    assert [edge.outcome(request).ending for request in upload(edge, contents)] == [
+        Ending.ACKED
+    ] * 8
     assert edge.outcome(edge.write(put)).visible
     assert edge.value(b"k") == put.value
     edge.handle(EndUpload(7))
@@ -231,11 +233,14 @@ def test_uploads_end_with_their_link() -> None:
 def test_waiting_requests_are_limited_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
     world, edge = writable()
     monkeypatch.setattr("kvp2p.core.edges.publisher.edge_writes.EDGE_UPLOAD_CHUNKS_MAX", 1)
-    assert [edge.outcome(one).code for one in upload(edge, [b"a", b"b"])] == ["", "overloaded"]
+    assert [edge.outcome(request).code for request in upload(edge, [b"a", b"b"])] == [
+        "",
+        "overloaded",
+    ]
     monkeypatch.setattr("kvp2p.core.edges.publisher.edge_writes.EDGE_WRITES_MAX", 1)
     monkeypatch.setattr("kvp2p.core.edges.edge.caller_requests.EDGE_WRITES_MAX", 2)
     requests = [edge.write(PUT), edge.write(PUT), edge.write(PUT), wait_for(edge, world.put(b"x"))]
-    assert [edge.outcome(one).code for one in requests] == ["", *["overloaded"] * 3]
+    assert [edge.outcome(request).code for request in requests] == ["", *["overloaded"] * 3]
     assert (len(world.member.got(WriteRequest)), len(world.member.got(UploadChunk))) == (2, 2)
 
 
@@ -256,7 +261,7 @@ def test_edge_leaves_a_member_without_a_leader_after_its_last_answer(writer: int
     edge = world.add_site(2, is_writable=True)[writer]
     edge.outcome(edge.write(PUT))
     world.run(6)
-    next(one for one in world.members if one.got(WriteRequest)).has_leader = False
+    next(member for member in world.members if member.got(WriteRequest)).has_leader = False
     for request in [edge.write(PUT), edge.write(PUT)]:
         assert edge.outcome(request).message == "the member member says: there is no leader"
     assert edge.outcome(edge.write(PUT)).ending is Ending.ACKED
@@ -279,7 +284,10 @@ def test_member_without_a_leader_may_end_before_its_last_answer() -> None:
     second = edge.write(PUT)
     world.member.stop()
     world.run(20)
-    assert [edge.outcome(one).ending for one in (first, second)] == [Ending.REFUSED, Ending.UNKNOWN]
+    assert [edge.outcome(request).ending for request in (first, second)] == [
+        Ending.REFUSED,
+        Ending.UNKNOWN,
+    ]
 
 
 def test_edge_has_a_limited_number_of_uploads_however_small() -> None:
@@ -298,5 +306,5 @@ def test_edge_has_a_limited_number_of_uploads_however_small() -> None:
 def test_linearizable_reads_share_a_request_that_begins_after_them() -> None:
     world, edge = writable()
     requests = [edge.write() for _ in range(100)]
-    assert {edge.outcome(one).ending for one in requests} == {Ending.ACKED}
+    assert {edge.outcome(request).ending for request in requests} == {Ending.ACKED}
     assert len(world.member.submitted) == 2

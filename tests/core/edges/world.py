@@ -99,10 +99,10 @@ class Node:
         """Pass an event to the machine."""
 
     def got(self, kind: type[_M]) -> list[_M]:
-        return [one for one in self.received if isinstance(one, kind)]
+        return [message for message in self.received if isinstance(message, kind)]
 
     def noticed(self, kind: str) -> list[Notice]:
-        return [one for one in self.notices if one.kind == kind]
+        return [notice for notice in self.notices if notice.kind == kind]
 
     def link_to(self, other: Node) -> int:
         return next(number for number, (peer, _) in self.links.items() if peer is other)
@@ -230,8 +230,16 @@ class EdgeNode(Node):
         with self.store.read() as txn:
             summary = summarize_edge(txn)
         random = Random(self.world.random.random())
-        facts = (self.secret, self.url, ReplicaSettings(), random, self._now(), join, self.cached)
-        self.machine = EdgeMachine(summary, *facts)
+        self.machine = EdgeMachine(
+            summary=summary,
+            secret=self.secret,
+            url=self.url,
+            settings=ReplicaSettings(),
+            random=random,
+            now=self._now(),
+            join=join,
+            cached=self.cached,
+        )
         self.handle(events.Wake())
 
     def _now(self) -> Now:
@@ -259,7 +267,7 @@ class EdgeNode(Node):
     def miss(self, effect: events.ServeFromCache) -> Slice:
         if not effect.request.may_fetch:
             return super().miss(effect)
-        fetch = next((one for one in self.fetches.values() if one.row == effect.row), None)
+        fetch = next((fetch for fetch in self.fetches.values() if fetch.row == effect.row), None)
         failure = (fetch or self.fetch(effect.request.row_key[1], effect.row)).failure
         return refusal_of(effect.request, failure) if failure else slice_of(effect.request, b"")
 
@@ -335,7 +343,9 @@ class World:
         self.store = MemoryStore(Identity(CLUSTER, ACCOUNT, NodeId(b"n" * 16), "member"))
         self.members: list[MemberNode] = []
         names = [f"m{index}" for index in range(self.member_count)]
-        roster = [Member(NodeId(one.encode() * 8), 1, one, f"wss://{one}:1", "") for one in names]
+        roster = [
+            Member(NodeId(name.encode() * 8), 1, name, f"wss://{name}:1", "") for name in names
+        ]
         with self.store.write() as txn:
             txn.set_members(tuple(roster))
         self.write(CreateNamespace(MENU, ACCOUNT, "menu"))
@@ -433,7 +443,7 @@ class World:
         row = EdgeRow(PrivateKey(secret).public_key, namespaces, site, is_writable=is_writable)
         self.write(edge_put(name, row, None))
         store = MemoryStore(Identity(CLUSTER, ACCOUNT, NodeId(bytes(16)), name), bootstrapped=False)
-        members = tuple(Address(one.name, one.url) for one in self.members)
+        members = tuple(Address(member.name, member.url) for member in self.members)
         with store.write() as txn:
             txn.set_enrolment(
                 Enrolment(self.signing.keys[-1], members, (relay.url,) if relay else ())
@@ -451,7 +461,7 @@ class World:
         return edges
 
     def roots(self, edges: list[EdgeNode]) -> list[str]:
-        return [one.name for one in edges if one.is_up and one.upstream == "member"]
+        return [edge.name for edge in edges if edge.is_up and edge.upstream == "member"]
 
     def change_edge(self, name: str, **changes: object) -> None:
         """Change an edge. Without changes, remove it."""
@@ -465,14 +475,18 @@ class World:
     # --- the network
 
     def cut(self, ones: list[EdgeNode], others: list[MemberNode] | list[EdgeNode]) -> None:
-        self.cuts |= {frozenset((one.name, other.name)) for one in ones for other in others}
+        self.cuts |= {frozenset((first.name, other.name)) for first in ones for other in others}
 
-    def can_reach(self, one: Node, other: Node, number: int = 0) -> bool:
-        is_cut = frozenset((one.name, other.name)) in self.cuts
-        return one.is_up and other.is_up and (not is_cut or (one.name, number) in self.tunnels)
+    def can_reach(self, sender: Node, other: Node, number: int = 0) -> bool:
+        is_cut = frozenset((sender.name, other.name)) in self.cuts
+        return (
+            sender.is_up and other.is_up and (not is_cut or (sender.name, number) in self.tunnels)
+        )
 
-    def later(self, one: Node, other: Node, action: Callable[[], None], held_s: float = 0) -> None:
-        is_local = isinstance(one, EdgeNode) and isinstance(other, EdgeNode)
+    def later(
+        self, sender: Node, other: Node, action: Callable[[], None], held_s: float = 0
+    ) -> None:
+        is_local = isinstance(sender, EdgeNode) and isinstance(other, EdgeNode)
         self.schedule.after((MS if is_local else self.uplink_ms * MS) + held_s * SECOND, action)
 
     def dial(self, edge: EdgeNode, dial: events.Dial) -> None:
@@ -483,7 +497,9 @@ class World:
         if not self.can_reach(edge, target):
             return
         if dial.is_tunnel:
-            target = next((one for one in self.members if self.can_reach(target, one)), None)
+            target = next(
+                (member for member in self.members if self.can_reach(target, member)), None
+            )
 
         def connect() -> None:
             if target is not None and edge.machine is machine and dial.link in machine.state.links:

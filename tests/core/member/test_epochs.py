@@ -356,8 +356,8 @@ def test_node_with_only_a_tail_beyond_the_fork_rejoins_without_a_snapshot() -> N
 
 def test_tail_that_a_forced_node_has_applied_is_in_its_journal_and_never_in_the_old_epoch() -> None:
     cluster, (a, b, c, d, e) = started("abcde")
-    for one, other in product("ab", "cde"):
-        cluster.cut(one, other)
+    for first, other in product("ab", "cde"):
+        cluster.cut(first, other)
     a.write(stored(b"k"))
     cluster.settle()
     cluster.cut("a", "b")

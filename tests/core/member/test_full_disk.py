@@ -40,7 +40,7 @@ def test_only_voter_with_a_full_disk_stores_the_deletes_of_a_group_and_refuses_i
     a.is_disk_full = True
     requests = [a.write(*write) for write in ((PUT,), (DELETE,), (DELETE, PUT), ())]
     a.release_disk()
-    assert [a.replies[one].code for one in requests] == ["disk_full", "", "disk_full", ""]
+    assert [a.replies[request].code for request in requests] == ["disk_full", "", "disk_full", ""]
     assert value_at(a.store, b"k", SPACE) is None
     assert a.machine.readiness.is_ready
     a.is_disk_full = False

@@ -78,23 +78,23 @@ def random_message(random: Random, node: Node) -> Message:
     term = max(1, node.term + random.choice((-1, 0, 0, 0, 0, 1)))
     stamp = version_stamp(node.machine.log.last)
     near = [node.position, *tail_of(node), version(stamp + 1, term), version(stamp + 9, term)]
-    one, other = random.choice(near), random.choice(near)
-    entry = log_entry(one, version_stamp(one) + 2, term=max(term, version_term(one)))
+    position, other = random.choice(near), random.choice(near)
+    entry = log_entry(position, version_stamp(position) + 2, term=max(term, version_term(position)))
     flag, number = random.random() < 0.5, node.now().uptime_ns
     messages: list[Message] = [
-        RequestVote(term, one, flag),
+        RequestVote(term, position, flag),
         Vote(term, FIRST_DISK, flag),
         TimeoutNow(term),
-        Heartbeat(term, number, one, flag),
+        Heartbeat(term, number, position, flag),
         Append(term, number, other, entry),
-        Append(term, number, other, LogEntry(one, one)),
-        Ack(term, FIRST_DISK, one, number, flag, flag),
+        Append(term, number, other, LogEntry(position, position)),
+        Ack(term, FIRST_DISK, position, number, flag, flag),
         entry,
         TailPull(),
         TailEntry(entry),
-        digest_of(one, leader=random.choice(("", "a", "c")), term=term, serves=flag),
-        PullEnd(one, random.choice((PullResult.SERVED, PullResult.TRIMMED))),
-        SnapshotPart(1, None, None, (), one),
+        digest_of(position, leader=random.choice(("", "a", "c")), term=term, serves=flag),
+        PullEnd(position, random.choice((PullResult.SERVED, PullResult.TRIMMED))),
+        SnapshotPart(1, None, None, (), position),
         Forward(1, term, number + 100 * MS, (put(b"k"),)),
     ]
     return random.choice(messages)

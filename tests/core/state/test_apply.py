@@ -88,9 +88,9 @@ def test_entries_in_any_order_and_number_give_the_same_state(
     log.store.history_bytes_max = random.choice((0, 10_000))
     log.write(CreateNamespace(OTHER, ACCOUNT, "other"))
     entries = []
-    for one in writes:
+    for operations in writes:
         log.term += random.random() < 0.2
-        log.outcome(*one)
+        log.outcome(*operations)
         entries += log.pulled()
     entries += log.entries
     random.shuffle(entries)

@@ -101,9 +101,9 @@ def every_route(rest: Rest) -> list[Example]:
     """Return a request for each method of each route, in each way in which it takes a token."""
     examples = [*_of_gateway(rest), *_of_api_process(rest)]
     return examples + [
-        Example(one.method, one.target, {"X-Auth-Key": "{secret}"})
-        for one in examples
-        if one.target.startswith("/client/v4/") and "/workers/" not in one.target
+        Example(example.method, example.target, {"X-Auth-Key": "{secret}"})
+        for example in examples
+        if example.target.startswith("/client/v4/") and "/workers/" not in example.target
     ]
 
 

@@ -37,25 +37,25 @@ class Described(NamedTuple):
 
 
 RULES: dict[str, Callable[[Described], bool]] = {
-    "has no help text": lambda one: not one.text,
-    "ends in _total, or is a counter, but not both": lambda one: (
-        one.name.endswith("_total") != (one.kind == "counter")
+    "has no help text": lambda metric: not metric.text,
+    "ends in _total, or is a counter, but not both": lambda metric: (
+        metric.name.endswith("_total") != (metric.kind == "counter")
     ),
-    "has a name or label that is reserved for histograms": lambda one: (
-        one.kind != "histogram"
-        and (one.name.endswith(("_bucket", "_count", "_sum")) or "le" in one.labels)
+    "has a name or label that is reserved for histograms": lambda metric: (
+        metric.kind != "histogram"
+        and (metric.name.endswith(("_bucket", "_count", "_sum")) or "le" in metric.labels)
     ),
-    "has its type in its name": lambda one: one.kind in one.words,
-    "has a colon in its name": lambda one: ":" in one.name,
-    "uses camelCase": lambda one: any(
-        re.search("[a-z][A-Z]", name) for name in (one.name, *one.labels)
+    "has its type in its name": lambda metric: metric.kind in metric.words,
+    "has a colon in its name": lambda metric: ":" in metric.name,
+    "uses camelCase": lambda metric: any(
+        re.search("[a-z][A-Z]", name) for name in (metric.name, *metric.labels)
     ),
-    "abbreviates a unit": lambda one: bool(one.words & _SHORT_UNITS),
-    "has another unit than seconds or bytes": lambda one: any(
-        map(_OTHER_UNIT.fullmatch, one.words)
+    "abbreviates a unit": lambda metric: bool(metric.words & _SHORT_UNITS),
+    "has another unit than seconds or bytes": lambda metric: any(
+        map(_OTHER_UNIT.fullmatch, metric.words)
     ),
-    "has a sample twice": lambda one: (
-        max(Counter(sample.rpartition(" ")[0] for sample in one.samples).values(), default=0) > 1
+    "has a sample twice": lambda metric: (
+        max(Counter(sample.rpartition(" ")[0] for sample in metric.samples).values(), default=0) > 1
     ),
 }
 
@@ -70,7 +70,7 @@ def described_metrics(text: str) -> list[Described]:
 
 def faults(text: str) -> Iterator[str]:
     """Yield the faults of metrics in the text format."""
-    for one in described_metrics(text):
+    for metric in described_metrics(text):
         for fault, is_broken in RULES.items():
-            if is_broken(one):
-                yield f"{one.name} {fault}"
+            if is_broken(metric):
+                yield f"{metric.name} {fault}"

@@ -21,7 +21,7 @@ async def test_token_of_an_account_can_be_restricted_to_namespaces_of_this_accou
         assert made.status_code == 201
         account = made.json()["id"]
         listed = (await served.client.get("/admin/v1/accounts")).json()["accounts"]
-        assert {one["id"] for one in listed} == {account, served.identity.account.hex()}
+        assert {account["id"] for account in listed} == {account, served.identity.account.hex()}
         served.node.apply((CreateNamespace(OWN, served.identity.account, "settings"),))
         served.node.apply((CreateNamespace(OTHER, AccountId(bytes.fromhex(account)), "settings"),))
         fields = {"name": "t", "permissions": ["read"], "account": account}

@@ -34,8 +34,8 @@ async def test_administration_from_another_address_is_refused_and_logged(
             assert "from the address 127.0.0.1; see admin_addresses" in answer.text, path
         assert rest.node.submitted == []
         lines = await logged(rest, len(ADMIN_REQUESTS))
-        assert [one["operation"] for one in lines] == [name for *_, name in ADMIN_REQUESTS]
-        assert {(one["address"], one["token_name"], one["status"]) for one in lines} == {
+        assert [line["operation"] for line in lines] == [name for *_, name in ADMIN_REQUESTS]
+        assert {(line["address"], line["token_name"], line["status"]) for line in lines} == {
             ("127.0.0.1", "first admin token", 403)
         }
 

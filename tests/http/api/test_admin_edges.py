@@ -64,7 +64,7 @@ class Mesh:
         if member not in self.reports:
             return None
         after = name.removeprefix("contacts?")
-        rest = sorted((one for one in self.reports[member] if one.name > after), key=repr)
+        rest = sorted((report for report in self.reports[member] if report.name > after), key=repr)
         return ContactPage(self.listened_ms, rest[:2], len(rest) > 2, self.key)
 
     def add(self, name: str, site: str | None = None, forget_after_s: int = 0) -> None:
@@ -99,7 +99,7 @@ class Mesh:
         self.rest.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(signing)))
 
     async def names(self, query: str = "") -> list[str]:
-        return [one["name"] for one in (await self.listed(query))["edges"]]
+        return [edge["name"] for edge in (await self.listed(query))["edges"]]
 
 
 @asynccontextmanager
@@ -218,8 +218,8 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
         mesh.report(N2, "removed")
         found = await mesh.listed()
         assert [
-            (one["name"], one["state"], one["upstream"], one["lag_ms"], *one["problems"])
-            for one in found["edges"]
+            (edge["name"], edge["state"], edge["upstream"], edge["lag_ms"], *edge["problems"])
+            for edge in found["edges"]
         ] == [
             ("away", "silent", None, None),
             (
@@ -238,7 +238,7 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
         summary = found["summary"]
         assert summary["states"] == {"current": 2, "behind": 3, "silent": 2, "unknown": 0}
         assert (summary["copied_names"], summary["beyond_fork_names"]) == (["copy"], ["fork"])
-        assert [(one["name"], one["lag_ms"], one["upstreams"]) for one in found["sites"]] == [
+        assert [(site["name"], site["lag_ms"], site["upstreams"]) for site in found["sites"]] == [
             (None, None, []),
             ("berlin", 9_000, ["n1", "n2"]),
         ]
@@ -278,7 +278,9 @@ async def test_only_a_change_of_rights_revokes_the_certificates_of_an_edge(
         assert (await client.delete(f"{EDGES}/till")).status_code == 204
         assert (revocations[0], len({*revocations, mesh.row(revoked)})) == (None, 4)
         assert (await client.delete(f"{EDGES}/till")).json()["error"]["code"] == "edge_not_found"
-        assert [(one["operation"], one["subject"]) for one in await logged(mesh.rest, 5)][2:4] == [
+        assert [(line["operation"], line["subject"]) for line in await logged(mesh.rest, 5)][
+            2:4
+        ] == [
             ("edge.change", 'till {"namespaces": ["a", "b*"]}'),
             ("edge.remove", "till"),
         ]
@@ -290,8 +292,8 @@ async def test_invalid_change_of_an_edge_is_refused(short_tmp_path: Path) -> Non
         before = mesh.row(edge_key("till"))
         for body in (
             *(b"{}", b'{"site":"x"}', b'{"writable":1}', b'{"writable":null}', b'{"\\ud800":1}'),
-            *(b'{"namespaces":%s}' % one for one in (b"[]", b'"a"', b'[""]', b'["\\n"]')),
-            *(b'{"forget_after_s":%d}' % one for one in (-1, 59, 2**70)),
+            *(b'{"namespaces":%s}' % patterns for patterns in (b"[]", b'"a"', b'[""]', b'["\\n"]')),
+            *(b'{"forget_after_s":%d}' % seconds for seconds in (-1, 59, 2**70)),
         ):
             answer = await mesh.rest.client.put(f"{EDGES}/till", content=body)
             assert answer.status_code == 400, body
@@ -329,13 +331,13 @@ async def test_edges_of_the_original_are_listed_as_waiting_and_kept_until_their_
             for now_ms in range(0, 5 * ROUND_MS, ROUND_MS):
                 await mesh.rest.api.edges.forget_silent(audit, now_ms)
         found = await mesh.listed()
-        assert [one["awaits_adoption"] for one in found["edges"]] == [False, True]
+        assert [edge["awaits_adoption"] for edge in found["edges"]] == [False, True]
         assert found["edges"][1]["problems"] == ["it waits for `kvp2p edge adopt`"]
         assert found["summary"]["awaiting_adoption"] == 1
 
         statuses = [
-            (await client.post("/admin/v1/adopt-edges", json={"epoch": one})).status_code
-            for one in ("ff" * 4, epoch, epoch)
+            (await client.post("/admin/v1/adopt-edges", json={"epoch": adopted})).status_code
+            for adopted in ("ff" * 4, epoch, epoch)
         ]
         assert statuses == [400, 204, 400]
         assert decode_row_value(mesh.row(SIGNING_KEY), SigningRow) == structs.replace(
@@ -371,7 +373,9 @@ async def test_only_the_leader_forgets_and_only_when_all_members_answer(
         assert await mesh.names() == ["alive"]
         assert mesh.row(REVOKED_PREFIX + b"gone-129")
         lines = lines_of(short_tmp_path / "audit.log")
-        assert sorted(one["subject"] for one in lines if one["operation"] == "edge.forget") == gone
+        assert (
+            sorted(line["subject"] for line in lines if line["operation"] == "edge.forget") == gone
+        )
 
 
 async def test_only_the_leader_asks_the_members_for_metrics(short_tmp_path: Path) -> None:

@@ -128,7 +128,9 @@ class FakeNode:
             await stream.send_all(encode_local([ReadinessReport(True, "")]))
             while data := await stream.receive_some(65_536):
                 answers = [self._answer(message) for message in decoder.feed(bytes(data))]
-                await stream.send_all(encode_local([one for one in answers if one is not None]))
+                await stream.send_all(
+                    encode_local([answer for answer in answers if answer is not None])
+                )
 
     def _answer(self, message: LocalMessage) -> LocalMessage | None:
         match message:
@@ -272,7 +274,7 @@ async def test_token_works_until_it_is_revoked_and_lists_hide_its_text(
 
         listing = await served.client.get("/admin/v1/tokens")
         tokens = listing.json()["tokens"]
-        assert [one["name"] for one in tokens] == ["first admin token", "ops"]
+        assert [token["name"] for token in tokens] == ["first admin token", "ops"]
         assert tokens[1] == {name: created[name] for name in tokens[1]}
         write = served.node.writes[0].operations[0]
         assert isinstance(write, Put)
@@ -298,7 +300,7 @@ async def test_last_admin_token_of_the_cluster_cannot_be_revoked(short_tmp_path:
             (Put(SYSTEM_NAMESPACE, *encode_token(expired_admin(served.identity.account))),)
         )
         tokens = (await served.client.get("/admin/v1/tokens")).json()["tokens"]
-        first = next(one["id"] for one in tokens if one["name"] == "first admin token")
+        first = next(token["id"] for token in tokens if token["name"] == "first admin token")
         writes = len(served.node.writes)
         answer = await served.client.delete(f"/admin/v1/tokens/{first}")
         error = answer.json()["error"]
@@ -326,7 +328,7 @@ async def test_admin_of_another_account_cannot_administer_the_cluster(short_tmp_
             assert await served.status_for(f"/admin/v1/{path}", foreign) == 403
         assert await served.status_for("/metrics", foreign) == 403
         tokens = (await served.client.get("/admin/v1/tokens")).json()["tokens"]
-        first = next(one["id"] for one in tokens if one["name"] == "first admin token")
+        first = next(token["id"] for token in tokens if token["name"] == "first admin token")
         answer = await served.client.delete(f"/admin/v1/tokens/{first}")
         assert (answer.status_code, answer.json()["error"]["code"]) == (409, "last_admin_token")
 
@@ -469,7 +471,7 @@ async def test_api_process_reports_its_request_counters_to_the_node(short_tmp_pa
             while 'kvp2p_api_requests_total{route="other",status="404"}' not in counters:
                 await trio.sleep(0.05)
                 # The gateway reports to the same node, so read all reports and not only the last.
-                counters = dict(pair for one in served.node.reports for pair in one.counters)
+                counters = dict(pair for report in served.node.reports for pair in report.counters)
         assert counters['kvp2p_api_requests_total{route="/admin/v1/members",status="200"}'] == 1
         assert counters['kvp2p_api_requests_total{route="other",status="404"}'] == 1
 

@@ -38,7 +38,7 @@ async def test_changes_by_administrators_are_logged(short_tmp_path: Path) -> Non
         await client.post("/admin/v1/tokens", json={}, headers={"Authorization": "Bearer reader"})
         await client.delete(f"/admin/v1/members/{'0' * 32}")
         lines = await logged(rest, 7)
-        assert [(one["operation"], one.get("subject"), one["status"]) for one in lines] == [
+        assert [(line["operation"], line.get("subject"), line["status"]) for line in lines] == [
             ("token.create", created["id"], 201),
             ("token.revoke", created["id"], 204),
             ("account.create", account["id"], 201),
@@ -49,7 +49,7 @@ async def test_changes_by_administrators_are_logged(short_tmp_path: Path) -> Non
         ]
         assert lines[0]["token_name"] == "first admin token"
         assert lines[5]["token_name"] == "reader"
-        assert {one["address"] for one in lines} == {"127.0.0.1"}
+        assert {line["address"] for line in lines} == {"127.0.0.1"}
         assert created["token"] not in json.dumps(lines)
 
 
@@ -69,7 +69,7 @@ async def test_requests_of_cloudflare_clients_are_logged(short_tmp_path: Path) -
         await rest.result("POST", f"{rest.here}/bulk/delete", json=["x"])
         await rest.refusal("PUT", f"{rest.here}/bulk", json=[{"key": ""}])
         lines = await logged(rest, 14)
-    assert [(one["operation"], one.get("key"), one["status"]) for one in lines] == [
+    assert [(line["operation"], line.get("key"), line["status"]) for line in lines] == [
         ("namespace.create", None, 200),
         ("namespace.rename", None, 200),
         ("namespace.delete", None, 200),
@@ -85,12 +85,12 @@ async def test_requests_of_cloudflare_clients_are_logged(short_tmp_path: Path) -
         ("key.delete", "x", 200),
         ("key.put", None, 400),
     ]
-    assert [(one["namespace"], one.get("subject")) for one in lines[:3]] == [
+    assert [(line["namespace"], line.get("subject")) for line in lines[:3]] == [
         (made["id"], "new"),
         (made["id"], "newer"),
         (made["id"], None),
     ]
-    assert {one["namespace"] for one in lines[3:]} == {NAMESPACE.hex()}
+    assert {line["namespace"] for line in lines[3:]} == {NAMESPACE.hex()}
     assert "my value" not in json.dumps(lines)
 
 
@@ -101,7 +101,7 @@ async def test_undelete_and_final_delete_are_logged(short_tmp_path: Path) -> Non
         await rest.client.post(f"{path}/undelete", json={"title": "back"})
         await rest.client.delete(path)
         lines = (await logged(rest, 3))[1:]
-    assert [(one["operation"], one["namespace"], one["subject"]) for one in lines] == [
+    assert [(line["operation"], line["namespace"], line["subject"]) for line in lines] == [
         ("namespace.undelete", NAMESPACE.hex(), "back"),
         ("namespace.delete_forever", NAMESPACE.hex(), "back"),
     ]

@@ -43,11 +43,13 @@ async def test_clients_cannot_tell_a_hidden_namespace_from_one_that_is_gone(
         reads += [f"{rest}/{ID}/values/k", f"{rest}/{ID}/keys", "/admin/v1/self"]
 
         async def answers(*more: tuple[str, str]) -> list[tuple[int, str]]:
-            found = [await client.request(*one) for one in (*(("GET", x) for x in reads), *more)]
+            found = [
+                await client.request(*request) for request in (*(("GET", x) for x in reads), *more)
+            ]
             found.append(await client.get(reads[2], headers={"Authorization": f"Bearer {own}"}))
             no_token = {"Authorization": ""}
             found.append(await client.get(f"/v1/{ID}/k?token={url_token}", headers=no_token))
-            return [(one.status_code, one.text) for one in found]
+            return [(response.status_code, response.text) for response in found]
 
         before = await answers()
         assert {status for status, _ in before} == {200}
@@ -75,10 +77,16 @@ async def test_deleted_namespace_is_listed_with_its_time(short_tmp_path: Path) -
         assert await deleted(served) == []
         began = int(time.time())
         version = (await served.client.delete("/v1/settings?recursive")).headers["KV-Version"]
-        (one,) = await deleted(served)
-        assert began <= one.pop("deleted_at") <= time.time()
-        assert began <= one.pop("kept_until") - KEEP_DELETED_S <= time.time() + 1
-        assert one == {"id": ID, "title": "settings", "keys": 1, "bytes": 50, "version": version}
+        (namespace,) = await deleted(served)
+        assert began <= namespace.pop("deleted_at") <= time.time()
+        assert began <= namespace.pop("kept_until") - KEEP_DELETED_S <= time.time() + 1
+        assert namespace == {
+            "id": ID,
+            "title": "settings",
+            "keys": 1,
+            "bytes": 50,
+            "version": version,
+        }
         assert (await served.client.delete(ONE)).json()["id"] == ID
         assert await deleted(served) == []
 

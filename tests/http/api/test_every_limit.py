@@ -56,7 +56,7 @@ def add(rest: Rest, text: str, **limits: Any) -> str:
 
 
 def limited_routes(rest: Rest) -> list[Example]:
-    return [one for one in every_route(rest) if one.target not in PUBLIC]
+    return [example for example in every_route(rest) if example.target not in PUBLIC]
 
 
 def used_bytes(rest: Rest, text: str) -> Callable[[], int]:
@@ -107,11 +107,13 @@ async def test_every_route_counts_its_request(short_tmp_path: Path) -> None:
     async with with_stopped_clock(short_tmp_path) as rest:
         token, rules = add(rest, "limited", requests_per_second=1), rest.gateway._rules
         for number, example in enumerate(limited_routes(rest), 1):
-            for one in (rules, rest.api.endpoints.guard._policy.rules):
-                one._clock_ns = lambda now=NOW_NS + number * SECOND_NS: now  # type: ignore[misc]
+            for token_rules in (rules, rest.api.endpoints.guard._policy.rules):
+                token_rules._clock_ns = lambda now=NOW_NS + number * SECOND_NS: now  # type: ignore[misc]
             assert (await example.send(rest, token))[0].status_code != 429, str(example)
-            after = [await one.send(rest, token) for one in (Example("GET", "/v1"), REVOCATION)]
-            assert [one.status_code for one, _ in after].count(429) == 1, str(example)
+            after = [
+                await example.send(rest, token) for example in (Example("GET", "/v1"), REVOCATION)
+            ]
+            assert [response.status_code for response, _ in after].count(429) == 1, str(example)
 
 
 async def test_child_that_uses_up_the_shared_rates_can_be_revoked(short_tmp_path: Path) -> None:
@@ -246,7 +248,7 @@ async def test_repeated_get_escapes_no_limit(short_tmp_path: Path, limit: str) -
             get = request("GET", target, token=token, headers=headers)
             async with rest.wire() as wire:
                 assert [(await wire.ask(get)).status for _ in range(2)] == [200, 200]
-                assert any(one.repeated_get for one in rest.gateway._connections)
+                assert any(connection.repeated_get for connection in rest.gateway._connections)
                 if limit == "requests":
                     add(rest, token, requests_per_second=1)
                     assert (await wire.ask(get)).status == 200

@@ -77,7 +77,7 @@ async def test_status_with_two_thousand_namespaces_arrives_whole() -> None:
 
 async def test_status_that_is_too_long_keeps_the_sum_of_its_keys() -> None:
     found = await fetched(with_namespaces(5_000), "status", NodeStatus)
-    assert (found.name, [one.keys for one in found.namespaces]) == ("n1", [10_000])
+    assert (found.name, [namespace.keys for namespace in found.namespaces]) == ("n1", [10_000])
 
 
 async def test_only_known_documents_are_made() -> None:

@@ -54,7 +54,7 @@ def test_buckets_of_a_histogram_are_ordered_by_their_bounds() -> None:
     bounds = ["+Inf", "100", "50", "1000"]
     samples = {f'r_bucket{{route="{route}",le="{bound}"}}': 1 for bound in bounds for route in "ab"}
     (metric,) = families(samples)
-    assert [(one.labels["route"], one.labels["le"]) for one in metric.samples] == [
+    assert [(sample.labels["route"], sample.labels["le"]) for sample in metric.samples] == [
         (route, bound) for route in "ab" for bound in ("50", "100", "1000", "+Inf")
     ]
     with pytest.raises(RemoteProtocolError):

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.http.api.admin import tokens
 from kvp2p.http.api.openapi.document import openapi_json, request_forms
 from kvp2p.http.gateway import router
 from kvp2p.http.gateway.native import writes
@@ -22,34 +21,40 @@ LEFT_OUT = re.compile(r"/$|/console|/kvp2p\.js|/client/v4/|/flags/")
 
 
 def names_in(*lines: str) -> set[str]:
-    return {one.partition(".")[0] for line in lines for one in FORMS[line].parameters.split()}
+    return {
+        parameter.partition(".")[0]
+        for line in lines
+        for parameter in FORMS[line].parameters.split()
+    }
 
 
 def found_in_code(pattern: str, *globs: str) -> set[str]:
-    files = [path for one in globs for path in SERVER.glob(one)]
+    files = [path for glob in globs for path in SERVER.glob(glob)]
     return {name for path in files for name in re.findall(pattern, path.read_text())}
 
 
 async def test_document_has_each_route_and_method_and_no_other(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         examples = [
-            one for one in every_route(rest) if not (one.headers or LEFT_OUT.match(one.target))
+            example
+            for example in every_route(rest)
+            if not (example.headers or LEFT_OUT.match(example.target))
         ]
-    served = {f"{one.method} {one.target.partition('=')[0]}" for one in examples}
-    described = {re.sub(r"\{at_node\}.*", "{node_id}/{route:path}", one) for one in FORMS}
+    served = {f"{example.method} {example.target.partition('=')[0]}" for example in examples}
+    described = {re.sub(r"\{at_node\}.*", "{node_id}/{route:path}", line) for line in FORMS}
     assert described <= served
-    assert {re.sub(r"^(HEAD|OPTIONS)", "GET", one) for one in served} <= described
+    assert {re.sub(r"^(HEAD|OPTIONS)", "GET", line) for line in served} <= described
 
 
 @pytest.mark.slow
 async def test_each_native_form_accepts_exactly_its_query_parameters(short_tmp_path: Path) -> None:
     words = found_in_code(r'\bb"([a-z]\w+)"', "gateway/native/*.py", "gateway/request/query.py")
-    words |= {one for one in names_in(*FORMS) if one[0].islower()}
+    words |= {name for name in names_in(*FORMS) if name[0].islower()}
     async with serving_rest(short_tmp_path) as rest:
         for line in filter(re.compile(r"(?!HEAD)\w+ /(v1|readyz)").match, FORMS):
             plain, _, selector = line.partition("?")
             method, path = plain.format(namespace="words", key="k").split()
-            selectors = {one.partition("?")[2] for one in FORMS if f"{plain.split()[1]}?" in one}
+            selectors = {form.partition("?")[2] for form in FORMS if f"{plain.split()[1]}?" in form}
             accepted = set()
             for word in words - (selectors - set(names_in(line))):
                 # The last parameter is unknown, so that no watch starts.
@@ -60,7 +65,7 @@ async def test_each_native_form_accepts_exactly_its_query_parameters(short_tmp_p
                     rf"unknown query parameter '{word}'|no query param", str(answer.body, "ascii")
                 ):
                     accepted.add(word)
-            assert accepted == {one for one in names_in(line) if one[0].islower()}, line
+            assert accepted == {name for name in names_in(line) if name[0].islower()}, line
 
 
 async def test_parameter_that_is_false_selects_no_other_form(short_tmp_path: Path) -> None:
@@ -76,7 +81,7 @@ async def test_parameter_that_is_false_selects_no_other_form(short_tmp_path: Pat
 async def test_each_route_of_administration_rejects_other_query_parameters(
     short_tmp_path: Path,
 ) -> None:
-    lines = [one for one in FORMS if "/admin/" in one and "/nodes/" not in one]
+    lines = [line for line in FORMS if "/admin/" in line and "/nodes/" not in line]
     words = {"dry_run", *names_in(*lines)} - {"KV-Consistency"}
     async with serving_rest(short_tmp_path) as rest:
         for line in lines:
@@ -90,18 +95,17 @@ async def test_each_route_of_administration_rejects_other_query_parameters(
 
 def test_document_has_the_query_parameters_of_administration() -> None:
     read = found_in_code(r'query(?:_params)?(?:\.get\(|\[)"(\w+)"', "api/*.py", "api/admin/*.py")
-    assert read == names_in(*(one for one in FORMS if "/admin/" in one)) - {"KV-Consistency"}
+    assert read == names_in(*(line for line in FORMS if "/admin/" in line)) - {"KV-Consistency"}
 
 
 def test_document_has_the_headers_that_a_gateway_reads_and_exposes() -> None:
     lists = re.findall(r"-Headers: (.*)\r", (router._PREFLIGHT + router._CORS_ALLOWED).decode())
     known = {*", ".join(lists).lower().split(", "), *map(bytes.decode, headers._OPTIONS)}
-    returned = {one for form in FORMS.values() for one in form.headers.split()}
-    described = {one.lower() for one in names_in(*FORMS) | returned}
+    returned = {header for form in FORMS.values() for header in form.headers.split()}
+    described = {name.lower() for name in names_in(*FORMS) | returned}
     assert known - described <= {"authorization", "content-type", "retry-after", "cf-cache-status"}
 
 
 def test_document_has_the_fields_of_bodies_that_are_parsed_by_hand() -> None:
     schemas = json.loads(openapi_json())["components"]["schemas"]
-    assert set(schemas["TokenRequest"]["properties"]) == tokens._FIELDS
     assert set(schemas["AtomicOperation"]["properties"]) == set().union(*writes._FIELDS.values())

@@ -89,7 +89,7 @@ async def test_each_failed_attempt_of_a_stranger_or_a_reader_counts_as_a_refusal
             await example.send(rest, "reader")
         reads = {"key.get", "key.list", "key.history", "key.watch", "url_token.create"}
         assert {line["operation"] for line in await written(rest)} <= reads
-        assert not any(one.operations for one in rest.node.submitted)  # `?at=` asks the leader
+        assert not any(write.operations for write in rest.node.submitted)  # `?at=` asks the leader
         assert not rest.node.staged
         events = {json.loads(line)["event"] for line in own_log.getvalue().splitlines()}
         assert events <= {"readiness_changed"}
@@ -128,7 +128,7 @@ async def test_token_is_revoked_and_recorded_while_the_audit_log_is_full(
         reader = {"Authorization": "Bearer reader"}
         assert (await rest.client.get("/admin/v1/self", headers=reader)).status_code == 401
         events = map(json.loads, own_log.getvalue().splitlines())
-        (event,) = [one for one in events if one["event"] == "access_revoked"]
+        (event,) = [event for event in events if event["event"] == "access_revoked"]
         assert (event["level"], event["subject"]) == ("warning", token_id)
         file.unlink()
         assert (await written(rest))[-1]["subject"] == token_id
@@ -245,7 +245,7 @@ async def test_audit_lines_say_what_was_done(short_tmp_path: Path) -> None:
         await client.delete(f"{rest.namespaces}/{made.upper()}")
         await check({"outcome": "done", "namespace": made})
         await client.post("/admin/v1/nodes/n/leader/force")
-        await check({"operation": "leader.relay", "subject": "n leader/force"})
+        await check({"operation": "leader.proxy", "subject": "n leader/force"})
         await client.post("/v1/words", json=[{"op": "put", "key": k, "value": ""} for k in "ab"])
         with rest.replica.view() as view:
             rows = {key: view.stored_row(NAMESPACE, key.encode()) or b"" for key in "ab"}
@@ -278,10 +278,12 @@ async def test_clients_that_leave_within_their_body_end_nothing_and_log_no_trace
         token = rest.client.headers["Authorization"].split()[1]
         async with rest.wire() as wire:
             await wire.send(request("POST", "/admin/v1/tokens", b"{}", token=token)[:-1])
-            await until(lambda: any(one.used for one in rest.gateway.context.api.places.values()))
+            await until(
+                lambda: any(shares.used for shares in rest.gateway.context.api.places.values())
+            )
             assert (await rest.client.get("/admin/v1/tokens")).status_code == 200
         assert (await logged(rest, 1))[0]["status"] == 400
-    assert [one for one in caplog.records if one.exc_info] == []
+    assert [record for record in caplog.records if record.exc_info] == []
 
 
 @pytest.mark.slow
@@ -296,6 +298,8 @@ async def test_token_that_may_evaluate_reads_no_rule_by_any_route(short_tmp_path
         for example in every_route(rest):
             response, body = await example.send(rest, "browser")
             assert b'"hidden' not in body, example
-            if response.is_success and any("namespace" in one for one in example.parameters):
+            if response.is_success and any(
+                "namespace" in parameter for parameter in example.parameters
+            ):
                 served.add(example.target)
-        assert [one.split("/")[1] for one in served] == ["flags"] * 3
+        assert [path.split("/")[1] for path in served] == ["flags"] * 3

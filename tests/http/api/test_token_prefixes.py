@@ -48,9 +48,9 @@ async def status_of(rest: Rest, example: Example, token: str, key: str) -> int:
     if target.endswith("/bulk/get"):
         body = {"keys": keys}
     elif "/bulk" in target:
-        body = [{"key": one, "value": "1"} for one in keys] if example.method == "PUT" else keys
+        body = [{"key": name, "value": "1"} for name in keys] if example.method == "PUT" else keys
     elif (example.method, target) == ("POST", "/v1/{namespace}"):
-        body = [{"op": "delete", "key": one} for one in keys]
+        body = [{"op": "delete", "key": name} for name in keys]
     elif "namespace" in example.parameters and "key" not in example.parameters:
         target += ("&" if "?" in target else "?") + "prefix={key}"
         is_wrapped = "MF-URL" in example.headers
@@ -76,7 +76,7 @@ async def test_every_route_serves_only_the_keys_of_a_token(short_tmp_path: Path)
             assert inside == (403 if example.target in ABOUT_ALL_KEYS else usual), example
             rest.node.submitted.clear()
             outside = await status_of(rest, example, limited, "own")
-            assert not any(one.operations for one in rest.node.submitted), example
+            assert not any(write.operations for write in rest.node.submitted), example
             if usual >= 300:
                 assert outside >= 300, example
             elif not example.target.endswith(FOR_ALL + ABOUT_NAMESPACES):
@@ -152,7 +152,7 @@ async def test_many_keys_deleted_keys_and_counters_stay_within_the_prefix(
             await client.delete(f"/v1/words/{key}")
         client.headers["Authorization"] = f"Bearer {token}"
         deleted = f"/v1/words?deleted&prefix=own/&cursor={encode_cursor(NAMESPACE, b'a')}"
-        assert [one["name"] for one in (await client.get(deleted)).json()["keys"]] == ["own/old"]
+        assert [key["name"] for key in (await client.get(deleted)).json()["keys"]] == ["own/old"]
         in_url = "&token=" + (await client.post("/v1/words?url_token&prefix=own/")).json()["token"]
         assert (await client.get(deleted + in_url)).status_code == 403
         for key, status in (("own/n", 200), ("other", 403)):
@@ -170,7 +170,7 @@ async def test_invalid_prefixes_create_no_token(short_tmp_path: Path) -> None:
         for permission, prefixes in [
             ("admin", ["a"]),
             ("metrics", ["a"]),
-            *(("read", one) for one in invalid),
+            *(("read", prefixes) for prefixes in invalid),
         ]:
             body = json.dumps({"name": "a", "permissions": [permission], "prefixes": prefixes})
             answer = await rest.client.post(TOKENS, content=body)
@@ -186,8 +186,8 @@ async def test_cloudflare_routes_create_and_show_both_kinds_of_tokens(short_tmp_
             policies = [policy(group, ACCOUNT_RESOURCE + rest.account.hex())]
             wanted = {"name": "a", "policies": policies, "prefixes": prefixes}
             made = await rest.result("POST", USER_TOKENS, json=wanted)
-            assert [one["id"] for one in made["policies"][0]["permission_groups"]] == [group]
+            assert [group["id"] for group in made["policies"][0]["permission_groups"]] == [group]
             tokens = (await rest.client.get(TOKENS)).json()["tokens"]
-            (stored,) = [one for one in tokens if one["id"] == made["id"]]
+            (stored,) = [token for token in tokens if token["id"] == made["id"]]
             assert stored["permissions"] == [permission]
             assert stored.get("prefixes") == made.get("prefixes") == prefixes

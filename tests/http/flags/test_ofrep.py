@@ -162,7 +162,7 @@ async def test_token_evaluates_only_flags_with_its_prefixes(short_tmp_path: Path
     async with flags_rig(short_tmp_path) as r:
         r.writer.add_token("web", Permission.EVALUATE, prefixes=(b"web/", b"web/s"))
         listed = (await evaluate(r, token="web")).json["flags"]
-        assert [one["key"] for one in listed] == ["web/staff"]
+        assert [flag["key"] for flag in listed] == ["web/staff"]
         assert (await evaluate(r, "/web/staff", token="web")).status == 200
         for token, status in (("web", 403), (WRITER, 403), (None, 401)):
             assert (await evaluate(r, "/old", token=token)).status == status
@@ -294,7 +294,9 @@ async def test_evaluation_after_an_event_waits_for_its_version(short_tmp_path: P
 
 async def test_invalid_flag_does_not_fail_the_puts_beside_it(short_tmp_path: Path) -> None:
     async with flags_rig(short_tmp_path) as r, await r.connect() as wire:
-        await wire.send(b"".join(request("PUT", "/v1/words/k", one) for one in (b"1", b"x", b"2")))
+        await wire.send(
+            b"".join(request("PUT", "/v1/words/k", value) for value in (b"1", b"x", b"2"))
+        )
         assert [(await wire.reply()).status for _ in range(3)] == [200, 400, 200]
 
 
@@ -305,7 +307,7 @@ async def test_slow_flags_let_other_requests_run_and_end_at_their_limits(
     monkeypatch.setattr(ofrep, "FLAGS_SECONDS_MAX", 0.3)
     slow, body = flag(HOSTILE["a test for each item"]), json.dumps({"context": {"x": [1] * 2_000}})
     async with flags_rig(short_tmp_path) as r, await r.connect() as wire:
-        r.writer.write(*(Put(NAMESPACE, b"%d" % one, slow) for one in range(800)))
+        r.writer.write(*(Put(NAMESPACE, b"%d" % number, slow) for number in range(800)))
         await wire.send(request("POST", ALL, body.encode(), token=BROWSER))
         for _ in range(2):
             assert (await evaluate(r, "/web/staff")).status == 200

@@ -135,7 +135,7 @@ def test_invalid_flag_is_refused_on_each_way_of_writing(
     cluster: EdgeCluster, edge: Served, tmp_path: Path
 ) -> None:
     bad, place = flag({"if": [{"vr": "x"}, "on"]}), "at $.targeting.if[0]"
-    (features,) = (one.id for one in cluster.admin.namespaces() if one.has_flags)
+    (features,) = (namespace.id for namespace in cluster.admin.namespaces() if namespace.has_flags)
     rest = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{features}"
     item = {"key": "k", "value": bad.decode()}
     for node in (cluster.member, edge):

@@ -254,9 +254,9 @@ class FakeNode:
                 await self._send(stream, self.readiness)
                 while data := await stream.receive_some(65536):
                     answers = [
-                        one
+                        answer
                         for message in decoder.feed(data)
-                        if (one := self._accept(message)) is not None
+                        if (answer := self._accept(message)) is not None
                     ]
                     if answers:  # messages without an answer do not wait for the gate
                         await self.gate.wait()

@@ -87,7 +87,9 @@ async def test_value_comes_back_with_metadata_and_expiry(short_tmp_path: Path) -
         lines = head.split(b"\r\n")
         assert 'CF-KV-Metadata: {"tag":"é🤓"}'.encode() in lines
         assert b"CF-Cache-Status: HIT" in lines
-        (expiration,) = (int(one.split()[1]) for one in lines if one.startswith(b"CF-Expiration"))
+        (expiration,) = (
+            int(line.split()[1]) for line in lines if line.startswith(b"CF-Expiration")
+        )
         (submitted,) = r.node.submitted
         assert submitted.operations[0].expires_in == 60  # type: ignore[union-attr]
         assert 55 <= expiration - time.time() <= 61
@@ -360,7 +362,7 @@ async def test_query_uses_the_encoding_of_forms(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put("a/b c?é&=+%#x".encode(), b"")
         listed = (await ask(r, GET, "/?prefix=a%2Fb+c%3F%C3%A9%26%3D%2B%25%23")).json
-        assert [one["name"] for one in listed["keys"]] == ["a/b c?é&=+%#x"]
+        assert [key["name"] for key in listed["keys"]] == ["a/b c?é&=+%#x"]
 
 
 # --- bulk get
@@ -618,7 +620,7 @@ async def test_port_of_one_namespace_needs_no_token(short_tmp_path: Path) -> Non
             "this port does not serve the native API"
         )
         names = [
-            one["name"] for one in (await wire.ask(request(GET, "/", token=None))).json["keys"]
+            key["name"] for key in (await wire.ask(request(GET, "/", token=None))).json["keys"]
         ]
         assert names == ["big", "healthz", "v1/words/k"]
         found = await wire.ask(request("POST", "/bulk/get", b'{"keys":["v1/words/k"]}', token=None))

@@ -134,7 +134,7 @@ async def test_plus_is_a_space_in_a_query_and_a_plus_in_a_path(short_tmp_path: P
             prefix = f"my{mark}docs/"
             query = urlencode({"prefix": prefix})
             page = (await r.ask("GET", f"/v1/words?{query}")).json
-            assert [one["name"] for one in page["keys"]] == [f"{prefix}a{mark}b"]
+            assert [key["name"] for key in page["keys"]] == [f"{prefix}a{mark}b"]
             page = (await r.ask("GET", f"/v1/words?{urlencode({'delimiter': mark})}")).json
             assert page["prefixes"] == [f"my{mark}"]
             token = (await url_token(r, f"&{query}")).replace("_", "%5F")
@@ -251,7 +251,7 @@ async def test_list_with_a_delimiter_skips_the_keys_below_each_prefix(short_tmp_
             while cursor is not None:
                 query = f"prefix=a/&delimiter=/&limit={limit}&cursor={cursor}"
                 page = (await r.ask("GET", f"/v1/words?{query}")).json
-                found.append([one["name"] for one in page["keys"]] + page["prefixes"])
+                found.append([key["name"] for key in page["keys"]] + page["prefixes"])
                 cursor = page.get("cursor")
             return found
 

@@ -19,8 +19,8 @@ async def test_gateway_answers_the_same_before_and_after_the_encryption(
             encrypt_all(r.writer.store, master)
             for _ in range(2):  # the second request uses the cached permission
                 after = [await wire.ask(request("GET", target)) for target in targets]
-                assert [(one.status, one.body) for one in after] == [
-                    (one.status, one.body) for one in before
+                assert [(reply.status, reply.body) for reply in after] == [
+                    (reply.status, reply.body) for reply in before
                 ]
 
 
@@ -30,7 +30,9 @@ async def test_damaged_encrypted_value_is_503_and_other_values_work(short_tmp_pa
             r.writer.put(key, b"value")
         store = r.writer.store
         encrypt_all(store, make_master(short_tmp_path))
-        ((full_key, row),) = (one for one in stored(store, ROWS).items() if b"spoilt" in one[0])
+        ((full_key, row),) = (
+            record for record in stored(store, ROWS).items() if b"spoilt" in record[0]
+        )
         change_file(store, ROWS, full_key, row[:-1] + bytes([row[-1] ^ 1]))
         for _ in range(2):
             reply = await wire.ask(request("GET", "/v1/words/spoilt"))

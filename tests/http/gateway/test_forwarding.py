@@ -74,7 +74,9 @@ async def test_write_waits_while_the_backlog_of_the_api_process_is_full(
         wires = [await stack.enter_async_context(await r.connect()) for _ in range(5)]
         for wire in wires:
             await wire.send(request("PUT", BULK, b"[]"))
-        await until(lambda: sum(one.used for one in r.gateway.context.api.places.values()) == 5)
+        await until(
+            lambda: sum(shares.used for shares in r.gateway.context.api.places.values()) == 5
+        )
         for _ in wires:
             async with await api.accept() as stream:
                 await read_until(stream, b"[]")
@@ -106,14 +108,20 @@ async def test_large_bodies_are_streamed_at_the_pace_of_their_reader(short_tmp_p
         counters = r.gateway.context.counters
         r.nursery.start_soon(wire.send, request("PUT", BULK, body))
         async with await api.accept() as stream:
-            await until(lambda: any(one.pipeline.is_full for one in r.gateway._connections))
+            await until(
+                lambda: any(connection.pipeline.is_full for connection in r.gateway._connections)
+            )
             await trio.sleep(0.05)
             assert counters.bytes_received < 2 * MIB
             assert (await read_until(stream, b"end")).endswith(b"\r\n\r\n" + body)
             r.nursery.start_soon(stream.send_all, response(body))
-            await until(lambda: any(one._sender.is_sending for one in r.gateway._connections))
+            await until(
+                lambda: any(connection._sender.is_sending for connection in r.gateway._connections)
+            )
             await trio.sleep(0.05)
-            assert all(one._sender.waiting_bytes < MIB for one in r.gateway._connections)
+            assert all(
+                connection._sender.waiting_bytes < MIB for connection in r.gateway._connections
+            )
             assert (await wire.reply()).body == body
         assert (await wire.ask(GET)).body == b"v"
 
@@ -124,7 +132,9 @@ async def test_early_response_is_sent_after_the_rest_of_the_body(short_tmp_path:
         await wire.send(message[:1_000])
         async with await api.accept() as stream:
             await stream.send_all(response(b"no token", 401))
-        await until(lambda: not any(one.used for one in r.gateway.context.api.places.values()))
+        await until(
+            lambda: not any(shares.used for shares in r.gateway.context.api.places.values())
+        )
         assert (await wire.ask(message[1_000:])).body == b"no token"
         assert (await wire.ask(GET)).body == b"v"
 
@@ -160,7 +170,11 @@ async def test_client_that_only_stops_sending_gets_the_response_to_a_read(
         await wire.send(request("GET", "/metrics"))
         await wire.stream.send_eof()
         async with await api.accept() as stream:
-            await until(lambda: any(one._client_has_finished for one in r.gateway._connections))
+            await until(
+                lambda: any(
+                    connection._client_has_finished for connection in r.gateway._connections
+                )
+            )
             await stream.send_all(response(b"metrics"))
             assert (await wire.reply()).body == b"metrics"
 
@@ -176,7 +190,9 @@ async def test_read_of_a_client_that_may_have_left_gives_up_its_place_soon(
             await wire.stream.send_eof()
             with trio.fail_after(forwarding.STALL_SECONDS / 2):
                 assert not await stream.receive_some()
-        await until(lambda: not any(one.used for one in r.gateway.context.api.places.values()))
+        await until(
+            lambda: not any(shares.used for shares in r.gateway.context.api.places.values())
+        )
 
 
 async def test_without_the_api_process_each_protocol_has_its_own_error(

@@ -126,7 +126,7 @@ def test_setting_decides_who_may_use_plain_http(plain_http: str, allowed: str | 
         HttpSettings(plain_http=plain_http),
         None,  # type: ignore[arg-type]  # not used
     )
-    found = [one for one in addresses if certificate.allows_plain((one, 8787))]
+    found = [address for address in addresses if certificate.allows_plain((address, 8787))]
     assert found == (addresses if allowed is None else allowed.split())
 
 

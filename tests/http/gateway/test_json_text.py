@@ -104,7 +104,7 @@ def test_invalid_json_is_rejected_by_both_checks(text: bytes) -> None:
         (b'"', False),
         (b"[" * BULK_GET_JSON_LEVELS_MAX + b"]" * BULK_GET_JSON_LEVELS_MAX, False),
     ],
-    ids=lambda one: repr(one)[:20],
+    ids=lambda value: repr(value)[:20],
 )
 def test_deeply_nested_json_is_checked(inner: bytes, is_valid: bool) -> None:
     for begin, end in ((b"[", b"]"), (b'{"a":[', b"]}")):

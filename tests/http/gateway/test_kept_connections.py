@@ -216,7 +216,11 @@ async def test_draining_gateway_stores_no_write_that_it_does_not_answer(
         r.nursery.start_soon(r.gateway.drain)
         await until(lambda: r.gateway.context.is_draining)
         await wire.send(put("k", b"2"))
-        await until(lambda: any(len(one.pipeline.pending) == 2 for one in r.gateway._connections))
+        await until(
+            lambda: any(
+                len(connection.pipeline.pending) == 2 for connection in r.gateway._connections
+            )
+        )
         r.node.gate.set()
         assert (await wire.reply()).headers["connection"] == "close"
         assert await wire.is_closed()
@@ -235,7 +239,7 @@ async def test_put_keeps_its_place_among_other_requests(short_tmp_path: Path) ->
         poll._batch.end()
         assert [(await wire.reply(is_head=True)).status for _ in range(2)] == [200] * 2
         replies = [await wire.reply() for _ in range(4)]
-        assert [one.status for one in replies] == [400, 400, 200, 200]
+        assert [reply.status for reply in replies] == [400, 400, 200, 200]
         assert replies[3].body == b"1"
 
 
@@ -306,7 +310,7 @@ async def test_puts_that_arrive_together_share_a_write_and_keep_their_versions(
             # without a checkpoint, so that the gateway reads all of them in one turn
             os.write(wire.stream.socket.fileno(), put(f"k{number}", b"%d" % number))
         versions = [(await wire.reply()).json["version"] for wire in wires]
-        assert [len(one.operations) for one in r.node.submitted[before:]] == [8]
+        assert [len(write.operations) for write in r.node.submitted[before:]] == [8]
         assert len(set(versions)) == 8
         for number, wire in enumerate(wires):
             reply = await r.ask("GET", f"/v1/words/k{number}")
@@ -320,7 +324,7 @@ async def test_all_puts_of_a_refused_write_are_refused(short_tmp_path: Path) -> 
         r.node.answer = lambda _: refused("disk_full", "no room")
         await wire.send(b"".join(put(f"k{number}") for number in range(3)))
         assert [(await wire.reply()).code for _ in range(3)] == ["disk_full"] * 3
-        assert [len(one.operations) for one in r.node.submitted] == [3]
+        assert [len(write.operations) for write in r.node.submitted] == [3]
 
 
 async def test_refusal_of_one_key_stops_the_merging(short_tmp_path: Path) -> None:
@@ -331,7 +335,7 @@ async def test_refusal_of_one_key_stops_the_merging(short_tmp_path: Path) -> Non
         r.node.answer = None
         await wire.send(b"".join(put(f"k{number}") for number in range(3)))
         assert [(await wire.reply()).status for _ in range(3)] == [200] * 3
-        assert [len(one.operations) for one in r.node.submitted] == [2, 1, 1, 1]
+        assert [len(write.operations) for write in r.node.submitted] == [2, 1, 1, 1]
 
 
 async def test_quota_stops_the_merging_only_for_its_namespace(short_tmp_path: Path) -> None:
@@ -341,7 +345,7 @@ async def test_quota_stops_the_merging_only_for_its_namespace(short_tmp_path: Pa
         for puts in (two, two, two.replace(b"/words/", b"/other/")):
             await wire.send(puts)
             assert [(await wire.reply()).status for _ in range(2)] == [403, 403]
-        assert [len(one.operations) for one in r.node.submitted] == [2, 1, 1, 2]
+        assert [len(write.operations) for write in r.node.submitted] == [2, 1, 1, 2]
 
 
 async def test_put_is_refused_at_once_without_a_node(short_tmp_path: Path) -> None:
@@ -359,7 +363,7 @@ async def test_merged_puts_stay_in_order_with_other_writes(short_tmp_path: Path)
         await wire.send(put("k", b"1") + put("k", b"2") + delete + put("k", b"3"))
         assert [(await wire.reply()).status for _ in range(4)] == [200, 200, 204, 200]
         assert (await r.ask("GET", "/v1/words/k")).body == b"3"
-        assert [one.operations for one in r.node.submitted] == [
+        assert [write.operations for write in r.node.submitted] == [
             (
                 Put(NAMESPACE, b"k", b"1", by_title="words"),
                 Put(NAMESPACE, b"k", b"2"),  # one check of the title covers the whole write

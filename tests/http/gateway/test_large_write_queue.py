@@ -258,11 +258,11 @@ async def test_deadline_of_a_large_write_starts_after_its_wait(short_tmp_path: P
         bodies = [os.urandom(MIB) for _ in range(3)]
         write = await send_three(r, (first, second, third), bodies)
         await trio.sleep(0.3)
-        assert [one.key for one in submitted(r)] == [b"first"], "the other two wait"
+        assert [put.key for put in submitted(r)] == [b"first"], "the other two wait"
         await acknowledge(r, write)
         for wire in (first, second, third):
             assert (await wire.reply()).status == 200
-        assert [one.key for one in submitted(r)] == [b"first", b"second", b"third"]
+        assert [put.key for put in submitted(r)] == [b"first", b"second", b"third"]
         assert (r.node.submitted[1].deadline_ns - write.deadline_ns) // 1_000_000 >= 300
         for key, body in zip(KEYS, bodies, strict=True):
             assert (await r.ask("GET", f"/v1/words/{key}")).body == body
@@ -289,7 +289,7 @@ async def test_large_write_that_waits_too_long_is_429_and_leaves_no_chunks(
         (write,) = r.node.submitted
         await acknowledge(r, write)
         assert (await first.reply()).status == 200
-        assert [one.key for one in submitted(r)] == [b"first"]
+        assert [put.key for put in submitted(r)] == [b"first"]
         assert r.gateway.context.counters.connections_timed_out == 0
         await no_upload_is_left(r, 4)
 
@@ -310,10 +310,10 @@ async def test_large_write_starts_when_one_with_the_same_deadline_expires(
         await until(lambda: len(r.gateway.context.large_writes._larger) == 1)
         both = sorted(
             (
-                (one, upload)
-                for one in r.gateway._connections
-                if one.pipeline._uploading
-                and isinstance(upload := one.pipeline._uploading.upload, Upload)
+                (connection, upload)
+                for connection in r.gateway._connections
+                if connection.pipeline._uploading
+                and isinstance(upload := connection.pipeline._uploading.upload, Upload)
             ),
             key=lambda pair: pair[1].value_bytes,
         )
@@ -341,7 +341,7 @@ async def test_value_of_a_client_that_left_the_queue_is_not_written(
         await answer(r, write, refused("no_leader", "nobody leads"))
         assert (await first.reply()).status == 503
         assert (await third.reply()).status == 200
-        assert [one.key for one in submitted(r)] == [b"first", b"third"]
+        assert [put.key for put in submitted(r)] == [b"first", b"third"]
         await no_upload_is_left(r, 4)
 
 
@@ -383,7 +383,7 @@ async def test_value_that_must_wait_is_429_when_its_client_stops_sending(
         assert (reply.status, reply.code, reply.error["applied"]) == (429, "overloaded", "no")
         assert await second.is_closed()
         assert not r.gateway.context.large_writes._small
-        assert [one.key for one in submitted(r)] == [b"first"]
+        assert [put.key for put in submitted(r)] == [b"first"]
 
 
 async def test_value_that_need_not_wait_is_written_when_its_client_stops_sending(
@@ -417,7 +417,7 @@ async def test_next_write_starts_when_the_client_of_a_ready_one_left(
         assert upload.failure is not None
         assert (await second.reply()).status == 429
         assert (await third.reply()).status == 200
-        assert [one.key for one in submitted(r)] == [b"first", b"third"]
+        assert [put.key for put in submitted(r)] == [b"first", b"third"]
         r.gateway.context.large_writes.active_bytes += MIB
 
 
@@ -455,7 +455,7 @@ async def test_next_write_starts_when_the_token_of_a_waiting_one_was_revoked(
         assert (await first.reply()).status == 503
         assert (await second.reply()).status == 401
         assert (await third.reply()).status == 200
-        assert [one.key for one in submitted(r)] == [b"first", b"third"]
+        assert [put.key for put in submitted(r)] == [b"first", b"third"]
         await no_upload_is_left(r, 4)
 
 
@@ -477,7 +477,14 @@ async def test_drain_rejects_values_that_wait_for_others(
         await until(lambda: len(r.node.staged) == 4 + 4 + 3)
         fourth_message = request("PUT", "/v1/words/fourth", os.urandom(MIB))
         await fourth.send(fourth_message[:100])  # a part of the head
-        await until(lambda: len([one for one in r.gateway._connections if one._parser.rest]) == 1)
+        await until(
+            lambda: (
+                len(
+                    [connection for connection in r.gateway._connections if connection._parser.rest]
+                )
+                == 1
+            )
+        )
         (write,) = r.node.submitted
         async with trio.open_nursery() as nursery:
             nursery.start_soon(r.gateway.drain)

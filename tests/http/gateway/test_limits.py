@@ -51,7 +51,9 @@ async def test_client_with_many_requests_does_not_block_other_clients(
                 nursery.start_soon(greedy.send, request("GET", "/v1/words?limit=1000") * lists)
                 await until(lambda: r.gateway.context.counters.bytes_sent > 0)
                 assert (await wire.ask(request("GET", "/v1/words/k"))).body == b"v"
-                has_waited = any(one.pipeline.pending for one in r.gateway._connections)
+                has_waited = any(
+                    connection.pipeline.pending for connection in r.gateway._connections
+                )
                 for _ in range(lists):
                     assert (await greedy.reply()).status == 200
             if has_waited:
@@ -135,8 +137,8 @@ async def test_connection_ends_when_the_client_reads_no_responses(short_tmp_path
                 asked += 100
                 # The unsent responses take at most the limit plus the size of one response.
                 assert all(
-                    one._sender.waiting_bytes < HTTP_RESPONSE_BUFFER_BYTES_MAX + 200_000
-                    for one in r.gateway._connections
+                    connection._sender.waiting_bytes < HTTP_RESPONSE_BUFFER_BYTES_MAX + 200_000
+                    for connection in r.gateway._connections
                 )
         await until(lambda: not r.gateway._connections)
         assert r.gateway.context.counters.connections_timed_out == 1
@@ -453,7 +455,7 @@ async def test_bug_during_a_timeout_ends_only_its_own_connection(
             raise ZeroDivisionError("a bug")
 
         await wire.send(b"GET /v1")
-        await until(lambda: any(one._parser.rest for one in r.gateway._connections))
+        await until(lambda: any(connection._parser.rest for connection in r.gateway._connections))
         with monkeypatch.context() as patch:
             patch.setattr(Pipeline, "advance", fail)
             assert await wire.is_closed()

@@ -32,9 +32,9 @@ async def test_values_of_one_response_are_limited(short_tmp_path: Path) -> None:
             r.writer.put(name.encode(), b"x" * INLINE_VALUE_BYTES_MAX)
         first = (await r.ask("GET", "/v1/words?values")).json
         second = (await r.ask("GET", f"/v1/words?values&cursor={first['cursor']}")).json
-        assert [one["name"] for one in first["keys"] + second["keys"] if one["value"]] == names
+        assert [key["name"] for key in first["keys"] + second["keys"] if key["value"]] == names
         many = (await r.ask("GET", "/v1/words?key=" + "&key=".join(names))).json["keys"]
-        assert ["value" in one for one in many] == [True] * fitting + [False] * 2
+        assert ["value" in key for key in many] == [True] * fitting + [False] * 2
 
 
 async def test_invalid_and_forbidden_requests_for_many_keys_are_rejected(

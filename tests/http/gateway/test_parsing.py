@@ -347,7 +347,9 @@ async def test_body_without_a_token_is_dropped(short_tmp_path: Path) -> None:
         await wire.send(request("PUT", "/v1/words/k", b"x" * 100_000, token="nobody")[:-1])
         assert await serves_others(r)
         connections = list(r.gateway._connections)
-        assert [body._content for one in connections if (body := one._parser.body)] == [None]
+        assert [
+            body._content for connection in connections if (body := connection._parser.body)
+        ] == [None]
         await wire.send(b"x")
         assert (await wire.reply()).status == 401
 

@@ -43,10 +43,10 @@ def pause(clock: SleepyClock) -> None:
 
 def written(gateway: Rig) -> list[bytes]:
     return [
-        one.key
+        operation.key
         for write in gateway.node.submitted
-        for one in write.operations
-        if isinstance(one, Put)
+        for operation in write.operations
+        if isinstance(operation, Put)
     ]
 
 

@@ -213,7 +213,7 @@ async def names(r: Rig, target: str) -> tuple[list[str], str | None]:
     assert reply.status == 200
     page = reply.json
     assert page["list_complete"] == ("cursor" not in page)
-    return [one["name"] for one in page["keys"]], page.get("cursor")
+    return [key["name"] for key in page["keys"]], page.get("cursor")
 
 
 async def test_list_has_byte_order_prefix_limit_and_cursor(

@@ -45,8 +45,8 @@ async def unread(r: Rig, requests: list[bytes]) -> AsyncIterator[list[Wire]]:
     """Send each request on a connection of its own, and read no response."""
     async with AsyncExitStack() as stack:
         wires = [await stack.enter_async_context(await r.connect()) for _ in requests]
-        for wire, one in zip(wires, requests, strict=True):
-            await wire.send(one)
+        for wire, sent in zip(wires, requests, strict=True):
+            await wire.send(sent)
         yield wires
 
 
@@ -72,9 +72,9 @@ def take_all(shares: Shares, holder: Holder) -> int:
 
 def test_token_gets_half_of_what_the_others_leave() -> None:
     shares, holders = Shares(), [Holder(b"%d" % number) for number in range(8)]
-    assert [take_all(shares, one) for one in holders] == [32, 16, 8, 4, 2, 1, 1, 0]
-    for one in holders:
-        shares.release(one, shares.held_by(one))
+    assert [take_all(shares, holder) for holder in holders] == [32, 16, 8, 4, 2, 1, 1, 0]
+    for holder in holders:
+        shares.release(holder, shares.held_by(holder))
     assert (shares.used, shares._held) == (0, {})
 
 
@@ -88,7 +88,9 @@ async def test_only_tokens_of_other_accounts_share_with_their_account(short_tmp_
     async with rig(short_tmp_path) as r:
         r.writer.add_token("tenant", Permission.READ, account=AccountId(b"t" * 16))
         view = r.gateway.context.batch.view
-        accounts = [view.holder(b"Bearer " + one).account for one in (b"tenant", ADMIN.encode())]
+        accounts = [
+            view.holder(b"Bearer " + secret).account for secret in (b"tenant", ADMIN.encode())
+        ]
         view.close()
         assert accounts == [b"t" * 16, b""]
 
@@ -108,7 +110,7 @@ async def test_url_tokens_share_the_downloads_of_their_parent_and_lose_them_at_i
         async with unread(r, gets[:2]) as wires:
             await until(lambda: r.gateway.streams.open_count == 2)
             async with unread(r, [*gets[2:], request("GET", "/v1/words/k", token=READER)]) as more:
-                assert [(await one.reply()).code for one in more] == ["overloaded"] * 3
+                assert [(await wire.reply()).code for wire in more] == ["overloaded"] * 3
             async with unread(r, [request("GET", "/v1/words/k")]) as (other,):
                 await until(lambda: r.gateway.streams.open_count == 3)
                 if end == "revoked":
@@ -135,7 +137,7 @@ async def test_watches_and_waiting_reads_leave_connections_for_others(short_tmp_
             await wire.send(poll.replace(READER.encode(), ADMIN.encode()))
             await until(lambda: places.used == 5)
             r.writer.revoke(READER)
-            assert [(await one.reply()).status for one in wires[2:]] == [401, 401]
+            assert [(await wire.reply()).status for wire in wires[2:]] == [401, 401]
             await until(lambda: places.used == 1)
 
 
@@ -222,7 +224,9 @@ async def test_rest_bulk_gets_have_a_share_and_end_with_their_token(
         assert (await wires[2].ask(get)).status == 429
         assert (await rest.client.post(f"{rest.here}/bulk/get", json={"keys": ["k"]})).is_success
         rest.writer.revoke("reader")
-        await until(lambda: not any(one.used for one in rest.gateway.context.api.places.values()))
+        await until(
+            lambda: not any(shares.used for shares in rest.gateway.context.api.places.values())
+        )
         assert await received_bytes(wires[0]) < 12 * MIB
 
 
@@ -263,7 +267,9 @@ COSTLY_JSON: dict[str, Callable[[int], bytes]] = {
 async def test_bulk_get_as_json_takes_little_memory_and_lets_other_reads_pass(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, size: int
 ) -> None:
-    value, feed, pieces = COSTLY_JSON[kind](size), json_text.JsonCheck.feed, []
+    value = COSTLY_JSON[kind](size)
+    feed = json_text.JsonCheck.feed
+    pieces = []
 
     def note(check: json_text.JsonCheck, piece: bytes) -> None:
         pieces.append(len(piece))
@@ -313,7 +319,7 @@ async def test_many_long_lists_let_other_reads_pass_and_count_as_downloads(
             assert refusals(r) < 14, "the read has waited for all lists"
             await until(lambda: refusals(r) == 14)
             replies = [await wire.reply() for wire in wires]
-        assert [len(one.json["keys"]) for one in replies if one.status == 200] == [1_000] * 2
+        assert [len(reply.json["keys"]) for reply in replies if reply.status == 200] == [1_000] * 2
 
 
 async def test_gateways_of_a_node_divide_its_uploads(short_tmp_path: Path) -> None:

@@ -163,16 +163,18 @@ async def test_stream_for_a_slow_reader_holds_one_chunk(
         for wire in wires:
             await wire.send(GET)
             await head_of(wire)
-        await until(lambda: all(one._sender.is_sending for one in r.gateway._connections))
-        kept = [one._sender.waiting_bytes for one in r.gateway._connections]
+        await until(
+            lambda: all(connection._sender.is_sending for connection in r.gateway._connections)
+        )
+        kept = [connection._sender.waiting_bytes for connection in r.gateway._connections]
         assert all(count <= MIB + CHUNK_BYTES for count in kept), (
             "a stream counts as 1 MiB, plus its current chunk"
         )
-        assert not any(one._sender.parts for one in r.gateway._connections)
+        assert not any(connection._sender.parts for connection in r.gateway._connections)
         # The kernel holds at most this many unsent bytes for each connection.
-        for one in r.gateway._connections:
+        for connection in r.gateway._connections:
             assert (
-                one.socket.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
+                connection.socket.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
                 == HTTP_STREAM_NOT_SENT_BYTES
             )
         for wire in wires:
@@ -247,9 +249,9 @@ async def test_streams_over_the_limit_are_429_and_other_requests_work(
         r.writer.put_large(b"m", value[:CHUNK_BYTES])
         r.gateway.streams.streams_max = 4  # one token gets half of them
         slow = [await r.connect() for _ in range(2)]
-        for one in slow:
-            await one.send(GET)
-            await head_of(one)
+        for slow_wire in slow:
+            await slow_wire.send(GET)
+            await head_of(slow_wire)
         reply = await wire.ask(GET)
         assert (reply.status, reply.code, reply.error["limit"]) == (429, "overloaded", 4)
         assert reply.headers["retry-after"] == "1"
@@ -259,8 +261,8 @@ async def test_streams_over_the_limit_are_429_and_other_requests_work(
         )
         assert (await slow[0].reply()).body == value
         assert (await wire.ask(GET)).body == value
-        for one in slow:
-            await trio.aclose_forcefully(one.stream)
+        for slow_wire in slow:
+            await trio.aclose_forcefully(slow_wire.stream)
         await until(lambda: stream_count(r) == 0)
 
 

@@ -36,8 +36,8 @@ class Clock:
 
     def __init__(self, *rigs: Rig) -> None:
         self.now_ns = 5 * SECOND
-        for one in rigs:
-            one.gateway._rules._clock_ns = lambda: self.now_ns
+        for gateway_rig in rigs:
+            gateway_rig.gateway._rules._clock_ns = lambda: self.now_ns
 
 
 def wait_of(rules: TokenRules, **limits: Any) -> int:
@@ -99,11 +99,13 @@ def test_tokens_do_not_share_their_rates() -> None:
     others = [number.to_bytes(8, "big") * 4 for number in range(6, 6 + 32 * _SLOTS, _SLOTS)]
     for token_hash in others:  # now their slots are free for other tokens
         rates.add(token_hash, REQUESTS, BURST_NS, later)
-    assert {rates.wait_ns(one, REQUESTS, BURST_NS, later) for one in others} == {BURST_NS}
+    assert {rates.wait_ns(other, REQUESTS, BURST_NS, later) for other in others} == {BURST_NS}
 
 
 def test_limit_holds_for_all_processes_together() -> None:
-    rates, processes, rate = SharedRates(), [], 200
+    rates = SharedRates()
+    processes = []
+    rate = 200
     for _ in range(4):
         reader, writer = os.pipe()
         process = os.fork()
@@ -136,12 +138,12 @@ async def test_gateways_share_the_limit_of_a_token(short_tmp_path: Path) -> None
         rig(short_tmp_path / "1", rates=rates) as a,
         rig(short_tmp_path / "2", rates=rates) as b,
     ):
-        for one in (a, b):
-            add_limited(one.writer, "slow", requests_per_second=10)
+        for gateway_rig in (a, b):
+            add_limited(gateway_rig.writer, "slow", requests_per_second=10)
         Clock(a, b)
         statuses = []
-        for one in (a, b) * 10:
-            reply = await one.ask("GET", "/v1/words/k", token="slow")
+        for gateway_rig in (a, b) * 10:
+            reply = await gateway_rig.ask("GET", "/v1/words/k", token="slow")
             statuses.append(reply.status)
         assert statuses == [404] * 10 + [429] * 10
 

@@ -68,8 +68,8 @@ async def test_each_request_of_a_connection_has_its_own_client(
         r.writer.put(b"k", b"v")
         clients = ["192.0.2.1"] * 3 + ["192.0.2.2", "192.0.2.1", "nonsense"]
         wanted = [200, 200, 200, 403, 200, 403]
-        assert [(await wire.ask(get(one, "office"))).status for one in clients] == wanted
-        await wire.send(b"".join(get(one, "office") for one in clients))
+        assert [(await wire.ask(get(address, "office"))).status for address in clients] == wanted
+        await wire.send(b"".join(get(address, "office") for address in clients))
         assert [(await wire.reply()).status for _ in clients] == wanted
         for _ in range(2):
             await wire.ask(get("192.0.2.1"))
@@ -84,8 +84,8 @@ async def test_audit_log_names_the_client_of_each_read(short_tmp_path: Path) -> 
     audit, file = AuditSettings(keys="all"), short_tmp_path / "audit.log"
     async with rig(short_tmp_path, TRUSTING, audit=audit) as r, await r.connect() as wire:
         r.writer.put(b"k", b"v")
-        for one in clients:
-            await wire.ask(get(one))
+        for address in clients:
+            await wire.ask(get(address))
     assert [line["address"] for line in lines_of(file)] == clients
 
 

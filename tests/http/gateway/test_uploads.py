@@ -50,17 +50,22 @@ def chunk_count(value: bytes) -> int:
 
 
 def submitted(r: Rig) -> list[Put]:
-    return [one for write in r.node.submitted for one in write.operations if isinstance(one, Put)]
+    return [
+        operation
+        for write in r.node.submitted
+        for operation in write.operations
+        if isinstance(operation, Put)
+    ]
 
 
 def upload_of(r: Rig, key: bytes) -> Upload:
     """Return the active upload of a key."""
     (upload,) = [
-        one.upload
+        exchange.upload
         for connection in r.gateway._connections
-        if (one := connection.pipeline._uploading) is not None
-        and isinstance(one.upload, Upload)
-        and one.key == key
+        if (exchange := connection.pipeline._uploading) is not None
+        and isinstance(exchange.upload, Upload)
+        and exchange.key == key
     ]
     return upload
 
@@ -89,7 +94,7 @@ async def test_large_value_is_stored_in_chunks_and_read_back(
             assert (reply.status, reply.json["version"]) == (200, reply.headers["kv-version"])
             got = await wire.ask(GET)
             assert (got.body, got.headers["kv-version"]) == (value, reply.headers["kv-version"])
-        assert [one.content for one in r.node.staged[: chunk_count(value)]] == [
+        assert [staged.content for staged in r.node.staged[: chunk_count(value)]] == [
             value[at : at + CHUNK_BYTES] for at in range(0, value_bytes, CHUNK_BYTES)
         ]
         await no_upload_is_left(r, chunk_count(value))
@@ -295,10 +300,12 @@ async def test_client_is_not_read_while_its_chunks_wait_for_the_node(
             assert r.gateway.context.body_memory.buffers == 3
             assert r.gateway.context.counters.bytes_received < 4 * CHUNK_BYTES
             r.node.stage_answer = None
-            for one in r.node.staged:
-                r.node.uploads.setdefault(one.upload, []).append(one.chunk)
-                r.writer.stage((one.chunk, one.content))
-                await r.node._streams[0].send_all(encode_local([LocalOutcome(one.request, ACKED)]))
+            for staged in r.node.staged:
+                r.node.uploads.setdefault(staged.upload, []).append(staged.chunk)
+                r.writer.stage((staged.chunk, staged.content))
+                await r.node._streams[0].send_all(
+                    encode_local([LocalOutcome(staged.request, ACKED)])
+                )
             assert (await wire.reply()).status == 200
         assert (await wire.ask(GET)).body == value
 
@@ -529,7 +536,7 @@ async def test_requests_behind_a_large_value_wait_for_it(short_tmp_path: Path) -
             assert (await wire.reply()).body == other
             assert (await wire.reply()).status == 204
             assert (await wire.reply()).status == 404
-        assert [one.is_chunked for one in submitted(r)] == [False, True, False, True, True]
+        assert [put.is_chunked for put in submitted(r)] == [False, True, False, True, True]
 
 
 async def test_small_write_is_not_sent_before_the_large_one_ended(
@@ -640,8 +647,8 @@ def test_buffers_are_given_in_the_order_of_waiting() -> None:
     def gone() -> None:
         served.append("gone")
 
-    for one in (first, gone, second):
-        memory.wait_for_buffer(one)
+    for waiter in (first, gone, second):
+        memory.wait_for_buffer(waiter)
     memory.stop_waiting(gone)
     memory.return_buffer()
     assert served == ["first"]
@@ -729,7 +736,10 @@ async def test_buffer_of_a_client_that_left_is_free_at_once(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(waiting.send, request("PUT", "/v1/words/w", os.urandom(MIB)))
             await until(
-                lambda: any(one.pipeline._receiving is not None for one in r.gateway._connections)
+                lambda: any(
+                    connection.pipeline._receiving is not None
+                    for connection in r.gateway._connections
+                )
             )
             await trio.sleep(0.05)
             await trio.aclose_forcefully(leaving.stream)
@@ -790,7 +800,7 @@ async def test_finished_upload_returns_its_unused_buffer(short_tmp_path: Path) -
         message = chunked_put(body, CHUNK_BYTES)
         assert message.endswith(END_OF_CHUNKS)
         await wire.send(message[: -len(END_OF_CHUNKS)])
-        await until(lambda: sum(len(one.content) for one in r.node.staged) == len(body))
+        await until(lambda: sum(len(staged.content) for staged in r.node.staged) == len(body))
         upload = upload_of(r, b"k")
         await until(lambda: upload._unanswered == 0)
         assert r.gateway.context.body_memory.buffers == 1
@@ -800,8 +810,8 @@ async def test_finished_upload_returns_its_unused_buffer(short_tmp_path: Path) -
         await until(lambda: len(r.node.staged) == 3)
         assert not submitted(r)
         r.gateway.context.large_writes.finish(r.gateway.context.large_writes.bytes_max)
-        for one in (wire, other):
-            assert (await one.reply()).status == 200
+        for uploader in (wire, other):
+            assert (await uploader.reply()).status == 200
         await no_upload_is_left(r, 3)
 
 

@@ -104,7 +104,7 @@ def test_shared_caches_keep_only_public_values_of_a_url_token(stored: bytes, sen
 @pytest.mark.parametrize("size", [1, 100, 40_000, 2 * CHUNK_BYTES + 5])
 async def test_range_has_exactly_the_requested_bytes(short_tmp_path: Path, size: int) -> None:
     value = Random(size).randbytes(size)
-    ends = [one for one in (0, 7, CHUNK_BYTES - 1, CHUNK_BYTES, size - 1) if one < size]
+    ends = [offset for offset in (0, 7, CHUNK_BYTES - 1, CHUNK_BYTES, size - 1) if offset < size]
     cases = {f"{a}-{b}": (a, min(b, size - 1)) for a in ends for b in (*ends, 10**20) if a <= b}
     cases |= {f"{a}-": (a, size - 1) for a in ends}
     cases |= {f"-{count}": (max(0, size - count), size - 1) for count in (1, 9, size + 1)}
@@ -128,8 +128,14 @@ async def test_range_is_ignored_if_it_is_unusual_or_of_another_version(
         old, new = (f'"{r.writer.put(b"a", value)}"' for value in (b"old", b"new"))
         first = {"Range": "bytes=0-0"}
         for headers in (
-            *({"Range": one} for one in ("bytes=0-0,2-2", "bytes=2-1", "lines=0-0", "bytes=-")),
-            *(first | {"If-Range": one} for one in (old, f"W/{new}", "Mon, 01 Jan 2035")),
+            *(
+                {"Range": header}
+                for header in ("bytes=0-0,2-2", "bytes=2-1", "lines=0-0", "bytes=-")
+            ),
+            *(
+                first | {"If-Range": validator}
+                for validator in (old, f"W/{new}", "Mon, 01 Jan 2035")
+            ),
             {},
         ):
             got = await wire.ask(request("GET", KEY, headers=headers))

@@ -71,7 +71,7 @@ async def test_each_watcher_gets_the_keys_of_its_prefix(short_tmp_path: Path) ->
         "&prefix=ab": ["put ab"],
     }
     async with rig(short_tmp_path) as r, AsyncExitStack() as stack:
-        streams = {one: await stack.enter_async_context(watching(r, one)) for one in expected}
+        streams = {query: await stack.enter_async_context(watching(r, query)) for query in expected}
         for stream in streams.values():
             await stream.until_ready()
         for key in (b"a", b"ab", b"b", b"ab-last"):
@@ -173,9 +173,9 @@ async def test_slow_reader_misses_nothing_and_one_that_stops_is_cut_off(
                     await stream.until_ready()
                 r.writer.write(*(Put(NAMESPACE, key, b"x" * 30_000) for key in keys))
                 assert await quick.summaries(len(keys)) == expected
-            held = [one._sender.waiting_bytes for one in r.gateway._connections]
+            held = [connection._sender.waiting_bytes for connection in r.gateway._connections]
             assert 0 < max(held) < 200_000, "9 MB of events wait in the log, not in memory"
-            assert [one[:7] for one in await slow.summaries(len(keys))] == expected
+            assert [summary[:7] for summary in await slow.summaries(len(keys))] == expected
             await until(lambda: metric(r, "watchers_cut_total") == 1)
             assert metric(r, "watchers") == 1
         async with watching(r, headers={"Last-Event-ID": stopped.last_id}) as again:

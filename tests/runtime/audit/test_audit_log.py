@@ -105,14 +105,14 @@ def test_line_is_short_ascii_json_whatever_the_names_are(
     lines: list[bytes] = []
     log = AuditLog(AuditSettings(), Path(), "n" * 63)
     vars(log)["_add"] = lines.append
-    for one in (key, b"\0" * KEY_BYTES_MAX):
+    for logged_key in (key, b"\0" * KEY_BYTES_MAX):
         log.record(
             GET_KEY,
             "refused",
             address="2001:db8:ffff:ffff:ffff:ffff:ffff:ffff",
             token=token_named(token_name),
             namespace=namespace,
-            key=one,
+            key=logged_key,
             subject=subject,
             status=507,
         )
@@ -155,7 +155,7 @@ def test_file_is_rotated_while_several_processes_write(tmp_path: Path, is_trunca
         for name in ("a", "b", "c")
     ]
     rotated: list[Path] = []
-    while any(one.poll() is None for one in writers):
+    while any(writer.poll() is None for writer in writers):
         if not file.exists() or file.stat().st_size < 10_000:
             continue
         old = tmp_path / f"audit.log.{len(rotated)}"
@@ -166,11 +166,13 @@ def test_file_is_rotated_while_several_processes_write(tmp_path: Path, is_trunca
             file.rename(old)
         rotated.append(old)
     assert len(rotated) > 3
-    assert [one.returncode for one in writers] == [0, 0, 0]
+    assert [writer.returncode for writer in writers] == [0, 0, 0]
     if is_truncated:  # the last line of a copy may be incomplete, because it was being written
         lines_of(file)
         return
-    found = [(line["node"], int(line["key"])) for one in (*rotated, file) for line in lines_of(one)]
+    found = [
+        (line["node"], int(line["key"])) for path in (*rotated, file) for line in lines_of(path)
+    ]
     assert sorted(found) == [(name, number) for name in "abc" for number in range(LINES)]
 
 
@@ -256,7 +258,7 @@ def test_failure_is_reported_once_a_minute_and_when_it_is_over(tmp_path: Path) -
     def events() -> list[str]:
         with structlog.testing.capture_logs() as logs:
             log._report_failure()
-        return [one["event"] for one in logs]
+        return [line["event"] for line in logs]
 
     assert events() == []
     log._failure = "the disk is full"
@@ -305,7 +307,9 @@ def test_stdout_gets_whole_lines(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
             log.record(PUT_KEY, "done", key=b"%d" % number)
     os.close(writer)
     with os.fdopen(reader, "rb") as stream:
-        assert [json.loads(line)["key"] for line in stream] == [str(one) for one in range(100)]
+        assert [json.loads(line)["key"] for line in stream] == [
+            str(number) for number in range(100)
+        ]
 
 
 def test_each_write_to_stdout_is_short_enough_for_a_pipe() -> None:
@@ -339,7 +343,9 @@ def test_blocked_pipe_does_not_delay_requests(
 def test_settings_decide_which_operations_on_keys_are_logged(tmp_path: Path) -> None:
     for keys, logged in (("none", set()), ("writes", {PUT_KEY}), ("all", {GET_KEY, PUT_KEY})):
         with opened(tmp_path, keys=keys) as log:
-            assert {one for one in (GET_KEY, PUT_KEY) if log.may_log(one)} == logged
+            assert {
+                operation for operation in (GET_KEY, PUT_KEY) if log.may_log(operation)
+            } == logged
             assert log.may_log(CREATE_NAMESPACE, 201)
             assert not log.may_log(LIST_TOKENS, 200)
             assert log.may_log(LIST_TOKENS, 403)

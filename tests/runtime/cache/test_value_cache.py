@@ -88,7 +88,7 @@ class Node:
         return self.directory / "cache" / file_name((SPACE, key), self.rows[key])
 
     def disk_bytes(self) -> int:
-        return sum(512 * one.stat().st_blocks for one in self.directory.glob("cache/*"))
+        return sum(512 * path.stat().st_blocks for path in self.directory.glob("cache/*"))
 
 
 @pytest.fixture
@@ -114,10 +114,10 @@ async def test_many_readers_share_one_fetch_and_get_chunks_while_it_arrives(
     bodies = [bytearray() for _ in range(30)]
 
     async def read(body: bytearray) -> None:
-        with closing(node.reads.open((SPACE, b"a"), node.rows[b"a"])) as one:
-            for _ in range(one.chunks):
-                await one.wait()
-                body += one.next_chunk()
+        with closing(node.reads.open((SPACE, b"a"), node.rows[b"a"])) as read:
+            for _ in range(read.chunks):
+                await read.wait()
+                body += read.next_chunk()
 
     async with node.running(bytes_max), trio.open_nursery() as nursery:
         for body in bodies:
@@ -179,7 +179,10 @@ async def test_damaged_or_deleted_file_is_fetched_again(
 async def test_files_stay_within_the_limit_and_a_restart_and_a_scan_keep_the_hot_ones(
     node: Node,
 ) -> None:
-    hot, cold = [b"hot %d" % one for one in range(5)], [b"%d" % one for one in range(40)]
+    hot, cold = (
+        [b"hot %d" % number for number in range(5)],
+        [b"%d" % number for number in range(40)],
+    )
     for key in hot + cold:
         node.put(key)
     for keys in (hot + hot + cold[:20], cold[20:]):
@@ -197,7 +200,10 @@ async def test_files_stay_within_the_limit_and_a_restart_and_a_scan_keep_the_hot
 async def test_misses_that_hang_do_not_flush_the_cache(
     node: Node, chunks_allowed: int, lost_max: int
 ) -> None:
-    hot, missed = [b"hot %d" % one for one in range(60)], [b"%d" % one for one in range(10)]
+    hot, missed = (
+        [b"hot %d" % number for number in range(60)],
+        [b"%d" % number for number in range(10)],
+    )
     for key in hot + missed:
         node.put(key, LARGE if key in missed else SMALL)
     async with node.running(1_300_000), trio.open_nursery() as nursery:
@@ -215,7 +221,7 @@ async def test_misses_that_hang_do_not_flush_the_cache(
 
 
 async def test_slow_fetches_of_one_namespace_leave_room_for_another(node: Node) -> None:
-    value, slow = node.put(b"small"), [b"%d" % one for one in range(CACHE_FETCHES_MAX)]
+    value, slow = node.put(b"small"), [b"%d" % number for number in range(CACHE_FETCHES_MAX)]
     node.put(b"large", LARGE)
     node.chunks_allowed = 1
     async with node.running(), trio.open_nursery() as nursery:
@@ -230,7 +236,7 @@ async def test_slow_fetches_of_one_namespace_leave_room_for_another(node: Node) 
 async def test_number_of_files_is_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvp2p.runtime.cache.files.CACHE_VALUES_MAX", 3)
     async with node.running():
-        for key in (b"%d" % one for one in range(6)):
+        for key in (b"%d" % number for number in range(6)):
             node.put(key)
             await node.read(key)
             assert len(list(node.directory.glob("cache/*"))) <= 3

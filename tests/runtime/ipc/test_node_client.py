@@ -193,7 +193,9 @@ async def test_sent_write_is_unknown_at_its_deadline_when_the_node_ends_and_is_n
             assert await client.submit(a_put(b"after"), 5_000) == ACKED
         await until(lambda: bool(outcomes))  # a second lost connection does not end it either
     [(outcome, ended_ns)] = outcomes
-    [lost, after] = [one for one in first.received + second.received if type(one) is SubmitWrite]
+    [lost, after] = [
+        message for message in first.received + second.received if type(message) is SubmitWrite
+    ]
     assert (outcome.ending, "connection" in outcome.message) == (Ending.UNKNOWN, True)
     assert ended_ns > lost.deadline_ns
     assert after.operations == a_put(b"after")
@@ -212,7 +214,7 @@ async def test_read_index_is_refused_at_once_when_the_node_ends(short_tmp_path: 
         node.answer = stay_silent
         nursery.start_soon(read)
         await until(lambda: len(node.of_type(SubmitWrite)) == 2)
-    assert [(one.ending, one.code) for one in outcomes] == [
+    assert [(outcome.ending, outcome.code) for outcome in outcomes] == [
         (Ending.ACKED, ""),
         (Ending.REFUSED, "node_unavailable"),
     ]
@@ -246,7 +248,9 @@ async def test_full_queue_refuses_writes_as_overloaded(short_tmp_path: Path) -> 
         for _ in range(taken_max):
             client.submit_nowait(a_put(b"k", value), 5_000, outcomes.append)
         assert outcomes
-        assert {(one.ending, one.code) for one in outcomes} == {(Ending.REFUSED, "overloaded")}
+        assert {(outcome.ending, outcome.code) for outcome in outcomes} == {
+            (Ending.REFUSED, "overloaded")
+        }
 
 
 async def test_waiting_readers_do_not_block_writes(
@@ -304,10 +308,10 @@ async def test_unanswered_admin_command_is_unknown(
         node.answer = stay_silent
         nursery.start_soon(send)
         await until(lambda: len(node.of_type(type(admin_command))) == 2)
-    assert [one.ending for one in outcomes] == [Ending.ACKED, Ending.UNKNOWN]
-    sent = [one for one in node.received if isinstance(one, LocalRejoin | RecoverToken)]
+    assert [outcome.ending for outcome in outcomes] == [Ending.ACKED, Ending.UNKNOWN]
+    sent = [message for message in node.received if isinstance(message, LocalRejoin | RecoverToken)]
     assert sent
-    assert all(replace(one, request=0) == admin_command for one in sent)
+    assert all(replace(command, request=0) == admin_command for command in sent)
 
 
 async def test_sent_write_releases_its_value(short_tmp_path: Path) -> None:
@@ -388,12 +392,15 @@ async def test_unsent_write_is_refused_at_its_deadline_and_never_sent(
         keys: list[bytes] = []
         while len(keys) < 16:
             writes = [
-                one
-                for one in decoder.feed(await accepted.recv(1 << 20))
-                if isinstance(one, SubmitWrite)
+                message
+                for message in decoder.feed(await accepted.recv(1 << 20))
+                if isinstance(message, SubmitWrite)
             ]
             keys += [
-                one.key for write in writes for one in write.operations if isinstance(one, Put)
+                operation.key
+                for write in writes
+                for operation in write.operations
+                if isinstance(operation, Put)
             ]
         assert set(keys) == {b"filler"}
         accepted.close()
@@ -483,7 +490,9 @@ async def test_on_ended_is_called_once_for_outcomes_that_arrive_together(
             client.submit_nowait(a_put(b"%d" % number), 5_000, outcomes.append)
         await until(lambda: len(node.of_type(SubmitWrite)) == 24)
         answers = [
-            LocalOutcome(one.request, ACKED) for one in messages if isinstance(one, SubmitWrite)
+            LocalOutcome(message.request, ACKED)
+            for message in messages
+            if isinstance(message, SubmitWrite)
         ]
         await node.streams[0].send_all(encode_local(answers))
         await until(lambda: bool(outcomes))
@@ -548,12 +557,15 @@ async def test_write_cancelled_while_the_node_does_not_read_is_never_sent(
         keys: list[bytes] = []
         while b"last" not in keys:
             writes = [
-                one
-                for one in decoder.feed(await accepted.recv(1 << 20))
-                if isinstance(one, SubmitWrite)
+                message
+                for message in decoder.feed(await accepted.recv(1 << 20))
+                if isinstance(message, SubmitWrite)
             ]
             keys += [
-                one.key for write in writes for one in write.operations if isinstance(one, Put)
+                operation.key
+                for write in writes
+                for operation in write.operations
+                if isinstance(operation, Put)
             ]
         assert keys == [b"filler"] * 8 + [b"last"]
         accepted.close()
@@ -603,7 +615,7 @@ async def test_stopping_client_closes_a_new_connection_and_opens_no_other(
             assert client.connected
         client.submit_nowait(a_put(), 5_000, outcomes.append)
     assert not client.connected
-    assert [one.ending for one in outcomes] == [Ending.UNKNOWN, Ending.REFUSED]
+    assert [outcome.ending for outcome in outcomes] == [Ending.UNKNOWN, Ending.REFUSED]
 
 
 async def test_client_reconnects_after_invalid_bytes(short_tmp_path: Path) -> None:

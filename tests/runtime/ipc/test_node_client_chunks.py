@@ -93,7 +93,7 @@ def test_queue_is_limited_and_cleared_with_its_connection() -> None:
     queue, outcomes = queue_with(*((number, 1) for number in range(LOCAL_CHUNKS_QUEUED_MAX)))
     assert not queue.push(chunk(LOCAL_CHUNKS_QUEUED_MAX, 1, outcomes), 1)
     assert not queue.push(chunk(LOCAL_CHUNKS_QUEUED_MAX, 2, outcomes), 2)
-    assert [one.code for one in outcomes] == ["overloaded", "node_unavailable"]
+    assert [outcome.code for outcome in outcomes] == ["overloaded", "node_unavailable"]
     assert len(sent_numbers(queue)) == LOCAL_CHUNKS_IN_FLIGHT_MAX
     assert [request.number for request in queue.clear()] == [*range(LOCAL_CHUNKS_QUEUED_MAX)]
     assert not queue.waiting

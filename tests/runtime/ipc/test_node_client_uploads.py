@@ -127,22 +127,24 @@ async def test_number_of_chunks_at_the_node_is_limited(
         # While this write waits for its timeout, the client could send more chunks.
         assert await client.submit(a_put(), 100) is not None
         staged = node.of_type(LocalStageChunk)
-        assert [one.upload for one in staged if isinstance(one, LocalStageChunk)] == uploads[:3]
+        assert [
+            message.upload for message in staged if isinstance(message, LocalStageChunk)
+        ] == uploads[:3]
         # The limit counts a sent chunk until the node answers, even if its upload has ended. Unsent
         # chunks of an ended upload are dropped.
         client.end_upload(uploads[0])
         client.end_upload(uploads[3])
         await until(lambda: len(node.of_type(LocalEndUpload)) == 2)
         assert len(node.of_type(LocalStageChunk)) == 3
-        for one in staged:
-            assert isinstance(one, LocalStageChunk)
-            await node.streams[0].send_all(encode_local([LocalOutcome(one.request, ACKED)]))
+        for message in staged:
+            assert isinstance(message, LocalStageChunk)
+            await node.streams[0].send_all(encode_local([LocalOutcome(message.request, ACKED)]))
         await until(lambda: len(node.of_type(LocalStageChunk)) == 4)
         last = node.of_type(LocalStageChunk)[-1]
         assert isinstance(last, LocalStageChunk)
         assert last.upload == uploads[4]
     assert outcomes[:2] == [ACKED, ACKED], "no callback for the upload that had ended"
-    assert [one.code for one in outcomes[2:]] == ["node_unavailable"]
+    assert [outcome.code for outcome in outcomes[2:]] == ["node_unavailable"]
 
 
 async def test_chunks_beyond_the_queue_limit_are_refused(
@@ -155,7 +157,9 @@ async def test_chunks_beyond_the_queue_limit_are_refused(
         upload = client.open_upload()
         for _ in range(3):
             stage(client, upload, outcomes, b"small")
-        assert [(one.ending, one.code) for one in outcomes] == [(Ending.REFUSED, "overloaded")]
+        assert [(outcome.ending, outcome.code) for outcome in outcomes] == [
+            (Ending.REFUSED, "overloaded")
+        ]
 
 
 async def test_upload_ends_with_its_connection(
@@ -167,7 +171,7 @@ async def test_upload_ends_with_its_connection(
     async with running_client(first.path) as client:
         early = client.open_upload()
         stage(client, early, outcomes)
-        assert [(one.ending, one.code) for one in outcomes] == [
+        assert [(outcome.ending, outcome.code) for outcome in outcomes] == [
             (Ending.REFUSED, "node_unavailable")
         ]
         async with first.serving():
@@ -184,7 +188,7 @@ async def test_upload_ends_with_its_connection(
             fresh = client.open_upload()
             stage(client, fresh, outcomes)
             await until(lambda: len(outcomes) == 5)
-        assert [(one.ending, one.code) for one in outcomes[1:4]] == [
+        assert [(outcome.ending, outcome.code) for outcome in outcomes[1:4]] == [
             (Ending.REFUSED, "node_unavailable")
         ] * 3
         assert outcomes[4] == ACKED
@@ -217,10 +221,10 @@ async def test_chunk_that_is_not_stored_in_time_is_refused(
             "a sent chunk has extra time for the node's answer"
         )
         await until(lambda: bool(unsent_outcomes))
-        assert [(one.ending, one.code) for one in sent_outcomes] == [
+        assert [(outcome.ending, outcome.code) for outcome in sent_outcomes] == [
             (Ending.REFUSED, "node_unavailable")
         ]
-        assert [(one.ending, one.code) for one in unsent_outcomes] == [
+        assert [(outcome.ending, outcome.code) for outcome in unsent_outcomes] == [
             (Ending.REFUSED, "deadline_passed")
         ]
         assert len(node.of_type(LocalStageChunk)) == 1

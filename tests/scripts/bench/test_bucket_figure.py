@@ -24,7 +24,9 @@ def test_figure_is_not_measured_on_a_small_disk(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.long
 def test_all_parts_are_measured() -> None:
     figure = bucket.measure(Effort(seconds=0.1, repetitions=1, is_quick=True))
-    rows = {row.what: {name: one.median for name, one in row.cells.items()} for row in figure.rows}
+    rows = {
+        row.what: {name: spread.median for name, spread in row.cells.items()} for row in figure.rows
+    }
     assert 1 < rows["30 MB, read back equal"]["cache_mb"] <= 3
     assert rows["a new member, 30 keys"]["ready_s"] > 0
     assert rows["hit, 20 KiB"]["hit_per_s"] > 0

@@ -34,7 +34,11 @@ GOOD = CatchUp(
 
 def broken_budgets(result: CatchUp) -> list[str]:
     cells = result.cells()
-    return [one.column for one in BUDGETS if not one.is_kept_by(Spread.of([cells[one.column]]))]
+    return [
+        budget.column
+        for budget in BUDGETS
+        if not budget.is_kept_by(Spread.of([cells[budget.column]]))
+    ]
 
 
 def test_good_result_keeps_all_budgets() -> None:

@@ -22,7 +22,9 @@ def test_missed_goal_of_the_edges_fails_the_run(name: str, p99_ms: int, status: 
 @pytest.mark.deadline_s(300)
 def test_writes_reads_and_memory_are_measured_with_their_four_goals() -> None:
     figure = edges.measure(Effort(seconds=0.3, repetitions=1, is_quick=True), edges=20)
-    goals = [(row.cells[one.column], one.limit) for row in figure.rows for one in row.budgets]
+    goals = [
+        (row.cells[budget.column], budget.limit) for row in figure.rows for budget in row.budgets
+    ]
     assert [limit for _, limit in goals] == [250, 1.5, 0.95, 70]
     assert all(measured.median > 0 for measured, _ in goals)
     memory = figure.rows[-1].cells

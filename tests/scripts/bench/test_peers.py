@@ -24,7 +24,8 @@ from scripts.programs.third_party.installing import has_node
 
 GRPC_HEADERS, GRPC_TRAILERS = b"\0\0\1\1\4\0\0\0\1h", b"\0\0\1\1\5\0\0\0\1t"
 GRPC_DATA = b"\0\0\3\0\0\0\0\0\1abc"
-ADDRESS, VALUE = Address("host", "account", "namespace", "token"), templates.VALUES[0]
+ADDRESS = Address("host", "account", "namespace", "token")
+VALUE = templates.VALUES[0]
 GET = protocols.kvp2p(templates.NATIVE_GET, ADDRESS, count())
 RESPONSES: dict[str, tuple[Conversation, bytes]] = {
     "HTTP GET": (
@@ -154,8 +155,14 @@ def test_image_has_a_bar_and_a_number_for_each_server() -> None:
     image = bar_chart({"rows": [*rows, {"what": "a sync", "cells": {}}]})
     texts = re.findall(r"<text[^>]*>([^<]*)</text>", image)
     assert texts == [
-        *("GET × 32, requests/s", "kvp2p", "400", "&lt;Redis&gt;", "200"),
-        *("PUT × 1, requests/s", "kvp2p", "5.00"),
+        "GET × 32, requests/s",
+        "kvp2p",
+        "400",
+        "&lt;Redis&gt;",
+        "200",
+        "PUT × 1, requests/s",
+        "kvp2p",
+        "5.00",
     ]
     widths = re.findall(r'class="bar[^>]* width="([^"]*)"', image)
     assert widths == ["180.0", "90.0", "180.0"]  # each case has its own scale

@@ -1,4 +1,4 @@
-"""Ten differing rows cost their runs and the hashes of all others, on real stores."""
+"""The figure `repair-bytes`: a repair sends only the runs that differ, and hashes of the rest."""
 
 import pytest
 

@@ -87,9 +87,9 @@ def test_text_has_everything_that_the_document_has() -> None:
 
 
 def test_numbers_are_shown_with_about_three_digits() -> None:
-    assert [shown(one) for one in (1_234_567.8, 100.4, 99.96, 12.345, 1.0, 0.054, -12.0, 0.0)] == [
-        *("1,234,568", "100", "100.0", "12.3", "1.00", "0.05", "-12.0", "0.00")
-    ]
+    assert [
+        shown(number) for number in (1_234_567.8, 100.4, 99.96, 12.345, 1.0, 0.054, -12.0, 0.0)
+    ] == ["1,234,568", "100", "100.0", "12.3", "1.00", "0.05", "-12.0", "0.00"]
 
 
 def test_error_of_a_nested_task_is_raised_without_its_groups() -> None:

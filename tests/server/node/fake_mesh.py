@@ -179,7 +179,7 @@ class FakeDialler:
         self.dialled.append((node, url))
 
     def stop_dialling(self, node: NodeId) -> None:
-        self.dialled = [(one, url) for one, url in self.dialled if one != node]
+        self.dialled = [(peer, url) for peer, url in self.dialled if peer != node]
 
     def disconnect(self, peer: NodeId, reason: str) -> None:
         self.disconnected.append((peer, reason))
@@ -328,8 +328,8 @@ class FakeMesh:
                 self._links[pair] = (trio.CancelScope(), there, back)
                 self._nursery.start_soon(self._carry, pair)
 
-    def cut(self, one: NodeId, other: NodeId) -> None:
-        link = self._links.get(frozenset((one, other)))
+    def cut(self, node: NodeId, other: NodeId) -> None:
+        link = self._links.get(frozenset((node, other)))
         if link is not None:
             link[0].cancel()
 

@@ -79,7 +79,8 @@ def shown(node: NodeId, key: bytes = OTHER_KEY) -> PeerCertificate:
 
 
 def test_link_needs_the_key_with_which_the_cluster_has_admitted_the_node(first: Created) -> None:
-    put(first, *admission(OTHER, OTHER_KEY)[1:3])
+    admitted = admission(OTHER, OTHER_KEY)
+    put(first, admitted.key, admitted.value)
     with opened(first) as certificates:
         assert incoming(certificates, OTHER, shown(OTHER)) is None
         # A removed member can issue certificates for any node, but only with keys of its own.

@@ -57,7 +57,7 @@ from kvp2p.runtime.ipc.messages import (
 )
 from kvp2p.runtime.ipc.node_client import AdminCommand
 from kvp2p.runtime.listeners import open_unix_listener
-from kvp2p.server.node import ipc_server as node_server
+from kvp2p.server.node import ipc_server
 from kvp2p.server.node.ipc_server import MemberServer
 from kvp2p.server.node.member_driver import MS, MemberDriver
 from kvp2p.server.node.status import (
@@ -507,7 +507,9 @@ async def test_readiness_is_sent_on_connect_and_after_each_change(
             received += [await process.receive(), await process.receive()]
     expected = [(False, "starting"), (True, ""), (False, "behind")]
     assert [
-        (one.ready, one.reason) for one in received if isinstance(one, ReadinessReport)
+        (message.ready, message.reason)
+        for message in received
+        if isinstance(message, ReadinessReport)
     ] == expected
 
 
@@ -593,7 +595,7 @@ async def test_invalid_message_ends_only_its_own_connection(
 async def test_process_that_reads_no_answers_is_disconnected(
     store: GatedStore, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_server, "LOCAL_ANSWERS_MAX", 100)
+    monkeypatch.setattr(ipc_server, "LOCAL_ANSWERS_MAX", 100)
     async with (
         serving(store, short_tmp_path / "node.sock") as node,
         node.process() as bystander,
@@ -603,7 +605,9 @@ async def test_process_that_reads_no_answers_is_disconnected(
             # The answers to so many queries fit neither into the buffers of the socket nor into the
             # queue.
             for number in range(100_000):
-                await silent_reader.send(*(Query(number * 10 + one, "status") for one in range(10)))
+                await silent_reader.send(
+                    *(Query(number * 10 + offset, "status") for offset in range(10))
+                )
         await until(lambda: len(node.gone) == 1)
         assert (
             await bystander.outcome(SubmitWrite(1, in_ms(5_000), a_put(b"k")))
@@ -682,7 +686,7 @@ async def test_uploads_of_two_processes_are_separate_and_end_with_their_connecti
 async def test_process_with_too_many_uploads_is_disconnected(
     store: GatedStore, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_server, "LOCAL_UPLOADS_MAX", 1)
+    monkeypatch.setattr(ipc_server, "LOCAL_UPLOADS_MAX", 1)
     ((chunk, content),) = chunked_put(b"k", b"content", 7)[1]
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
         assert (await process.outcome(LocalStageChunk(1, 5, chunk, content))).ending is Ending.ACKED

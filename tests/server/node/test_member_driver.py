@@ -1,4 +1,4 @@
-"""The replica driver: timers, sending, answers from the store, and what happens when a link or the
+"""The member driver: timers, sending, answers from the store, and what happens when a link or the
 inbox is full.
 """
 
@@ -408,7 +408,7 @@ async def test_pull_is_answered_from_the_store(leader_store: GatedStore) -> None
         await link_peer(driver, link)
         await driver.on_messages(PEER, [Pull(VERSION_ZERO, 1_000_000)])
         await until(lambda: bool(link.sent_of(PullEnd)))
-    rows = [row for one in link.sent if isinstance(one, LogEntry) for row in one.rows]
+    rows = [row for message in link.sent if isinstance(message, LogEntry) for row in message.rows]
     assert [key for namespace, key, _ in rows if namespace == NAMESPACE] == [b"k"]
     assert link.sent_of(PullEnd) == [PullEnd(outcome.version, PullResult.SERVED)]
 

@@ -74,7 +74,8 @@ async def cluster(
             await until(
                 lambda: (
                     are_equal(nodes)
-                    and [len(one) for one in first.driver.machine.shared.voters.sets] == [voters]
+                    and [len(voter_set) for voter_set in first.driver.machine.shared.voters.sets]
+                    == [voters]
                     and all(node.driver.machine.takes_writes for node in nodes)
                     and all(
                         len(node.driver.machine.shared.peers) == len(followers) for node in nodes
@@ -262,7 +263,7 @@ async def test_empty_node_joins_by_a_snapshot_during_writes(tmp_path: Path) -> N
         for number in range(30):
             await write(
                 leader.driver,
-                tuple(a_put(b"%d-%d" % (number, one), bytes(2_000))[0] for one in range(20)),
+                tuple(a_put(b"%d-%d" % (number, index), bytes(2_000))[0] for index in range(20)),
             )
         store = make_store(tmp_path / "joining", C, bootstrapped=False)
         joining = await mesh.start(store, C, A)

@@ -64,7 +64,8 @@ def test_follower_reports_a_clock_that_differs_from_the_leaders() -> None:
     cluster.pass_ms(30_000)
     machines = (node.machine for node in (a, b, c))
     *others, (problem,) = (
-        list(skew_problem(one.readiness.skew_ms, one.shared.settings)) for one in machines
+        list(skew_problem(machine.readiness.skew_ms, machine.shared.settings))
+        for machine in machines
     )
     assert others == [[], []]
     assert problem.startswith("its clock is 5.0 s ahead of the leader's")
@@ -95,8 +96,10 @@ def test_node_is_unready_only_if_most_voters_and_members_have_one_other_wire_ver
     machine = nodes["c"].machine
     assert (len(machine.members.all()), len(machine.shared.voters.nodes())) == (len(members), 3)
     failed: FailedDials = {
-        nodes[name].machine.shared.me.node: FailedDial("", "", (one, one) if one else None)
-        for name, one in versions.items()
+        nodes[name].machine.shared.me.node: FailedDial(
+            "", "", (version, version) if version else None
+        )
+        for name, version in versions.items()
     }
     found, reason = readiness(cast(MemberDriver, SimpleNamespace(machine=machine)), None, failed)
     assert (found, "wire version 99" in reason) == (is_ready, not is_ready)

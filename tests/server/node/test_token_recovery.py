@@ -55,12 +55,12 @@ async def test_leader_creates_an_admin_token_and_revokes_it_again(
         assert undone.ending is Ending.ACKED
         assert stored_tokens(store) == {}
     lines = lines_of(short_tmp_path / "audit.log")
-    assert [(one["operation"], one["outcome"]) for one in lines] == [
+    assert [(line["operation"], line["outcome"]) for line in lines] == [
         ("token.recover", "done"),
         ("token.recover", "refused"),
         ("token.revoke", "done"),
     ]
-    assert {one["subject"] for one in lines} == {token.token_id}
+    assert {line["subject"] for line in lines} == {token.token_id}
 
 
 async def test_no_token_is_created_if_the_log_must_have_it_and_cannot_be_written(
@@ -72,7 +72,7 @@ async def test_no_token_is_created_if_the_log_must_have_it_and_cannot_be_written
         async with serving(store, short_tmp_path / "node.sock") as node:
             recovery = TokenRecovery(node.driver, identity_of(NODE), log)
             await recovery.handle(RecoverToken(1, HASH), outcomes.append)
-    assert [one.code for one in outcomes] == ["audit_log_unavailable"]
+    assert [outcome.code for outcome in outcomes] == ["audit_log_unavailable"]
     assert stored_tokens(store) == {}
 
 
@@ -93,7 +93,7 @@ async def test_node_that_does_not_lead_creates_no_token(
     assert stored_tokens(follower) == {}
     follower.close()
     lines = lines_of(short_tmp_path / "audit.log")
-    assert [(one["operation"], one["outcome"]) for one in lines] == [
+    assert [(line["operation"], line["outcome"]) for line in lines] == [
         ("token.recover", "refused")
     ] * 2
 
@@ -107,8 +107,8 @@ async def test_log_says_when_a_node_leads(store: GatedStore, short_tmp_path: Pat
             record.end()
             record.end()
     lines = lines_of(short_tmp_path / "audit.log")
-    assert [one["operation"] for one in lines] == ["leader.begin", "leader.end"]
-    assert {one["subject"] for one in lines} == {"term 2"}
+    assert [line["operation"] for line in lines] == ["leader.begin", "leader.end"]
+    assert {line["subject"] for line in lines} == {"term 2"}
 
 
 def test_status_explains_a_log_that_cannot_be_written(tmp_path: Path) -> None:

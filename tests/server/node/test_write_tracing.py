@@ -38,14 +38,16 @@ async def test_forwarded_write_leaves_a_mark_at_each_step(tmp_path: Path) -> Non
             )
         )
         tracer = [WriteTracer(leader.driver), WriteTracer(via.driver)]
-        assert [one.take() for one in tracer] == [{"marks": [], "lost": 0}] * 2
+        assert [node_tracer.take() for node_tracer in tracer] == [{"marks": [], "lost": 0}] * 2
         deadline_ns = in_ms(5_000)
         outcomes: list[Outcome] = []
         await via.driver.write(a_put(b"k"), deadline_ns, outcomes.append)
         await until(lambda: bool(outcomes))
         version = outcomes[0].version
         assert version is not None
-        at_leader, at_via = ({mark[0]: mark for mark in one.take()["marks"]} for one in tracer)
+        at_leader, at_via = (
+            {mark[0]: mark for mark in node_tracer.take()["marks"]} for node_tracer in tracer
+        )
     for store in stores:
         store.close()
     request = at_via["write"][2]

@@ -109,14 +109,14 @@ def test_restored_directory_equals_the_original_except_for_its_mark(
 ) -> None:
     restored = restore_backup(backup, tmp_path / "again")
     assert contents(restored.directory) == contents(node.directory)
-    settings = [one.directory / "kvp2p.toml" for one in (restored, node)]
+    settings = [config.directory / "kvp2p.toml" for config in (restored, node)]
     assert settings[0].read_bytes() == settings[1].read_bytes()
     assert restored.directory.stat().st_mode & 0o777 == 0o700
     assert restored.is_marked
     assert not is_only_voter(restored.directory)
     assert is_only_voter(node.directory)
     assert check_store(restored.directory / "store") == []
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["again", "backup", "n1"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["again", "backup", "n1"]
 
 
 @pytest.mark.parametrize("leads_alone", [False, True])
@@ -283,7 +283,7 @@ def test_file_created_during_the_backup_is_not_replaced(node: Created, tmp_path:
     with pytest.raises(ConfigError, match="in the meantime"):
         make_backup(node.directory, file, on_progress=come_between)
     assert file.read_text() == "mine"
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["backup", "n1"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "n1"]
 
 
 def test_backup_of_a_directory_without_a_node_is_refused(tmp_path: Path) -> None:
@@ -308,7 +308,7 @@ def test_interrupted_backup_or_restore_leaves_no_files(
     with pytest.raises(StopError):
         restore_backup(backup, tmp_path / "again", on_progress=stop)
     assert sorted(tmp_path.iterdir()) == before
-    assert [one.name for one in threading.enumerate() if one.name == "store-copy"] == []
+    assert [thread.name for thread in threading.enumerate() if thread.name == "store-copy"] == []
 
 
 def test_progress_ends_at_the_total(node: Created, backup: Path, tmp_path: Path) -> None:
@@ -464,7 +464,7 @@ def test_damaged_byte_of_the_manifest_is_refused_or_harmless(
             os.pwrite(file.fileno(), whole[at : at + 1], at)
     assert unnoticed == {"made_at", "made_by"}
     assert len(newer) <= 1, "only the digit of the format number"
-    assert all("Restore it with kvp2p" in one for one in newer)
+    assert all("Restore it with kvp2p" in message for message in newer)
     assert list(tmp_path.glob(".*")) == []
 
 

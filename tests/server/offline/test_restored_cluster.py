@@ -41,7 +41,7 @@ def test_restored_cluster_has_no_member_and_no_join_token_of_a_full_original(
     others = [NodeId(bytes([number]) * 16) for number in range(1, MEMBERS_MAX)]
     settings = ClusterSettings(voters=tuple(others[:3]), replace_after_s=77)
     writes = [
-        *(admission(one, b"key") for one in others),
+        *(admission(other, b"key") for other in others),
         Put(SYSTEM_NAMESPACE, system_rows.removed_key(NodeId(b"r" * 16)), b"{}"),
         Put(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY, system_rows.encode_settings(settings)),
         join_token_creation(b"secret"),
@@ -66,7 +66,9 @@ def test_each_restore_has_new_keys_and_withholds_their_succession(tmp_path: Path
     cluster = create_cluster(tmp_path / "first", "n1").cluster_id
     restored_copy(tmp_path / "first", tmp_path / "second", {})
     restored_copy(tmp_path / "second", tmp_path / "third", {})
-    cluster_keys, epochs, rows = set(), set(), []
+    cluster_keys = set()
+    epochs = set()
+    rows = []
     for name in ("first", "second", "third"):
         with LmdbStore.open(tmp_path / name / "store") as store, store.read() as txn:
             signing = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)

@@ -205,7 +205,7 @@ def test_killed_child_is_restarted_and_the_log_names_the_signal(short_tmp_path: 
         os.kill(second, signal.SIGRTMIN + 1)  # this signal has no name
         wait_until(lambda: not {None, first, second} & set(supervisor.pids()["gateways"]))
         assert {
-            (one["child"], one["signal"], one["pid"]) for one in supervisor.log("child_died")
+            (line["child"], line["signal"], line["pid"]) for line in supervisor.log("child_died")
         } == {
             ("gateway-1", "SIGKILL", first),
             ("gateway-2", str(signal.SIGRTMIN + 1), second),

@@ -31,7 +31,7 @@ class Acked:
 def greatest_acked(history: Sequence[Record]) -> dict[Key, Acked]:
     """Return the acknowledged write with the greatest version for each key."""
     invoked = {record.write: record for record in history if isinstance(record, Invoked)}
-    clocks = {one.version: one.clock_ms for one in history if isinstance(one, Issued)}
+    clocks = {record.version: record.clock_ms for record in history if isinstance(record, Issued)}
     greatest: dict[Key, Acked] = {}
     for record in history:
         if not isinstance(record, Ended) or record.ending != "acked":

@@ -1,8 +1,8 @@
 """C20 and C21: writes go on during faults, and `status` tells the truth about them.
 
-Decides: when a cluster owes its clients writes. It does so from the moment when a majority of the
-voters is healthy, connected and up to date. Only a new fault of a voter ends that. A step of the
-cluster does not: if it chooses voters that cannot ack, it still owes writes.
+Decides: when a cluster must acknowledge writes. It must from the moment when a majority of the
+voters is healthy, connected and up to date. Only a new fault of a voter ends that. The cluster's
+own actions do not: if it chooses voters that cannot ack, that is a violation.
 In and out: `Health`, `StatusShown` and the writes of clients in; violations out.
 """
 
@@ -40,7 +40,8 @@ class _Writes:
             if record.deadline_ms >= WRITE_DEADLINE_MS and not is_large:
                 self._tried[record.write] = record
         elif isinstance(record, Ended) and record.ending == "acked":
-            self._acked_ns, self._tried = record.at_ns, {}
+            self._acked_ns = record.at_ns
+            self._tried = {}
         elif isinstance(record, Ended) and _is_judged(record):
             self._tried.pop(record.write, None)
 
@@ -102,7 +103,8 @@ def _majority_stays_down(before: Health, health: Health) -> bool:
 
 def check_writes_go_on(history: Sequence[Record]) -> Iterator[Violation]:
     """C20: while a majority of the voters is healthy and connected, writes go on."""
-    writes, before = _Writes(), Health(0, ())
+    writes = _Writes()
+    before = Health(0, ())
     majority: tuple[str, ...] = ()
     owed_since_ns = 0
     for record in _timeline(history):
@@ -110,8 +112,10 @@ def check_writes_go_on(history: Sequence[Record]) -> Iterator[Violation]:
         if not isinstance(record, Health):
             continue
         if not majority or not record.voters or _has_new_fault(before, record):
-            majority, owed_since_ns = healthy_majority(record), record.at_ns
-        majority, before = healthy_majority(record) or majority, record
+            majority = healthy_majority(record)
+            owed_since_ns = record.at_ns
+        majority = healthy_majority(record) or majority
+        before = record
         since_ns = record.at_ns - record.pause_ms_max * MS
         if owed_since_ns <= since_ns and writes.keep_failing(majority, since_ns, record.at_ns):
             yield Violation(
@@ -130,7 +134,8 @@ def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[V
     Each new fault of a voter gives `status` the time to notice it, unless older faults already
     stop the writes.
     """
-    writes, before = _Writes(), Health(0, ())
+    writes = _Writes()
+    before = Health(0, ())
     suspects: list[StatusShown] = []
     struck_ns = 0
     for record in _timeline(history):
@@ -139,7 +144,8 @@ def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[V
             suspects = []
         if isinstance(record, Health):
             if _has_new_fault(before, record) and not _majority_stays_down(before, record):
-                suspects, struck_ns = [], record.at_ns
+                suspects = []
+                struck_ns = record.at_ns
             before = record
         if not isinstance(record, StatusShown):
             continue

@@ -1,4 +1,4 @@
-"""C1: some time after the last fault, all nodes store the same data.
+"""C1: some time after the last fault, all members store the same data.
 
 Keeps true: rows and log positions are compared one by one, not only by the state hash. The state
 hash that a node stores is also compared with one that is computed from its rows [I7].
@@ -60,7 +60,11 @@ def _compare_logs(first: StoreState, other: StoreState) -> Iterator[Violation]:
     """
     start = max(first.log_start, other.log_start)
     logs = [
-        {one.version: (one.namespace, one.key) for one in state.log if one.version > start}
+        {
+            entry.version: (entry.namespace, entry.key)
+            for entry in state.log
+            if entry.version > start
+        }
         for state in (first, other)
     ]
     for position in sorted(logs[0].keys() | logs[1].keys()):

@@ -28,7 +28,7 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
     maybe_deleted = namespaces_maybe_deleted(history)
     maybe_gone = keys_maybe_gone(history)
     # A value stays expired if a leader's clock was ahead, and was corrected before a restart.
-    clocks = (one.clock_ms for one in history if isinstance(one, StoreState | Issued))
+    clocks = (record.clock_ms for record in history if isinstance(record, StoreState | Issued))
     clock_ms = max(clocks, default=0)
     for state in states_of(history):
         versions = {(row.namespace, row.key): row.version for row in state.rows}

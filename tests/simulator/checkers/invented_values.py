@@ -39,7 +39,7 @@ def check_nothing_invented(history: Sequence[Record]) -> Iterator[Violation]:
 def _contents(history: Sequence[Record]) -> Iterator[tuple[str, str, str, str]]:
     """Yield (node, namespace, key, content) for all values that were read, watched or stored.
 
-    System rows are left out, because replica machines write them too.
+    System rows are left out, because member machines write them too.
     """
     opened: dict[int, WatchOpened] = {}
     for record in history:

@@ -50,7 +50,8 @@ class PossibleChanges:
         """Add the next record of the history."""
         if isinstance(record, Invoked):
             if any(
-                one.kind in _DELETES_NAMESPACE or self._counts(one) for one in record.operations
+                operation.kind in _DELETES_NAMESPACE or self._counts(operation)
+                for operation in record.operations
             ):
                 self._open[record.write] = record
                 self._count(record, 1)

@@ -106,7 +106,9 @@ class _Change:
 
 def check_serializability(history: Sequence[Record]) -> Iterator[Violation]:
     """C9, C6: one order of whole writes explains all that clients saw, and follows real time."""
-    fork_ns = min((one.at_ns for one in history if isinstance(one, Forked)), default=NEVER_NS)
+    fork_ns = min(
+        (record.at_ns for record in history if isinstance(record, Forked)), default=NEVER_NS
+    )
     history = [record for record in history if getattr(record, "at_ns", NEVER_NS) < fork_ns]
     order = WriteOrder(history)
     for texts in (
@@ -141,7 +143,7 @@ def _writes_against_real_time(applied: Sequence[Write]) -> Iterator[str]:
 def _shared_titles(history: Sequence[Record]) -> Iterator[str]:
     for record in history:
         if isinstance(record, LinearizableRead) and record.namespace == NAMESPACES:
-            for title, count in Counter(one.content for one in record.found).items():
+            for title, count in Counter(found.content for found in record.found).items():
                 if count > 1:
                     yield f"{_show_read(record)} found {count} namespaces with the title {title!r}"
 
@@ -158,9 +160,9 @@ def _condition_of(operation: Requested) -> _Fact:
 
 def _namespaces_exist(operations: Sequence[Requested]) -> list[_Fact]:
     facts = (
-        _Fact((NAMESPACES, one.namespace), is_hidden=one.kind == "undelete")
-        for one in operations
-        if one.kind != "create"
+        _Fact((NAMESPACES, operation.namespace), is_hidden=operation.kind == "undelete")
+        for operation in operations
+        if operation.kind != "create"
     )
     return list(dict.fromkeys(facts))
 
@@ -175,7 +177,7 @@ def _titles_hold(operations: Sequence[Requested]) -> list[_Fact]:
 
 def _may_be_dropped(operations: Sequence[Requested]) -> list[_Fact]:
     """For a write that only drops a namespace, return the two states of which it needs one."""
-    if [one.kind for one in operations] != ["drop"]:
+    if [operation.kind for operation in operations] != ["drop"]:
         return []
     return [_Fact(key_of(operations[0]), is_hidden=is_hidden) for is_hidden in (False, True)]
 
@@ -222,9 +224,13 @@ class _Replay:
         invoked = {record.write: record for record in history if isinstance(record, Invoked)}
         for record in history:
             if isinstance(record, LinearizableRead):
-                times = (record.began_ns, record.at_ns)
-                positions = self._order.positions(*times)
-                yield _Answer(_show_read(record), *times, positions, self._facts_of(record))
+                yield _Answer(
+                    text=_show_read(record),
+                    began_ns=record.began_ns,
+                    ended_ns=record.at_ns,
+                    positions=self._order.positions(record.began_ns, record.at_ns),
+                    facts=self._facts_of(record),
+                )
             elif isinstance(record, Ended) and (record.ending == "refused" or record.existing):
                 yield self._as_not_applied(invoked[record.write], record)
 
@@ -234,10 +240,18 @@ class _Replay:
         reasons = _may_be_dropped(operations)
         facts = [] if reasons else _namespaces_exist(operations)
         facts += _titles_hold(operations)
-        facts += [_condition_of(one) for one in operations if one.condition]
-        facts += [fact.negated() for one in operations for fact in self._title_is_taken(one)]
-        times = (write.invoked.at_ns, write.settled_ns)
-        return _Answer(str(write), *times, positions, facts, reasons)
+        facts += [_condition_of(operation) for operation in operations if operation.condition]
+        facts += [
+            fact.negated() for operation in operations for fact in self._title_is_taken(operation)
+        ]
+        return _Answer(
+            text=str(write),
+            began_ns=write.invoked.at_ns,
+            ended_ns=write.settled_ns,
+            positions=positions,
+            facts=facts,
+            reasons=reasons,
+        )
 
     def _as_not_applied(self, invoked: Invoked, end: Ended) -> _Answer:
         """Return what a write has found that changed nothing. Most refusals say nothing."""
@@ -247,8 +261,8 @@ class _Replay:
         if end.existing:
             facts = [_Fact((NAMESPACES, end.existing), end.versions[0], operations[0].title)]
         elif end.code == "precondition_failed":
-            conditional = [one for one in operations if one.condition]
-            reasons = [_condition_of(one).negated() for one in conditional]
+            conditional = [operation for operation in operations if operation.condition]
+            reasons = [_condition_of(operation).negated() for operation in conditional]
             # The leader stops at the first operation that fails, so it may not check later ones.
             facts = _namespaces_exist(conditional[:1]) + _titles_hold(operations)
             if end.current and (key := reported_key(invoked)) is not None:
@@ -261,8 +275,14 @@ class _Replay:
         elif end.code == "title_taken":
             reasons = self._title_is_taken(operations[0])
         text = f"the answer `{end.code or 'exists'}` to write {end.write} at {show_time(end.at_ns)}"
-        times = (invoked.at_ns, end.at_ns)
-        return _Answer(text, *times, self._order.positions(*times), facts, reasons)
+        return _Answer(
+            text=text,
+            began_ns=invoked.at_ns,
+            ended_ns=end.at_ns,
+            positions=self._order.positions(invoked.at_ns, end.at_ns),
+            facts=facts,
+            reasons=reasons,
+        )
 
     def _title_is_taken(self, operation: Requested) -> list[_Fact]:
         """Return, for each other namespace that may ever have the title, the fact that it does."""
@@ -273,11 +293,14 @@ class _Replay:
         namespace = _Fact((NAMESPACES, read.namespace))
         if not read.has_namespace:
             return [namespace.negated()]
-        found = {one.key for one in read.found}
+        found = {found_key.key for found_key in read.found}
         keys = (read.first,) if read.first == read.last else self._keys.get(read.namespace, ())
         return [
             namespace,
-            *(_Fact((read.namespace, one.key), one.version, one.content) for one in read.found),
+            *(
+                _Fact((read.namespace, found_key.key), found_key.version, found_key.content)
+                for found_key in read.found
+            ),
             *(
                 _Fact((read.namespace, key), is_true=False)
                 for key in keys

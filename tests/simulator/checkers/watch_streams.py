@@ -31,7 +31,11 @@ class Stream:
 
     def changes(self) -> Iterator[tuple[Watched, WatchEvent]]:
         """Iterate over the events that report a write: no first state, and no `expired`."""
-        return (one for one in self.events() if one[0].has_position and one[1].kind != "expired")
+        return (
+            (group, event)
+            for group, event in self.events()
+            if group.has_position and event.kind != "expired"
+        )
 
     def key_of(self, event: WatchEvent) -> Key:
         """Return the namespace and key of an event."""

@@ -52,12 +52,14 @@ def _acked_changes(history: Sequence[Record]) -> dict[_Change, _Acked]:
         if not isinstance(record, Ended) or record.ending != "acked":
             continue
         write = writes[record.write]
-        for index, (one, version) in enumerate(zip(write.operations, record.versions, strict=True)):
-            if not one.key:
+        for index, (operation, version) in enumerate(
+            zip(write.operations, record.versions, strict=True)
+        ):
+            if not operation.key:
                 continue  # it changes a namespace
-            acked = _Acked((one.namespace, one.key), version, one, write)
+            acked = _Acked((operation.namespace, operation.key), version, operation, write)
             changes[acked.key, version] = acked
-            if one.is_atomic:
+            if operation.is_atomic:
                 stamp = stamp_of(version) - (len(write.operations) - 1 - index)
                 changes[acked.key, f"{version[:8]}{stamp:016x}{version[24:]}"] = acked
     return changes
@@ -110,7 +112,9 @@ def check_watchers_miss_no_write(history: Sequence[Record]) -> Iterator[Violatio
     for stream in streams_of(history):
         versions = [event.version for _, event in stream.changes()]
         first, last = (versions[0], versions[-1]) if versions else (_ANY_VERSION, "")
-        reported = {acked.get((stream.key_of(one), one.version)) for _, one in stream.events()}
+        reported = {
+            acked.get((stream.key_of(event), event.version)) for _, event in stream.events()
+        }
         for (key, version), change in acked.items() if stream.groups else ():
             if version != change.version or not stream.has_key(key):
                 continue
@@ -221,7 +225,7 @@ def check_atomic_writes_are_one_group(history: Sequence[Record]) -> Iterator[Vio
     for stream in streams_of(history):
         groups: dict[str, Watched] = {}
         for group, event in stream.changes():
-            versions = {one.version for one in group.events}
+            versions = {received.version for received in group.events}
             if len(versions) > 1 or (len(group.events) > 1 and event.version in plain):
                 yield Violation(
                     "C17", f"{stream.show(group, event)}, in a group with another write"

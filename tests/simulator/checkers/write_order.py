@@ -123,11 +123,14 @@ class WriteOrder:
         self.problems: list[str] = []
         self._writes = list(_writes_of(history))
         operations = [
-            one for record in history if isinstance(record, Invoked) for one in record.operations
+            operation
+            for record in history
+            if isinstance(record, Invoked)
+            for operation in record.operations
         ]
-        self._written = {key_of(one) for one in operations}
+        self._written = {key_of(operation) for operation in operations}
         operations += [write.invoked.operations[0] for write in self._writes]
-        self._created = {one.namespace for one in operations if _creates(one)}
+        self._created = {operation.namespace for operation in operations if _creates(operation)}
         self._by_version: dict[tuple[Key, str], tuple[Write, int]] = {}
         self._unknown: dict[Key, list[tuple[Write, int]]] = {}
         for write in self._writes:
@@ -136,7 +139,9 @@ class WriteOrder:
                     self._by_version[key_of(operation), write.versions[index]] = write, index
                 else:
                     self._unknown.setdefault(key_of(operation), []).append((write, index))
-        sightings = [one for one in _sightings_of(history) if self.is_judged(one.key)]
+        sightings = [
+            sighting for sighting in _sightings_of(history) if self.is_judged(sighting.key)
+        ]
         self._sort()
         # Values identify their writes. So use them first: fewer writes then fit the rest.
         for has_value in (True, False):
@@ -185,7 +190,8 @@ class WriteOrder:
         if not sighting.fits(write.invoked.operations[index]):
             self.problems.append(f"{sighting}, but not with the value of {write}")
         elif sighting.at_ns < write.settled_ns:
-            write.settled_ns, write.settled_by = sighting.at_ns, "was seen"
+            write.settled_ns = sighting.at_ns
+            write.settled_by = "was seen"
 
     def _identify(self, sighting: _Sighting) -> tuple[Write, int] | None:
         """If only one operation of unknown outcome fits a new version, assign the version to it."""
@@ -199,16 +205,20 @@ class WriteOrder:
             and sighting.fits(write.invoked.operations[index])
         ]
         if len(fitting) > 1:
-            fitting = [one for one in fitting if self._is_in_time(one[0], sighting.version)]
+            fitting = [
+                candidate
+                for candidate in fitting
+                if self._is_in_time(candidate[0], sighting.version)
+            ]
         if not fitting:
             self.problems.append(f"{sighting}, but no write can have this version and value")
         if len(fitting) != 1:
             return None
         write, index = fitting[0]
         operations = write.invoked.operations
-        for one in range(len(operations)) if operations[index].is_atomic else (index,):
-            write.versions[one] = sighting.version
-            self._by_version[key_of(operations[one]), sighting.version] = write, one
+        for sibling in range(len(operations)) if operations[index].is_atomic else (index,):
+            write.versions[sibling] = sighting.version
+            self._by_version[key_of(operations[sibling]), sighting.version] = write, sibling
         return write, index
 
     def _is_in_time(self, write: Write, version: str) -> bool:
@@ -226,7 +236,10 @@ def _writes_of(history: Sequence[Record]) -> Iterator[Write]:
     ends = {record.write: record for record in history if isinstance(record, Ended)}
     invocations = [record for record in history if isinstance(record, Invoked)]
     named = {
-        one.namespace for invoked in invocations for one in invoked.operations if _creates(one)
+        operation.namespace
+        for invoked in invocations
+        for operation in invoked.operations
+        if _creates(operation)
     }
     # For each title, the namespaces that clients found, but whose creation reported no id.
     found: dict[str, dict[str, None]] = {}
@@ -241,19 +254,32 @@ def _writes_of(history: Sequence[Record]) -> Iterator[Write]:
             yield Write(invoked, list(end.versions), end.at_ns, "was acknowledged", is_acked=True)
             continue
         if end is None:
-            settled = NEVER_NS, ""
+            settled_ns = NEVER_NS
+            settled_by = ""
         elif end.ending == "unknown":
-            settled = end.at_ns, "ended as unknown"
+            settled_ns = end.at_ns
+            settled_by = "ended as unknown"
         else:
             deadline_ns = invoked.at_ns + (invoked.deadline_ms + SLACK_MS) * 1_000_000
-            settled = max(end.at_ns, deadline_ns), "had passed its deadline"
+            settled_ns = max(end.at_ns, deadline_ns)
+            settled_by = "had passed its deadline"
         first = invoked.operations[0]
         if first.namespace:
-            yield Write(invoked, [""] * len(invoked.operations), *settled)
+            yield Write(
+                invoked,
+                [""] * len(invoked.operations),
+                settled_ns=settled_ns,
+                settled_by=settled_by,
+            )
             continue
         for namespace in found.get(first.title, ()):  # the write may have created any of them
             operations = (replace(first, namespace=namespace),)
-            yield Write(replace(invoked, operations=operations), [""], *settled)
+            yield Write(
+                replace(invoked, operations=operations),
+                [""],
+                settled_ns=settled_ns,
+                settled_by=settled_by,
+            )
 
 
 def _namespaces_found(history: Sequence[Record]) -> Iterator[tuple[str, str]]:
@@ -263,12 +289,12 @@ def _namespaces_found(history: Sequence[Record]) -> Iterator[tuple[str, str]]:
         if isinstance(record, Ended) and record.existing:
             yield record.existing, invoked[record.write].operations[0].title
         elif isinstance(record, LinearizableRead) and record.namespace == NAMESPACES:
-            yield from ((one.key, one.content) for one in record.found)
+            yield from ((found.key, found.content) for found in record.found)
 
 
 def reported_key(invoked: Invoked) -> Key | None:
     """Return the key whose version a 412 reports, or None if several keys have conditions."""
-    keys = {key_of(one) for one in invoked.operations if one.condition}
+    keys = {key_of(operation) for operation in invoked.operations if operation.condition}
     return keys.pop() if len(keys) == 1 else None
 
 
@@ -277,13 +303,14 @@ def _sightings_of(history: Sequence[Record]) -> Iterator[_Sighting]:
     watched: dict[int, str] = {}  # the namespace of each watcher
     for record in history:
         if isinstance(record, Read) and record.version:
-            key, kind = (record.namespace, record.key), "put" if record.content else "hidden"
+            key = (record.namespace, record.key)
+            kind = "put" if record.content else "hidden"
             yield _Sighting(record.at_ns, key, record.version, kind, record.content)
         elif isinstance(record, LinearizableRead):
-            for one in record.found:
-                if one.version:
-                    key = (record.namespace, one.key)
-                    yield _Sighting(record.at_ns, key, one.version, "put", one.content)
+            for found in record.found:
+                if found.version:
+                    key = (record.namespace, found.key)
+                    yield _Sighting(record.at_ns, key, found.version, "put", found.content)
         elif isinstance(record, WatchOpened):
             watched[record.watcher] = record.namespace
         elif isinstance(record, Watched):
@@ -294,7 +321,8 @@ def _sightings_of(history: Sequence[Record]) -> Iterator[_Sighting]:
                     kind = "delete" if event.kind == "delete" else "put"
                     yield _Sighting(record.at_ns, key, event.version, kind, event.content)
         elif isinstance(record, Ended) and record.existing:
-            key, title = (NAMESPACES, record.existing), invoked[record.write].operations[0].title
+            key = (NAMESPACES, record.existing)
+            title = invoked[record.write].operations[0].title
             yield _Sighting(record.at_ns, key, record.versions[0], "put", title)
         elif isinstance(record, Ended) and record.current:
             reported = reported_key(invoked[record.write])

@@ -46,7 +46,8 @@ class Administrator:
         if self._looks_without_leader >= FORCE_LOOKS:
             self._force()
         elif cluster.has_one_epoch():
-            self._looks_to_rejoin, self._preferred = self._random.choice(REJOIN_LOOKS), None
+            self._looks_to_rejoin = self._random.choice(REJOIN_LOOKS)
+            self._preferred = None
         elif self._looks_to_rejoin:
             self._looks_to_rejoin -= 1
         elif leaders:
@@ -80,9 +81,10 @@ class Administrator:
                 if txn.epoch.id == cluster.epoch_of(host):
                     disks[other] = VoterId(other.node, txn.disk)
                     lasts[other] = txn.tail.last
-        sets, present = cluster.voters_of(host), set(disks.values())
+        sets = cluster.voters_of(host)
+        present = set(disks.values())
         return (
             lasts[host] == max(lasts.values())
-            and any(disks[host] in one for one in sets)
-            and all(2 * len(one & present) > len(one) for one in sets)
+            and any(disks[host] in voters for voters in sets)
+            and all(2 * len(voters & present) > len(voters) for voters in sets)
         )

@@ -1,6 +1,6 @@
 """The habits of clients: the kinds of writes that only some runs have.
 
-Decides: how a plan gets a habit, and that one had an effect only if such a write was acknowledged.
+Decides: how a plan gets a habit. A habit had an effect if one of its writes was acknowledged.
 In and out: a history in; counts out, for the report of pairs.
 """
 

@@ -87,7 +87,9 @@ class Readers:
     def on_invoked(self, operations: tuple[Operation, ...]) -> None:
         """Remember which namespaces a client wants to delete."""
         self._deleted_namespaces |= {
-            one.namespace for one in operations if isinstance(one, DeleteNamespace)
+            operation.namespace
+            for operation in operations
+            if isinstance(operation, DeleteNamespace)
         }
 
     def on_acked(self, txn: ReadTransaction, acked: list[AckedOperation], last: Version) -> bool:
@@ -98,7 +100,7 @@ class Readers:
         self._acked += acked
         # The create of an existing namespace has the version of that namespace's row.
         has_row = self._has(txn, last) or last in self._recorder.ledger.kept_at_fork
-        return has_row and all(self._shows(txn, one) for one in acked)
+        return has_row and all(self._shows(txn, write) for write in acked)
 
     def _has(self, txn: ReadTransaction, version: Version) -> bool:
         return self._recorder.ledger.is_on_branch(version, txn.position)
@@ -127,12 +129,17 @@ class Readers:
         version = None if row is None else row_version(row).hex()
         if row is not None and self._is_hidden(host, row):
             content = ABSENT_CONTENT
-        what = (namespace.hex(), key.hex(), version, content, session, at_least, began_ns)
         read = Read(
-            self._schedule.now_ns,
-            host.name,
-            host.disk.generation,
-            *what,
+            at_ns=self._schedule.now_ns,
+            node=host.name,
+            disk=host.disk.generation,
+            namespace=namespace.hex(),
+            key=key.hex(),
+            version=version,
+            content=content,
+            session=session,
+            at_least=at_least,
+            began_ns=began_ns,
             clock_ms=self._clocks.least_leader_clock_ms(host),
         )
         if is_answered:
@@ -209,16 +216,16 @@ class Readers:
                 )
             # A fault damages only system rows. Until their repair, nothing is promised of them.
             spoilt = SYSTEM_NAMESPACE if host is self._recorder.damaged else None
-            for one in self._acked:
+            for write in self._acked:
                 if (
-                    one.version <= version
-                    and one.namespace != spoilt
-                    and not self._shows(txn, one)
-                    and self._has(txn, one.version)
+                    write.version <= version
+                    and write.namespace != spoilt
+                    and not self._shows(txn, write)
+                    and self._has(txn, write.version)
                 ):
                     text = (
-                        f"told a reader that {version.hex()} is visible, but {one.key!r} shows "
-                        f"something older than {one.version.hex()}"
+                        f"told a reader that {version.hex()} is visible, but {write.key!r} shows "
+                        f"something older than {write.version.hex()}"
                     )
                     self._recorder.alarm(host, "I3", text)
 
@@ -256,9 +263,18 @@ class Readers:
         keys: list[str] = []
 
         def end(*, is_whole: bool) -> None:
-            where = (session, host.name, disk, namespace.hex(), prefix.hex())
             self._recorder.history.append(
-                Listing(self._schedule.now_ns, began_ns, *where, tuple(keys), is_whole)
+                Listing(
+                    at_ns=self._schedule.now_ns,
+                    began_ns=began_ns,
+                    session=session,
+                    node=host.name,
+                    disk=disk,
+                    namespace=namespace.hex(),
+                    prefix=prefix.hex(),
+                    keys=tuple(keys),
+                    is_whole=is_whole,
+                )
             )
 
         def read_page(cursor: str | None) -> None:
@@ -286,7 +302,10 @@ class Readers:
         """Read a key with `KV-Consistency: linearizable`. The node's process must run."""
 
         def answer(txn: ReadTransaction, read: LinearizableRead) -> LinearizableRead | None:
-            if any((one.namespace, one.key) == (namespace, key) for one in txn.pending_rows()):
+            if any(
+                (pending.namespace, pending.key) == (namespace, key)
+                for pending in txn.pending_rows()
+            ):
                 return None
             row = host.read_row(txn, namespace, key)
             if row is None or is_tombstone(row) or self._is_hidden(host, row):
@@ -307,8 +326,10 @@ class Readers:
                 return None
             now_s = self._clocks.estimated_clock_ms(host) / 1_000
             page = host.list_page(txn, namespace, prefix, limit, None, lambda: now_s)
-            found = tuple(FoundKey(one.key.hex(), one.version.hex()) for one in page.keys)
-            last = None if page.cursor is None else max((one.key for one in found), default="")
+            found = tuple(FoundKey(listed.key.hex(), listed.version.hex()) for listed in page.keys)
+            last = (
+                None if page.cursor is None else max((listed.key for listed in found), default="")
+            )
             return replace(read, found=found, last=last)
 
         asked = LinearizableRead(0, 0, host.name, namespace.hex(), (), prefix.hex())
@@ -363,14 +384,15 @@ class Readers:
 
         All nodes must be equal and at rest, because the reads are recorded as linearizable.
         """
-        now_ns, clock_ms = self._schedule.now_ns, self._clocks.estimated_clock_ms(host)
+        now_ns = self._schedule.now_ns
+        clock_ms = self._clocks.estimated_clock_ms(host)
         found: dict[str, list[FoundKey]] = {NAMESPACES: [], SYSTEM_NAMESPACE.hex(): []}
         with host.disk.store.read() as txn:
             for key, row in system_rows_under(txn, system_rows.NAMESPACE_PREFIX):
                 if system_rows.shows_namespace(row):
                     entry = decode_row(SYSTEM_NAMESPACE, key, row)
-                    one = system_rows.decode_namespace(key, entry.value)
-                    listed = FoundKey(one.namespace.hex(), entry.version.hex(), one.title)
+                    stored = system_rows.decode_namespace(key, entry.value)
+                    listed = FoundKey(stored.namespace.hex(), entry.version.hex(), stored.title)
                     found[NAMESPACES].append(listed)
                     found[listed.key] = []
             for namespace, key, _ in txn.all_rows():

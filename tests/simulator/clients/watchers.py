@@ -10,6 +10,7 @@ In and out: a cluster in; the records `WatchOpened`, `Watched` and `WatchFinishe
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import count
 from random import Random
 from typing import Final
@@ -98,7 +99,8 @@ class _Client:
         self._is_finishing = False
         # the watcher
         self._number = 0  # the watcher's number, or 0 if no watcher is active
-        self._namespace, self._prefix = NamespaceId(b""), b""
+        self._namespace = NamespaceId(b"")
+        self._prefix = b""
         self._position: str | None = None
         # its connection
         self._watch: Watch | None = None
@@ -129,7 +131,9 @@ class _Client:
     def _connect(self) -> None:
         cluster, random = self._cluster, self._random
         if not self._number or self._namespace not in self._namespaces:
-            self._number, self._position, self._watch = 0, None, None
+            self._number = 0
+            self._position = None
+            self._watch = None
             if not self._namespaces:
                 return
             self._number = next(self._numbers)
@@ -140,10 +144,18 @@ class _Client:
         self._pause_ms = random.choice(PAUSES_MS)
         connected_s = random.choice(CONNECTED_S) * (0.5 + random.random())
         self._breaks_at_ns = cluster.schedule.now_ns + int(connected_s * SECOND)
-        place = (self._namespace, self._prefix)
-        self._watch = host.open_watch(*place, self._position, random.choice(STEP_ROWS))
-        opened = (self._number, host.name, self._namespace.hex(), self._prefix.hex())
-        cluster.history.append(WatchOpened(cluster.schedule.now_ns, *opened))
+        self._watch = host.open_watch(
+            self._namespace, self._prefix, self._position, random.choice(STEP_ROWS)
+        )
+        cluster.history.append(
+            WatchOpened(
+                at_ns=cluster.schedule.now_ns,
+                watcher=self._number,
+                node=host.name,
+                namespace=self._namespace.hex(),
+                prefix=self._prefix.hex(),
+            )
+        )
 
     def _read(self, watch: Watch, *, breaks: bool) -> None:
         """Read one step. If the connection `breaks`, only the first events of it arrive."""
@@ -165,10 +177,18 @@ class _Client:
                 groups = groups[: self._random.randint(0, len(groups))]
             for events, position in groups:
                 received = tuple(_recorded(txn, event) for event in events)
-                what = (self._number, received, position is not None, clock_ms, clock_ms)
-                cluster.history.append(Watched(cluster.schedule.now_ns, *what))
+                cluster.history.append(
+                    Watched(
+                        at_ns=cluster.schedule.now_ns,
+                        watcher=self._number,
+                        events=received,
+                        has_position=position is not None,
+                        clock_ms=clock_ms,
+                        clock_ms_max=clock_ms,
+                    )
+                )
                 self._remember(position)
-                self.changes += sum(bool(one.key) for one in events) if position else 0
+                self.changes += sum(bool(event.key) for event in events) if position else 0
         if breaks or watch.progress is StopReason.BEHIND:
             self._watch = None
         elif self._random.random() < HEARTBEAT_CHANCE:
@@ -220,8 +240,10 @@ class _Client:
 def _recorded(txn: ReadTransaction, event: Event) -> WatchEvent:
     if not event.key:
         return WatchEvent(event.kind.value)
-    what = (event.kind.value, event.key.hex(), event.version.hex())
+    recorded = WatchEvent(kind=event.kind.value, key=event.key.hex(), version=event.version.hex())
     # The chunks of a large value are gone when a newer write has replaced it.
-    if not event.row or (is_chunked(event.row) and txn.row(*event[1:3]) != event.row):
-        return WatchEvent(*what)
-    return WatchEvent(*what, served_content(txn, event.namespace, event.key, event.row))
+    if not event.row or (
+        is_chunked(event.row) and txn.row(event.namespace, event.key) != event.row
+    ):
+        return recorded
+    return replace(recorded, content=served_content(txn, event.namespace, event.key, event.row))

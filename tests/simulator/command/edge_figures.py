@@ -35,7 +35,8 @@ def show_figures(edges: int, seed: int) -> int:
     """Measure and print the figures. Return 1 if a goal is missed."""
     sites = -(-edges // SITE_EDGES)
     print(f"{edges} edges in {sites} sites, {MEMBERS} members, seed {seed}", flush=True)
-    passed, missed = elapsed(), 0
+    passed = elapsed()
+    missed = 0
     gc.disable()  # the run makes few cycles, and each collection would visit all edges
     try:
         with progress("simulate") as shown:

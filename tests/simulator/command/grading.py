@@ -42,7 +42,11 @@ def finders_of(report: Report) -> tuple[str, ...]:
     others = {violation.claim for violation in report.violations if violation not in found}
     return (
         *sorted(others),
-        *(one.__name__ for one in CHECKERS if next(one(report.history), None) is not None),
+        *(
+            checker.__name__
+            for checker in CHECKERS
+            if next(checker(report.history), None) is not None
+        ),
     )
 
 
@@ -66,11 +70,11 @@ def grade(
         tasks = {name: [pool.submit(find, name, seeds) for seeds in ranges] for name in names}
         for name, searches in tasks.items():
             found = [search.result() for search in searches]
-            finders[name] = [one.finders for one in found if one.seeds]
-            counts.append(median([one.seeds or GRADE_SEEDS + 1 for one in found]))
+            finders[name] = [grade.finders for grade in found if grade.seeds]
+            counts.append(median([grade.seeds or GRADE_SEEDS + 1 for grade in found]))
             results = ", ".join(
-                f"{one.seeds} (seed {one.seed}: {one.claim})" if one.seeds else "not found"
-                for one in found
+                f"{grade.seeds} (seed {grade.seed}: {grade.claim})" if grade.seeds else "not found"
+                for grade in found
             )
             print(f"{name:{width}}  {results}", flush=True)
     missed = [name for name, count in zip(names, counts, strict=True) if count > GRADE_SEEDS]

@@ -50,7 +50,8 @@ def _print_result(
     trace: Sequence[str],
     planted: str | None,
 ) -> None:
-    claim, part = str(shrinking.claim), shrinking.part
+    claim = str(shrinking.claim)
+    part = shrinking.part
     history = history_until_violation(smallest.history, claim)
     until_s = (
         max((record.at_ns for record in history if hasattr(record, "at_ns")), default=0) / SECOND
@@ -88,7 +89,8 @@ def history_until_violation(history: Sequence[Record], claim: str) -> Sequence[R
     # writes have not ended yet. So return the whole history.
     if claim == "I10" or not _shows(history, claim):
         return history
-    good, bad = 0, len(history)
+    good = 0
+    bad = len(history)
     while bad - good > 1:
         middle = (good + bad) // 2
         if _shows(history[:middle], claim):
@@ -106,7 +108,9 @@ def violation_of(report: Report, history: Sequence[Record], claim: str) -> Viola
     """Return the violation of a claim that the checkers find in the history. If they find none,
     return the one that the simulation noticed while it ran.
     """
-    return next(one for one in (*check(history), *report.violations) if one.claim == claim)
+    return next(
+        violation for violation in (*check(history), *report.violations) if violation.claim == claim
+    )
 
 
 def _acts(history: Sequence[Record]) -> Iterator[tuple[float, str]]:
@@ -121,7 +125,8 @@ def _acts(history: Sequence[Record]) -> Iterator[tuple[float, str]]:
             case Invoked(session=session, node=node, write=write, operations=operations):
                 who = f"session {session}" if session else "the run itself"
                 what = ", ".join(
-                    f"{one.kind} {show_key((one.namespace, one.key))}" for one in operations
+                    f"{operation.kind} {show_key((operation.namespace, operation.key))}"
+                    for operation in operations
                 )
                 yield record.at_ns / SECOND, f"{who} asks {node} for write {write}: {what}"
             case Ended(write=write, ending=ending, code=code):
@@ -162,7 +167,7 @@ def write_part(part: Part) -> str:
 def read_part(text: str) -> Part:
     """Parse what `write_part` has written. Raises ValueError."""
     seconds, *others = text.split(",")
-    pairs = [(who, int(number)) for who, _, number in (one.partition(":") for one in others)]
+    pairs = [(who, int(number)) for who, _, number in (line.partition(":") for line in others)]
     return Part(
         float(seconds),
         frozenset((who, number) for who, number in pairs if not who.isdecimal()),

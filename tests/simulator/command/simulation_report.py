@@ -75,10 +75,10 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         "seeds": f"{len(reports)} ({reports[0].seed} to {reports[-1].seed}), {len(bad)} with "
         f"violations{f': {bad[:20]}' if bad else ''}",
         "nodes": f"{sizes[0]} to {sizes[-1]}",
-        "writes": f"{sum(one.acked for one in reports)} acked, "
-        f"{sum(one.refused for one in reports)} refused, "
-        f"{sum(one.unknown for one in reports)} unknown; "
-        f"{sum(one.hidden for one in reports)} reads found an expired value",
+        "writes": f"{sum(report.acked for report in reports)} acked, "
+        f"{sum(report.refused for report in reports)} refused, "
+        f"{sum(report.unknown for report in reports)} unknown; "
+        f"{sum(report.hidden for report in reports)} reads found an expired value",
         "readers": _describe_readers(reports),
         "watchers": describe_watching(watching),
         "atomic": _describe_atomic_views(reports),

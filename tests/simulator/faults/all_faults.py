@@ -58,7 +58,7 @@ from tests.simulator.faults.scenarios.purge_scenarios import (
     return_after_purge,
 )
 from tests.simulator.faults.scenarios.scenario import play
-from tests.simulator.faults.scenarios.transit_scenarios import members_behind_relays
+from tests.simulator.faults.scenarios.transit_scenarios import members_without_leader_link
 from tests.simulator.faults.scenarios.write_scenarios import crash_during_bulk_write, late_entries
 from tests.simulator.faults.voter_faults import change_voters, thin_links
 
@@ -122,7 +122,7 @@ SCENARIOS: Final[dict[str, FaultKind]] = {
         successor_dies,
         votes_are_split,
         voter_forgets_its_acks,
-        members_behind_relays,
+        members_without_leader_link,
         rows_are_damaged,
     )
 }

@@ -30,7 +30,8 @@ def may_be_unmarked(nemesis: Nemesis) -> bool:
     may begin meanwhile: its fork would not say which of the two logs it continues.
     """
     plan = nemesis.cluster.plan
-    settings, defaults = plan.settings, ReplicaSettings()
+    settings = plan.settings
+    defaults = ReplicaSettings()
     return (
         plan.voters == 1
         and not nemesis.fired.keys() & BEGIN_AN_EPOCH
@@ -102,7 +103,8 @@ def restore(nemesis: Nemesis, random: Random) -> None:
     victim = (
         leader if leader is not None and random.random() < 0.7 else random.choice(cluster.hosts)
     )
-    copy, generation = victim.disk.store.copy(), victim.disk.generation
+    copy = victim.disk.store.copy()
+    generation = victim.disk.generation
     cluster.note(f"back up the disk of {victim.name}")
     is_isolated = random.random() < 0.6
 

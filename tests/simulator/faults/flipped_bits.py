@@ -22,7 +22,8 @@ _POLL_S: Final = 0.5  # how often a node looks for a report of damage
 
 def flip_bits(nemesis: Nemesis, random: Random) -> None:
     """Flip some bits on a disk that may be lost. Often it is the leader's."""
-    cluster, leader = nemesis.cluster, nemesis.cluster.leader()
+    cluster = nemesis.cluster
+    leader = nemesis.cluster.leader()
     victim = leader if leader and random.random() < 0.4 else random.choice(cluster.hosts)
     store = victim.disk.store
     if nemesis.kept_down or store.file or not cluster.has_one_epoch():

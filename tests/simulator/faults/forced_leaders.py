@@ -22,7 +22,7 @@ def move_leader(nemesis: Nemesis, random: Random) -> None:
     if leader is None or not leader.is_alive or leader.is_paused or not others:
         return
     successor = random.choice(others)
-    voters = {one.node for ids in nemesis.cluster.voters_of(leader) for one in ids}
+    voters = {voter.node for ids in nemesis.cluster.voters_of(leader) for voter in ids}
     able = [host for host in others if host.node in voters]
     if 4 * len(able) < len(others):  # otherwise a large cluster would refuse almost every move
         successor = random.choice(able or [successor])

@@ -64,8 +64,10 @@ def datagrams(nemesis: Nemesis, random: Random) -> None:
     """Treat messages as datagrams: some are lost, some arrive twice, some out of order."""
     network = nemesis.cluster.network
     before = network.counts["strayed"]
-    chances = random.choice(((0.3, 0.0, 0.0), (0.0, 0.3, 0.3), (0.1, 0.1, 0.3), (0.01, 0.05, 0.05)))
-    network.datagrams = Datagrams(*chances)
+    lost, doubled, strayed = random.choice(
+        ((0.3, 0.0, 0.0), (0.0, 0.3, 0.3), (0.1, 0.1, 0.3), (0.01, 0.05, 0.05))
+    )
+    network.datagrams = Datagrams(lost=lost, doubled=doubled, strayed=strayed)
 
     def repair() -> None:
         network.datagrams = None

@@ -123,10 +123,8 @@ class LongTermFaults:
         leader = self.cluster.leader()
         others = [host for host in self.cluster.alive() if host is not leader]
         if others:
-            host, hours = (
-                random.choice(others),
-                random.choice((0.5, 5, 30, 90)) * random.uniform(0.7, 1.3),
-            )
+            host = random.choice(others)
+            hours = random.choice((0.5, 5, 30, 90)) * random.uniform(0.7, 1.3)
             self._struck("away", host, f"for {hours:.1f} hours")
             self._stop_for(host, hours * HOUR_S, random)
 
@@ -187,7 +185,8 @@ class LongTermFaults:
     def _restore(self, random: Random) -> None:
         """Restore a node from a backup that is up to four days old, as `kvp2p restore` does."""
         host = random.choice(self.cluster.hosts)
-        copy, generation = host.disk.store.copy(), host.disk.generation
+        copy = host.disk.store.copy()
+        generation = host.disk.generation
         days = random.choice((0.1, 1, 3)) * random.uniform(0.7, 1.3)
 
         def put_back() -> None:

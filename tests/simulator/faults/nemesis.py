@@ -202,7 +202,9 @@ class Nemesis:
         """
         cluster = self.cluster
         others = self._others_of_epoch(victim)
-        whole = {VoterId(one.node, disk) for one in others if (disk := _disk_of(one)) is not None}
+        whole = {
+            VoterId(host.node, disk) for host in others if (disk := _disk_of(host)) is not None
+        }
         for host in (victim, *others):
             for voter_ids in cluster.voters_of(host):
                 if {voter_id.node for voter_id in voter_ids} == {victim.node}:
@@ -213,9 +215,10 @@ class Nemesis:
         return True
 
     def _others_of_epoch(self, victim: Host) -> list[Host]:
-        cluster, epoch = self.cluster, self.cluster.epoch_of(victim)
+        cluster = self.cluster
+        epoch = self.cluster.epoch_of(victim)
         return [
-            one for one in cluster.hosts if one is not victim and cluster.epoch_of(one) == epoch
+            host for host in cluster.hosts if host is not victim and cluster.epoch_of(host) == epoch
         ]
 
     def has_copy_elsewhere(self, victim: Host) -> bool:

@@ -42,8 +42,8 @@ def bridge(nemesis: Nemesis, random: Random) -> None:
     """Cut all links between two halves of the cluster. Only one node can still reach both."""
     middle, *others = random.sample(nemesis.cluster.hosts, len(nemesis.cluster.hosts))
     half = len(others) // 2
-    pairs = [(one.node, other.node) for one in others[:half] for other in others[half:]]
-    directions = pairs + [(other, one) for one, other in pairs]
+    pairs = [(sender.node, receiver.node) for sender in others[:half] for receiver in others[half:]]
+    directions = pairs + [(receiver, sender) for sender, receiver in pairs]
     if any(pair in directions for pair in nemesis.cluster.network.links_up()):
         nemesis.count_effect("bridge")
         nemesis.cluster.note(f"only {middle.name} connects both halves")
@@ -51,13 +51,14 @@ def bridge(nemesis: Nemesis, random: Random) -> None:
 
 
 def chain(nemesis: Nemesis, random: Random) -> None:
-    """For a long time, let up to three nodes reach the leader only through a chain of relays."""
-    hosts, leader = nemesis.cluster.hosts, nemesis.cluster.leader()
+    """For a long time, let up to three members reach the leader only through a chain of peers."""
+    hosts = nemesis.cluster.hosts
+    leader = nemesis.cluster.leader()
     others = [host for host in hosts if host is not leader]
     row = [host.node for host in random.sample(others, random.randint(2, min(4, len(others))))]
     kept = {*pairwise(row), *pairwise(row[::-1])}
-    pairs = [(one, host.node) for one in row[1:] for host in hosts if host.node != one]
-    both_ways = dict.fromkeys(pairs + [(other, one) for one, other in pairs])
+    pairs = [(sender, host.node) for sender in row[1:] for host in hosts if host.node != sender]
+    both_ways = dict.fromkeys(pairs + [(receiver, sender) for sender, receiver in pairs])
     directions = [direction for direction in both_ways if direction not in kept]
     if any(pair in directions for pair in nemesis.cluster.network.links_up()):
         nemesis.count_effect("chain")
@@ -121,7 +122,7 @@ def _cut_off(
 ) -> None:
     is_inside = {host.node: host in group for host in nemesis.cluster.hosts}
     links = nemesis.cluster.network.links_up()
-    if any(is_inside[one] != is_inside[other] for one, other in links):
+    if any(is_inside[sender] != is_inside[receiver] for sender, receiver in links):
         nemesis.count_effect(kind)
         nemesis.cut_off_for(_seconds(random), group, one_way)
 

@@ -48,7 +48,9 @@ class Feature:
     HOST_TYPES: ClassVar[tuple[type, ...]] = ()  # its processes; with any, a run is longer
 
     def __init__(self, stage: Stage, seeds: Seeds) -> None:
-        self.stage, self.cluster, self.seeds = stage, stage.cluster, seeds
+        self.stage = stage
+        self.cluster = stage.cluster
+        self.seeds = seeds
         self.kinds = tuple(kind for kind in self.KINDS if kind in stage.drawn)
         self.counts = Counter[str]()
 

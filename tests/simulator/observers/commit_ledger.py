@@ -5,7 +5,7 @@ nothing of acks, votes or leaders.
 Keeps true: it reports a violation unless all of this holds.
 * I5. When the first store applies a position, a majority of the voters has had it on disk.
 * I5. Within an epoch, all stores apply one log.
-* I5. A disk drops a part of its tail only for entries that went another way.
+* I5. A disk drops a part of its tail only for entries that conflict with it.
 * I2. A node that begins to lead has every committed position of its epoch.
 * I3. A tail has all chunks of its entries.
 * I11. A store gets only rows of its own epoch's log, and an epoch begins only for a reason.
@@ -120,15 +120,19 @@ class CommitLedger:
 
     def on_leading(self, txn: ReadTransaction) -> Iterator[Problem]:
         """Look at the store of a node that begins to lead. Yield the violations."""
-        log, term = self._logs[txn.epoch.id], txn.term_vote.term
+        log = self._logs[txn.epoch.id]
+        term = txn.term_vote.term
         # A later term may have committed more while the votes were on their way.
-        last = next(one for one in self.branch(log.last) if version_term(one) < term)
+        last = next(ancestor for ancestor in self.branch(log.last) if version_term(ancestor) < term)
         if not log.may_branch and not self.is_on_branch(last, txn.tail.last):
             yield Problem("I2", f"leads without {last.hex()}, which is committed")
 
     def is_on_branch(self, version: Version, position: Version) -> bool:
         """Return whether a version lies on the branch that ends at a position."""
-        return next((one for one in self.branch(position) if one <= version), None) == version
+        return (
+            next((ancestor for ancestor in self.branch(position) if ancestor <= version), None)
+            == version
+        )
 
     def on_journal_damage(self, store: MemoryStore, version: Version) -> None:
         """Note that a disk has lost its copy of one abandoned position."""
@@ -142,14 +146,27 @@ class CommitLedger:
         """
         committed = set[Version]().union(*(log.positions for log in self._logs.values()))
         for version in sorted(committed.difference(self.branch(last), (VERSION_ZERO,))):
-            one = self._positions[version]
-            has_disk = any(store in one.holders for store in stores)
+            entry = self._positions[version]
+            has_disk = any(store in entry.holders for store in stores)
             is_kept = version in self.kept_at_fork
-            if isinstance(one.written, Purge):
-                what = ("", "", False, one.written.horizon.hex())
+            if isinstance(entry.written, Purge):
+                namespace = key = ""
+                is_delete = False
+                horizon = entry.written.horizon.hex()
             else:
-                what = (one.written[0].hex(), one.written[1].hex(), one.is_delete, "")
-            yield Abandoned(version.hex(), one.after.hex(), *what, has_disk, is_kept)
+                namespace, key = entry.written[0].hex(), entry.written[1].hex()
+                is_delete = entry.is_delete
+                horizon = ""
+            yield Abandoned(
+                version=version.hex(),
+                after=entry.after.hex(),
+                namespace=namespace,
+                key=key,
+                is_delete=is_delete,
+                horizon=horizon,
+                has_disk=has_disk,
+                is_kept=is_kept,
+            )
 
     # --- the tree
 
@@ -171,8 +188,8 @@ class CommitLedger:
             voters = voters_in(row) if (namespace, key) == _VOTERS else voters
             added[position] = _Position(after, (namespace, key), voters, is_tombstone(row))
             after = position
-        for position, one in added.items():
-            if self._positions.setdefault(position, one).after != one.after:
+        for position, new_entry in added.items():
+            if self._positions.setdefault(position, new_entry).after != new_entry.after:
                 yield Problem("C11", f"has {position.hex()} behind another position than before")
 
     def _begin_epoch(self, txn: ReadTransaction, fork: Version) -> None:
@@ -197,13 +214,15 @@ class CommitLedger:
     # --- the checks
 
     def _check_tail(self, store: MemoryStore, txn: ReadTransaction) -> Iterator[Problem]:
-        last, place = txn.tail.last, (store, txn.disk)
+        last = txn.tail.last
+        place = (store, txn.disk)
         before, self._lasts[place] = self._lasts.get(place, last), last
         if last < before and self.is_on_branch(last, before):
             yield Problem("I5", f"dropped {before.hex()} from its tail without a conflict")
 
     def _check_position(self, txn: ReadTransaction) -> Iterator[Problem]:
-        log, position = self._logs[txn.epoch.id], txn.position
+        log = self._logs[txn.epoch.id]
+        position = txn.position
         if position in log.positions:
             return
         new = _until(self.branch(position), log.positions)

@@ -44,7 +44,8 @@ _PROMISE: Final = re.compile(r"writes go on if any (one|\d+) of them")
 
 def status_shown(at_ns: int, reports: Sequence[MemberReport]) -> StatusShown:
     """Return what `kvp2p status` makes of the reports of all members."""
-    answered, names = answers_in(reports), {report.node_id: report.name for report in reports}
+    answered = answers_in(reports)
+    names = {report.node_id: report.name for report in reports}
     shown = StatusShown(at_ns, tuple(names.values()), is_well=state_of(reports) is State.WELL)
     line = next(describe_leadership(answered, names), "")
     promise = _PROMISE.search(line)
@@ -71,7 +72,8 @@ class _Stored(NamedTuple):
 
 def _stored_at(host: Host) -> _Stored:
     with host.disk.store.read() as txn:
-        tail, is_covered = txn.tail, txn.bootstrapped and txn.uncovered == VERSION_ZERO
+        tail = txn.tail
+        is_covered = txn.bootstrapped and txn.uncovered == VERSION_ZERO
         complete = min((row.since for row in txn.pending_rows()), default=tail.last)
         return _Stored(
             voter_id=VoterId(host.node, txn.disk),
@@ -122,7 +124,8 @@ class Monitor:
             return
         self.start()
         self._looks += 1
-        cluster, health = self._cluster, self._health()
+        cluster = self._cluster
+        health = self._health()
         running = [host for host in cluster.alive() if host.machine and not host.is_paused]
         cluster.history.append(health)
         self._majority = healthy_majority(health) or self._majority
@@ -137,7 +140,9 @@ class Monitor:
     # --- how the nodes are
 
     def _health(self) -> Health:
-        cluster, hosts, now_ns = self._cluster, self._cluster.hosts, self._cluster.schedule.now_ns
+        cluster = self._cluster
+        hosts = self._cluster.hosts
+        now_ns = self._cluster.schedule.now_ns
         lives, self._lives = self._lives, {host: host.life for host in hosts}
         syncs, self._syncs = self._syncs, {host: host.disk.syncs for host in hosts}
         ledger = cluster.recorder.ledger

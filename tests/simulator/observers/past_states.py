@@ -56,9 +56,12 @@ class PastStates:
                 yield from self._compare(txn)
 
     def _compare(self, txn: StoreReadTransaction) -> Iterator[str]:
-        start, last = txn.history_totals.start, version_stamp(txn.position)
+        start = txn.history_totals.start
+        last = version_stamp(txn.position)
         log = [self._written[at] for at in self._ledger.branch(txn.position) if at in self._written]
-        stamps = [at for one in log if start <= (at := version_stamp(row_version(one[2]))) <= last]
+        stamps = [
+            at for _, _, row in log if start <= (at := version_stamp(row_version(row))) <= last
+        ]
         for stamp in (start, stamps[self._batches % len(stamps)]) if stamps else ():
             try:
                 found = _answer(txn, stamp)
@@ -75,11 +78,11 @@ class PastStates:
 def _answer(txn: StoreReadTransaction, stamp: Stamp) -> dict[RowKey, bytes]:
     """Return what the history says, as if all values with an expiry had expired."""
     return {
-        (namespace, one.key): one.then
+        (namespace, past_key.key): past_key.then
         for namespace, _ in txn.all_totals()
         if namespace != SYSTEM_NAMESPACE
-        for one in keys_at(txn, namespace, b"", None, stamp, math.inf)
-        if one.then is not None
+        for past_key in keys_at(txn, namespace, b"", None, stamp, math.inf)
+        if past_key.then is not None
     }
 
 

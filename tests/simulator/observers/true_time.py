@@ -2,8 +2,9 @@
 
 The other checkers judge expiry by the leaders' clocks. They cannot notice that these are wrong.
 
-Decides: how far the cluster's clock may be ahead. That is as far as the wall clocks of a majority
-of the voters have been since all nodes were last stopped, plus `leader_skew_ms_max`.
+Decides: how far the cluster's clock may be ahead. The limit is the greatest lead that the wall
+clocks of a majority of the voters have had since all nodes were last stopped, plus
+`leader_skew_ms_max`.
 In and out: the events and batches of hosts in; the texts of alarms out.
 """
 
@@ -35,7 +36,8 @@ class TrueTime:
         if isinstance(event, Start):
             self._hosts[host.node] = host
             if not any(other.is_alive for other in self._hosts.values() if other is not host):
-                self._ahead_ms_max, self._excused_ms = {}, 0
+                self._ahead_ms_max = {}
+                self._excused_ms = 0
 
     def note_wall_clock(self, host: Host) -> None:
         """Record how far the clock of a running node is ahead."""

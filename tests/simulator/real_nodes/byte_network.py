@@ -126,9 +126,9 @@ class ByteNetwork(Network):
 
     def links_up(self) -> Iterator[Pair]:
         """Iterate over the pairs whose link is up at both ends."""
-        for one, other in self._ups:
-            if one < other and (other, one) in self._ups:
-                yield one, other
+        for node, other in self._ups:
+            if node < other and (other, node) in self._ups:
+                yield node, other
 
     # --- faults
 

@@ -38,7 +38,7 @@ from kvp2p.core.state.batches import Batch
 from kvp2p.net.clocks import MonotonicClock, WallClock
 from kvp2p.net.members.mesh import Mesh
 from kvp2p.net.members.mesh_settings import MeshSettings
-from kvp2p.server.node import member_driver as runtime
+from kvp2p.server.node import member_driver
 from kvp2p.server.node.member_driver import MemberDriver
 from tests.simulator.real_nodes.byte_network import ByteNetwork, HostSockets
 from tests.simulator.real_nodes.deterministic_trio import OWNER
@@ -63,7 +63,7 @@ class SimulatedDriver(MemberDriver):
         self.counts["queued_max"] = max(len(self._inbox), self.counts["queued_max"])
 
     async def request(
-        self, make_event: Callable[[int], Event], reply: runtime.OutcomeCallback
+        self, make_event: Callable[[int], Event], reply: member_driver.OutcomeCallback
     ) -> None:
         """Add a client's event to the inbox. `reply` is called once, with the outcome."""
         await self._wait_for_room()
@@ -188,7 +188,9 @@ class _Process:
         failure.__cause__ = error
         cast("TrioSchedule", self._host.world.schedule).fail(failure)
 
-    def request(self, make_event: Callable[[int], Event], reply: runtime.OutcomeCallback) -> None:
+    def request(
+        self, make_event: Callable[[int], Event], reply: member_driver.OutcomeCallback
+    ) -> None:
         """Pass a client's request to the driver, in a task of this process."""
         request = partial(self.driver.request, make_event, reply)
         if self._nursery is None:
@@ -255,7 +257,7 @@ class _Links:
         self.offer_messages = driver.offer_messages
         self.name_of = driver.name_of
 
-    async def on_link_up(self, peer: NodeId, link: runtime.LinkPort) -> None:
+    async def on_link_up(self, peer: NodeId, link: member_driver.LinkPort) -> None:
         self._network.note_link(self._node, peer, is_up=True)
         await self._driver.on_link_up(peer, link)
 

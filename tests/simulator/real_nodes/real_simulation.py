@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from kvp2p.core.limits import INBOX_EVENTS_MAX
-from kvp2p.server.node import member_driver as runtime
+from kvp2p.server.node import member_driver
 from tests.simulator.faults.scenarios import scenario_plan
 from tests.simulator.real_nodes.deterministic_trio import deterministic, replacing
 from tests.simulator.real_nodes.real_host import RealHost
@@ -92,7 +92,10 @@ def prepared(
         cluster.trace.add(cluster.schedule.now_ns, line)
 
     inbox_events_max = plan.cluster.network.queue_messages_max
-    with deterministic(seed, on_log_line), replacing(runtime, "INBOX_EVENTS_MAX", inbox_events_max):
+    with (
+        deterministic(seed, on_log_line),
+        replacing(member_driver, "INBOX_EVENTS_MAX", inbox_events_max),
+    ):
         simulation = Simulation(seed, plan=plan, part=part, host_type=host_type, printer=printer)
         cluster = simulation.cluster
         schedule = cluster.schedule

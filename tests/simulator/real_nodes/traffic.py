@@ -72,14 +72,15 @@ def measure(members: int) -> Traffic:
 
         idle = _count(cluster, lambda: cluster.run_for(SECONDS), SECONDS)
         busy = _count(cluster, write, WRITES_PER_S * SECONDS)
-        acked = sum(one is not None and one.ending is Ending.ACKED for one in outcomes)
+        acked = sum(outcome is not None and outcome.ending is Ending.ACKED for outcome in outcomes)
         assert acked == WRITES_PER_S * SECONDS, "all writes are acknowledged"
         assert cluster.are_equal(cluster.hosts), "all nodes have all writes"
         return Traffic(idle, busy)
 
 
 def _count(cluster: Cluster, run: Callable[[], object], units: int) -> Sent:
-    network, leader = cast("ByteNetwork", cluster.network), cluster.running_leader()
+    network = cast("ByteNetwork", cluster.network)
+    leader = cluster.running_leader()
     assert leader is not None, "a calm cluster has a leader"
     network.sent_bytes.clear()
     network.sent_segments.clear()
@@ -104,8 +105,8 @@ def show_traffic() -> int:
     print("bytes that a node sends: the mean with headers (without; the leader with headers)")
     for name, pair in rows.items():
         sizes = (
-            f"{members} members {one.mean:.0f} ({one.bare:.0f}; {one.leader:.0f})"
-            for members, one in zip((FEW, MANY), pair, strict=True)
+            f"{members} members {traffic.mean:.0f} ({traffic.bare:.0f}; {traffic.leader:.0f})"
+            for members, traffic in zip((FEW, MANY), pair, strict=True)
         )
         print(f"{name:18} {', '.join(sizes)}: {growth(*pair):.2f} times; goal {GROWTH_MAX} at most")
     return int(any(growth(*pair) > GROWTH_MAX for pair in rows.values()))

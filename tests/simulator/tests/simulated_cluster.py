@@ -125,13 +125,18 @@ class SimulatedCluster:
 
     def connect_only(self, *groups: Sequence[Host]) -> None:
         """Connect the nodes within each group, and cut all other links."""
-        together = {(one.node, other.node) for hosts in groups for one in hosts for other in hosts}
+        together = {
+            (sender.node, receiver.node)
+            for hosts in groups
+            for sender in hosts
+            for receiver in hosts
+        }
         nodes = [host.node for host in self.cluster.hosts]
         cut = [
-            (one, other)
-            for one in nodes
-            for other in nodes
-            if one != other and (one, other) not in together
+            (sender, receiver)
+            for sender in nodes
+            for receiver in nodes
+            if sender != receiver and (sender, receiver) not in together
         ]
         self.cluster.network.heal([pair for pair in self._cut if pair not in cut])
         self.cluster.network.cut([pair for pair in cut if pair not in self._cut])

@@ -51,5 +51,7 @@ def test_faults_of_the_bucket_leave_no_gap_and_no_wrong_restore() -> None:
 @pytest.mark.parametrize("name", PLANTED_ARCHIVE_BUGS)
 def test_planted_bug_of_the_archive_breaks_its_promise(name: str) -> None:
     bug = PLANTED_ARCHIVE_BUGS[name]
-    claims = (one.claim for seed in range(20) for one in short_run(seed, bug).violations)
+    claims = (
+        violation.claim for seed in range(20) for violation in short_run(seed, bug).violations
+    )
     assert any((bug.__doc__ or "").endswith(f"[{claim}].") for claim in claims)

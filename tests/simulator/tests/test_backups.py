@@ -1,4 +1,4 @@
-"""Runs with backups find each planted bug of the command, and no fault without one."""
+"""Runs with backups keep their promises, and find each planted bug of `kvp2p backup`."""
 
 from __future__ import annotations
 

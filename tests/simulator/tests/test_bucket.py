@@ -27,10 +27,8 @@ def short_run(seed: int, bug: type = KeeperHost, fault: str = "calm") -> Report:
     """Run one member, or three if it takes that for the fault."""
     nodes = 3 if fault == "force_leader" else 1
     faults = (FaultPlan(fault, 6.0),) if fault in FAULTS else ()
-    cluster, clients = (
-        ClusterPlan(nodes=nodes, voters=nodes),
-        WorkloadPlan(sessions=1, think_ms=1_000.0),
-    )
+    cluster = ClusterPlan(nodes=nodes, voters=nodes)
+    clients = WorkloadPlan(sessions=1, think_ms=1_000.0)
     plan = RunPlan(cluster, clients, faults, 30.0, ("bucket", fault))
     return Simulation(seed, plan=plan, host_type=bug).run()
 
@@ -46,6 +44,11 @@ def test_forced_leader_copies_moves_and_removes_objects_and_breaks_no_promise() 
 @pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_BUCKET_BUGS)
 def test_planted_bug_of_the_bucket_breaks_its_promise(name: str) -> None:
-    bug, fault = PLANTED_BUCKET_BUGS[name], FAULT_OF_BUG.get(name, "calm")
-    claims = (one.claim for seed in range(30) for one in short_run(seed, bug, fault).violations)
+    bug = PLANTED_BUCKET_BUGS[name]
+    fault = FAULT_OF_BUG.get(name, "calm")
+    claims = (
+        violation.claim
+        for seed in range(30)
+        for violation in short_run(seed, bug, fault).violations
+    )
     assert any((bug.__doc__ or "").endswith(f"[{claim}].") for claim in claims)

@@ -104,7 +104,7 @@ def test_linearizable_reads_see_a_write_that_a_local_read_misses() -> None:
     sim.cluster.readers.list_linearizably(host, NAMESPACE, b"key", 5)
     sim.run(1)
     reads = [record for record in sim.cluster.history if isinstance(record, LinearizableRead)]
-    assert [[one.key for one in read.found] for read in reads] == [[KEYS[0].hex()]] * 2
+    assert [[found.key for found in read.found] for read in reads] == [[KEYS[0].hex()]] * 2
     sim.assert_recovered()
 
 

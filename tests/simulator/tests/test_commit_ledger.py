@@ -12,12 +12,13 @@ from tests.simulator.world.host import EPOCH_MS, Host
 
 def next_entries(host: Host, terms_later: int = 0) -> tuple[LogEntry, ...]:
     with host.disk.store.read() as txn:
-        term, write = version_term(txn.position) + terms_later, (Put(NAMESPACE, b"k", b"v"),)
+        term = version_term(txn.position) + terms_later
+        write = (Put(NAMESPACE, b"k", b"v"),)
         return judge(txn, WriteGroup(term, txn.tail, (write,), EPOCH_MS)).entries
 
 
 def alarms(sim: SimulatedCluster) -> str:
-    return "; ".join(one.text for one in sim.cluster.history if isinstance(one, Alarm))
+    return "; ".join(record.text for record in sim.cluster.history if isinstance(record, Alarm))
 
 
 def test_entry_on_a_majority_may_be_applied() -> None:

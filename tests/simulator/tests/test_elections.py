@@ -42,7 +42,8 @@ def test_acknowledged_write_survives_the_loss_of_a_minority_of_disks(
     sim = SimulatedCluster(voters, voters=voters)
     hosts = sim.cluster.hosts
     for number, lost in enumerate([*combinations(hosts, voters // 2)][::step]):
-        leader, key = leader_of(sim), b"key %d" % number
+        leader = leader_of(sim)
+        key = b"key %d" % number
         rest = [host for host in hosts if host not in lost]
         witness = leader if leader in rest else rest[0]
         sim.connect_only([*lost, witness])

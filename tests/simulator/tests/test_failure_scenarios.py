@@ -397,4 +397,4 @@ def test_run_notices_a_history_that_takes_replaced_keys_for_new_ones(
     sim = SimulatedCluster()
     for number in range(60):
         sim.put(sim.node(1), b"k", b"%d" % number)
-    assert {one.claim for one in sim.violations()} == ({"C19"} if has_bug else set())
+    assert {violation.claim for violation in sim.violations()} == ({"C19"} if has_bug else set())

@@ -193,7 +193,8 @@ def test_peers_notice_a_crash_and_connect_after_the_restart() -> None:
     pair.run_for(1)
     assert pair.one.kinds() == ["PeerUp", "PeerDown"]
     assert pair.other.kinds() == ["PeerUp"], "a dead process receives nothing"
-    pair.other.is_alive, pair.other.life = True, 2
+    pair.other.is_alive = True
+    pair.other.life = 2
     pair.run_for(3)
     assert pair.one.kinds() == ["PeerUp", "PeerDown", "PeerUp"]
     # There was one PeerUp before the crash, and one after the restart.
@@ -236,7 +237,8 @@ def test_deadline_arrives_as_a_time_of_the_receivers_clock(is_encoded: bool) -> 
     pair = Pair(NetworkProfile(delay_ms=5, is_encoded=is_encoded))
     pair.network.reset(pair.one.node, pair.other.node)
     pair.run_for(1)
-    pair.one.booted_ns, pair.other.booted_ns = -70 * SECOND, -10 * SECOND
+    pair.one.booted_ns = -70 * SECOND
+    pair.other.booted_ns = -10 * SECOND
     pair.network.reset(pair.one.node, pair.other.node)
     pair.run_for(5)
     # The deadline is 100 s after the start of the simulation. The sender's clock then shows 170 s,

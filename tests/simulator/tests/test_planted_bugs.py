@@ -77,11 +77,11 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     ),
     "write reported visible too early": (needs("drop"), "check_outcomes_are_honest", AMONG_OTHERS),
     "relay refuses a write that it has sent": (
-        needs("members_behind_relays"),
+        needs("members_without_leader_link"),
         "check_writes_are_applied_once",
         AMONG_OTHERS,
     ),
-    "relay pushes nothing": (needs("members_behind_relays"), "check_no_alarm", AMONG_OTHERS),
+    "relay pushes nothing": (needs("members_without_leader_link"), "check_no_alarm", AMONG_OTHERS),
     "increment forgets its counter": (needs("counters"), "check_no_alarm", ALONE),
     "quota checked against an old usage": (
         needs("quotas", "atomic_writes"),

@@ -1,4 +1,4 @@
-"""When the leader of many members dies, they do not try each other's old routes for long."""
+"""After the leader of a large cluster dies, the members soon drop their old routes to it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ def test_failover_among_many_members_takes_few_rounds_of_digests() -> None:
     cluster = Cluster(Seeds(0), ClusterPlan(nodes=MEMBERS, voters=3))
     cluster.start()
     cluster.run_for(4)
-    leader, counts = cluster.running_leader(), cluster.network.counts
+    leader = cluster.running_leader()
+    counts = cluster.network.counts
     assert leader is not None
     sent_max = counts["sent"] + 20 * MEMBERS * MEMBERS
     cluster.crash(leader)

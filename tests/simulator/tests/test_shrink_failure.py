@@ -1,4 +1,4 @@
-"""What `scripts/simulate --shrink` prints, and how its command runs the small part again."""
+"""What `scripts/simulate --shrink` prints. The printed command repeats the reduced run."""
 
 import re
 from itertools import islice

@@ -50,7 +50,7 @@ def test_omitted_strike_does_not_change_what_happens_before(
 class FailsAtDeletesAfterRestart(Host):
     def deliver(self, event: Event) -> None:
         operations = event.operations if isinstance(event, Write) else ()
-        if self.life > 1 and any(isinstance(one, Delete) for one in operations):
+        if self.life > 1 and any(isinstance(operation, Delete) for operation in operations):
             raise MachineFailed("a delete after a restart")
         super().deliver(event)
 

@@ -93,7 +93,8 @@ def test_seeds_draw_every_feature_fault_and_cluster_size() -> None:
 
 @pytest.mark.long
 def test_watchers_of_a_calm_cluster_get_every_write_without_a_reset() -> None:
-    cluster, workload = ClusterPlan(voters=3), WorkloadPlan(keys=4, bulk_share=0.3)
+    cluster = ClusterPlan(voters=3)
+    workload = WorkloadPlan(keys=4, bulk_share=0.3)
     report = Simulation(1, plan=RunPlan(cluster, workload, (), 12.0)).run()
     assert report.is_good, explain(report)
     watching = Counter(report.figures.watching)

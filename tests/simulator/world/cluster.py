@@ -125,7 +125,8 @@ class Cluster:
         """Return a new node with an empty disk. `index` is its place in the plan's lists of clock
         offsets and drifts.
         """
-        plan, own = self.plan, self._seeds.child(f"node {name}")
+        plan = self.plan
+        own = self._seeds.child(f"node {name}")
         identity = Identity(
             self.cluster, self.account, NodeId(own.random("id").randbytes(16)), name
         )
@@ -457,12 +458,14 @@ class Cluster:
             rows = [row for entry in txn.tail.entries for row in entry.rows if row[:2] == key]
             found = [voters_of(txn), *(voters_in(row) for _, _, row in rows)]
         found += [] if host.machine is None else [host.machine.shared.voters]
-        return tuple(dict.fromkeys(one for voters in found for one in voters.sets if one))
+        return tuple(
+            dict.fromkeys(voter_set for voters in found for voter_set in voters.sets if voter_set)
+        )
 
     def is_only_voter(self, host: Host) -> bool:
         """Return whether any node names this one as the only voter."""
-        sets = [one for other in self.hosts for one in self.voters_of(other)]
-        return any({voter.node for voter in one} == {host.node} for one in sets)
+        sets = [voter_set for other in self.hosts for voter_set in self.voters_of(other)]
+        return any({voter.node for voter in voter_set} == {host.node} for voter_set in sets)
 
     def are_equal(self, hosts: list[Host]) -> bool:
         """Return whether the stores of these hosts are bootstrapped and intact, and have the same
@@ -508,16 +511,20 @@ class Cluster:
 
         `reunited_ns` is the time since which all nodes have had one log, or None if they have not.
         """
-        ledger, records = self.recorder.ledger, list[Record](self.store_states(is_purged=is_purged))
+        ledger = self.recorder.ledger
+        records = list[Record](self.store_states(is_purged=is_purged))
         if ledger.may_fork and reunited_ns is not None:
             with (self.leader() or self.hosts[0]).disk.store.read() as txn:
-                records += ledger.abandoned(txn.position, [one.disk.store for one in self.hosts])
+                records += ledger.abandoned(
+                    txn.position, [other.disk.store for other in self.hosts]
+                )
             records.append(Reunited(reunited_ns, ledger.is_exact))
         return records
 
     def store_states(self, *, is_purged: bool = False) -> list[StoreState]:
         """Return the state of every store."""
-        leader, states = self.leader(), []
+        leader = self.leader()
+        states = []
         for host in self.hosts:
             clock_ms = self.estimated_clock_ms(host)
             with host.disk.store.read() as txn:

@@ -56,7 +56,8 @@ class DamagedFile:
             directory / "store", intact.identity, bootstrapped=True, map_bytes=_MAP_BYTES
         )
         self.remove = weakref.finalize(self, _remove, self.store)
-        self._alarm, self._is_scrubbed = alarm, False
+        self._alarm = alarm
+        self._is_scrubbed = False
         if is_encrypted:
             encrypt_with_a_new_key(self.store)
         with self.store.environment.handle.begin(write=True) as transaction:
@@ -124,8 +125,11 @@ class BothTables:
 
     def __init__(self, file: WritableTables, memory: WritableTables) -> None:
         self._both = (file, memory)
-        self.get, self.get_many, self.scan = file.get, file.get_many, file.scan
-        self.last_before, self.count = file.last_before, file.count
+        self.get = file.get
+        self.get_many = file.get_many
+        self.scan = file.scan
+        self.last_before = file.last_before
+        self.count = file.count
 
     def put(self, table: str, key: bytes, value: bytes) -> None:
         for tables in self._both:

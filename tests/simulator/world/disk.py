@@ -107,20 +107,20 @@ class Disk:
             self.syncs += 1
             self._is_syncing = False
             try:
-                results = [self._result_of(one.batch) for one in durable]
+                results = [self._result_of(write.batch) for write in durable]
             except StoreCorrupt:
                 self.on_damage()
                 return
             if self.waiting:
                 self._sync()
-            for one, result in zip(durable, results, strict=True):
+            for write, result in zip(durable, results, strict=True):
                 if crashes != self._crashes:
                     return  # the process ended during an earlier callback
                 if result is None:
                     self.failed += 1
-                    one.on_failed(one.ticket)
+                    write.on_failed(write.ticket)
                 else:
-                    one.on_persisted(one.ticket, one.batch, result)
+                    write.on_persisted(write.ticket, write.batch, result)
 
         self.schedule.after(latency_ns, done)
 
@@ -148,9 +148,9 @@ class Disk:
         waiting, self.waiting = self.waiting, []
         kept = 0 if self.is_full else round(share_kept * len(waiting))
         with suppress(StoreCorrupt):
-            for one in waiting[:kept]:
-                self.apply(one.batch)
-        return [one.batch for one in waiting[:kept]], [one.batch for one in waiting[kept:]]
+            for write in waiting[:kept]:
+                self.apply(write.batch)
+        return [write.batch for write in waiting[:kept]], [write.batch for write in waiting[kept:]]
 
     def replace(self, store: MemoryStore) -> None:
         """Replace the data by an older copy or an empty store. The node must be down."""

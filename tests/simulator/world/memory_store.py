@@ -131,7 +131,11 @@ class _Changes(_Tables):
 
     def last_before(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
         changes = self.changes[table].items()
-        changed = [(one, value) for one, value in changes if one < key and value is not None]
+        changed = [
+            (changed_key, value)
+            for changed_key, value in changes
+            if changed_key < key and value is not None
+        ]
         return max(filter(None, (super().last_before(table, key), *changed)), default=None)
 
     def count(self, table: str) -> int:

@@ -135,7 +135,9 @@ def test_check_reports_each_kind_of_chunk_damage_with_its_key(store: LmdbStore, 
     cause_damage, expected = DAMAGES[name]
     with store.write() as writer:
         cause_damage(writer)
-    assert [(one.what, one.namespace, one.key) for one in check_store(store.directory)] == expected
+    assert [
+        (damage.what, damage.namespace, damage.key) for damage in check_store(store.directory)
+    ] == expected
 
 
 def test_check_includes_the_row_that_readers_see_while_chunks_are_missing(
@@ -162,7 +164,7 @@ def append_large(store: LmdbStore) -> tuple[ChunkId, ...]:
 
 
 def found_in(store: LmdbStore) -> Found:
-    return [(one.what, one.namespace, one.key) for one in check_store(store.directory)]
+    return [(damage.what, damage.namespace, damage.key) for damage in check_store(store.directory)]
 
 
 def test_chunks_of_the_tail_must_be_staged(store: LmdbStore) -> None:

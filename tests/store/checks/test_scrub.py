@@ -24,7 +24,7 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
     """A store with 500 rows of 1 kB in the namespace "things"."""
     with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
         write(store, CreateNamespace(SPACE, IDENTITY.account, "things"))
-        write(store, *(Put(SPACE, b"%04d" % one, bytes(1_000)) for one in range(KEYS)))
+        write(store, *(Put(SPACE, b"%04d" % number, bytes(1_000)) for number in range(KEYS)))
         yield store
 
 
@@ -69,9 +69,9 @@ def test_scrub_pauses_after_each_slice_to_keep_the_speed_limit(store: LmdbStore)
     assert seconds * 0.7 < sum(pauses) < seconds, "reading the slices takes the rest of the time"
     assert max(pauses) < 0.2
     assert len(progress) > 10
-    seen = [one.bytes_seen for one in progress]
+    seen = [report.bytes_seen for report in progress]
     assert seen == sorted(seen)
-    assert all(one.bytes_total >= one.bytes_seen for one in progress)
+    assert all(report.bytes_total >= report.bytes_seen for report in progress)
 
 
 @pytest.mark.parametrize("is_consistent", [False, True])
@@ -105,7 +105,7 @@ def test_damage_is_reported_with_the_title_of_its_namespace(store: LmdbStore) ->
         writer.tables.put(HASHES, b"Q" * 16, encode_totals(totals))
     done, found, _, _ = run_scrub(store)
     assert done.damaged == 3
-    assert [(one.damage.what, one.title, one.damage.key) for one in found] == [
+    assert [(finding.damage.what, finding.title, finding.damage.key) for finding in found] == [
         ("row", "things", b"0003"),
         ("row", "things", b"0077"),
         ("totals", "", None),

@@ -59,7 +59,7 @@ def past(store: MemoryStore, at: Version, now_s: float = 0) -> list[PastKey]:
 
 
 def values_at(store: MemoryStore, at: Version, now_s: float = 0) -> dict[bytes, bytes]:
-    return {one.key: one.then[48:] for one in past(store, at, now_s) if one.then}
+    return {state.key: state.then[48:] for state in past(store, at, now_s) if state.then}
 
 
 def reaches(store: MemoryStore, at: Version) -> bool:
@@ -178,8 +178,10 @@ class World:
                 if at <= position:
                     counts[is_known := reaches(store, at)] += 1
                     found = past(store, at, now_s) if is_known else []
-                    assert [one.key for one in found] == sorted({one.key for one in found})
-                    assert not is_known or {one.key: one.then for one in found if one.then} == {
+                    assert [state.key for state in found] == sorted({state.key for state in found})
+                    assert not is_known or {
+                        state.key: state.then for state in found if state.then
+                    } == {
                         key: row
                         for key, row in rows.items()
                         if not is_tombstone(row) and not 0 < row_expires_at(row) <= now_s
@@ -239,7 +241,7 @@ def test_key_that_was_written_again_with_the_same_content_is_not_changed() -> No
     before = log.position
     log.write(put(b"same", b"1", SPACE), put(b"value", b"2", SPACE), Delete(SPACE, b"never"))
     log.write(Put(SPACE, b"metadata", b"1", metadata=b"1"))
-    changed = [one.key for one in past(log.store, before) if one.is_changed]
+    changed = [state.key for state in past(log.store, before) if state.is_changed]
     assert changed == [b"metadata", b"value"]
 
 
@@ -341,5 +343,7 @@ def test_deleted_key_is_found_after_its_purge_unless_its_value_has_expired() -> 
     with log.store.read() as txn:
         assert not list(txn.rows(SPACE))
         found = deleted_keys(txn, SPACE, b"", None, log.clock_ms / 1_000)
-        readable = {key: [one.has_value for one in versions] for key, versions in found}
+        readable = {
+            key: [past_version.has_value for past_version in versions] for key, versions in found
+        }
     assert readable == {b"both": [False, False], b"deleted": [False, True], b"expired": []}

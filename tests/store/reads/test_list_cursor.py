@@ -35,7 +35,7 @@ def test_cursor_with_a_changed_character_is_rejected(key: bytes, data: st.DataOb
     at = data.draw(st.integers(0, len(cursor) - 1))
     replacement = data.draw(
         st.sampled_from([*sorted(URL_SAFE | {"", "=", "é", "\n"}), "AA"]).filter(
-            lambda one: one != cursor[at]
+            lambda character: character != cursor[at]
         )
     )
     with pytest.raises(RequestError):

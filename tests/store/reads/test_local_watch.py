@@ -35,7 +35,10 @@ def test_replica_watch_blocks_until_the_next_change(tmp_path: Path) -> None:
         for value in (bytes(40_000), b"x" * 300_000):
             writer.put_large(b"f/large", value)
         large = islice(replica.watch("words", "f/", after=last.position), 2)
-        assert [(one.event, one.value) for one in large] == [("skipped", None), ("put", value)]
+        assert [(change.event, change.value) for change in large] == [
+            ("skipped", None),
+            ("put", value),
+        ]
         writer.write(DeleteNamespace(NAMESPACE))
         with pytest.raises(RequestError, match="there is no namespace"):
             next(changes)
@@ -50,7 +53,10 @@ def test_replica_watch_reads_one_large_value_at_a_time(tmp_path: Path) -> None:
         changes = replica.watch("words")
         assert next(changes).value == b"a" * 100_000
         writer.put(b"b", b"replaced before it was read")
-        assert [one.value for one in islice(changes, 2)] == [b"replaced before it was read", None]
+        assert [change.value for change in islice(changes, 2)] == [
+            b"replaced before it was read",
+            None,
+        ]
 
 
 def test_replica_watch_follows_a_title_but_stays_with_an_id(tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ def node(tmp_path: Path, identity: Identity) -> Iterator[Node]:
 
 
 def names(page: Page) -> list[bytes]:
-    return [one.key for one in page.keys]
+    return [listed.key for listed in page.keys]
 
 
 def walk(replica: Replica, limit: int, prefix: bytes = b"") -> Iterator[Page]:
@@ -276,7 +276,8 @@ def test_list_fails_when_its_namespace_is_deleted_in_the_meantime(node: Node) ->
 def test_titles_of_namespaces_are_looked_up_in_one_account(node: Node) -> None:
     node.write(CreateNamespace(OTHER, OTHER_ACCOUNT, "theirs"))
     found = [
-        (one.namespace, one.title, one.account, one.created_ms) for one in node.replica.namespaces()
+        (record.namespace, record.title, record.account, record.created_ms)
+        for record in node.replica.namespaces()
     ]
     assert found == [(SPACE, "things", ACCOUNT, 0), (OTHER, "theirs", OTHER_ACCOUNT, 0)]
     assert node.replica.resolve("cd" * 16) == OTHER
@@ -422,7 +423,7 @@ def test_readers_do_not_see_the_tail(node: Node) -> None:
     version = append(node.store, Delete(SPACE, b"a"), Put(SPACE, b"b", b"not committed"))
     assert [node.replica.get("things", key) for key in "ab"] == [b"value of a", None]
     assert names(node.replica.list("things")) == [b"a"]
-    assert [one.title for one in node.replica.namespaces()] == ["things"]
+    assert [record.title for record in node.replica.namespaces()] == ["things"]
     with node.replica.view() as view:
         assert not view.has_all_chunks(version)
 

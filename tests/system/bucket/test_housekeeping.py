@@ -40,7 +40,7 @@ def progress_in(directory: Path) -> BucketProgress:
 
 
 def files_in(folder: Path) -> dict[Path, bytes]:
-    return {one: one.read_bytes() for one in folder.rglob("*/*") if one.is_file()}
+    return {path: path.read_bytes() for path in folder.rglob("*/*") if path.is_file()}
 
 
 def values_at(client: Client) -> dict[str, bytes | None]:
@@ -78,8 +78,8 @@ def test_values_move_there_and_back_although_the_bucket_fails_and_the_leader_cha
             assert wait_until(kinds_after_move) == [Kind.CHUNKED, Kind.VALUE, Kind.VALUE]
             bucket.rename(away)
             assert values_at(client) == VALUES
-            assert [(one.metadata, one.expires_at) for one in client.list("menu")] == [
-                (one.metadata, one.expires_at) for one in listed
+            assert [(key.metadata, key.expires_at) for key in client.list("menu")] == [
+                (key.metadata, key.expires_at) for key in listed
             ]
 
 
@@ -121,7 +121,8 @@ def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_f
             lambda: not replaced.exists() and not progress_in(member.directory).lists,
         )
         assert files_in(bucket) == kept
-        backup, restored = str(directory / "backup"), directory / "copy"
+        backup = str(directory / "backup")
+        restored = directory / "copy"
         assert member.command("backup", str(member.directory), backup).returncode == 0
     assert member.command("restore", "--lead-alone", backup, str(restored)).returncode == 0
     (original,) = bucket.glob("*-*")

@@ -26,7 +26,9 @@ STATUS = "CF-Cache-Status"
 
 class Node:
     def __init__(self, cluster: EdgeCluster, bucket: Path, http: httpx.Client) -> None:
-        self.cluster, self.bucket, self.http = cluster, bucket, http
+        self.cluster = cluster
+        self.bucket = bucket
+        self.http = http
         self.rest = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{cluster.menu}"
         cluster.admin.admin("PUT", "/bucket", {"url": bucket.as_uri()})
         assert cluster.member.pids()["bucket"], "the route waits for this process"
@@ -36,7 +38,7 @@ class Node:
         self.cluster.admin.admin("PUT", f"/namespaces/{namespace}/storage", {"storage": storage})
 
     def objects(self) -> set[Path]:
-        return {one for one in self.bucket.glob("*/objects/*/*") if "#" not in one.name}
+        return {path for path in self.bucket.glob("*/objects/*/*") if "#" not in path.name}
 
     def put(self, key: str, value: bytes, namespace: str = "menu") -> set[Path]:
         """Write a value, and return the new objects."""
@@ -87,13 +89,14 @@ def test_value_above_the_threshold_is_one_encrypted_object_in_every_protocol(
     for number, (path, headers) in enumerate(
         [("/v1/menu/{}", {}), ("/{}?urlencoded=true", binding), (node.rest + "/values/{}", {})]
     ):
-        before, target = node.objects(), path.format(f"{size}-{number}")
+        before = node.objects()
+        target = path.format(f"{size}-{number}")
         node.http.put(target, content=value, headers=headers).raise_for_status()
         (stored,) = node.objects() - before
         assert value[:16] not in stored.read_bytes()
         reads = [node.http.get(target, headers=headers) for _ in range(3)]
-        assert [one.headers[STATUS] for one in reads] == ["MISS", "HIT", "HIT"]
-        assert all(one.content == value for one in reads)
+        assert [read.headers[STATUS] for read in reads] == ["MISS", "HIT", "HIT"]
+        assert all(read.content == value for read in reads)
         assert {*reads[0].headers} == {*reads[2].headers}
 
 
@@ -103,7 +106,8 @@ def test_value_above_the_threshold_is_one_encrypted_object_in_every_protocol(
 def test_range_of_an_object_is_served_with_its_type_and_fills_the_cache(
     node: Node, first: int, last: int
 ) -> None:
-    value, target = os.urandom(3 * CHUNK_BYTES + 1), f"/v1/menu/video-{first}"
+    value = os.urandom(3 * CHUNK_BYTES + 1)
+    target = f"/v1/menu/video-{first}"
     node.http.put(target, content=value, headers={"Content-Type": "video/webm"})
 
     def read() -> str:
@@ -122,7 +126,8 @@ def test_small_values_and_those_of_local_namespaces_stay_in_the_store(node: Node
 
 
 def test_only_a_miss_and_a_write_of_an_object_need_the_bucket(node: Node) -> None:
-    http, value = node.http, os.urandom(100_000)
+    http = node.http
+    value = os.urandom(100_000)
     for key in ("down/hit", "down/miss"):
         node.put(key, value)
     http.get("/v1/menu/down/hit")
@@ -137,7 +142,7 @@ def test_only_a_miss_and_a_write_of_an_object_need_the_bucket(node: Node) -> Non
         assert len(http.get("/v1/menu?prefix=down/").json()["keys"]) == 2
         assert http.get("/v1/menu/down/hit").content == value
         with http.stream("GET", "/v1/menu?watch&prefix=down/miss&values") as events:
-            assert '"size":100000' in next(one for one in events.iter_lines() if "key" in one)
+            assert '"size":100000' in next(line for line in events.iter_lines() if "key" in line)
         assert http.put("/v1/secrets/local", content=value).status_code == 200
         binding = {"X-KV-Namespace": node.cluster.menu}
         for failed in (
@@ -191,46 +196,48 @@ def sent_on_many_connections(
         clients = [
             stack.enter_context(socket.create_connection(address, WAIT_S)) for _ in range(count)
         ]
-        for one in clients:
-            one.sendall(head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body))
+        for client in clients:
+            client.sendall(head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body))
         yield clients
 
 
 @pytest.mark.parametrize("is_bulk", [False, True])
 def test_misses_leave_the_streams_to_hits_and_local_values(node: Node, is_bulk: bool) -> None:
-    value, key, count = os.urandom(2 * CHUNK_BYTES), f"streams-{is_bulk}", HTTP_STREAMS_MAX // 2 + 1
+    value = os.urandom(2 * CHUNK_BYTES)
+    key = f"streams-{is_bulk}"
+    count = HTTP_STREAMS_MAX // 2 + 1
     node.put(key, bytes(20_000 if is_bulk else 20 * CHUNK_BYTES))
     paths = ("/v1/menu/streams-hit", "/v1/secrets/streams-local")
     for path in paths:
         node.http.put(path, content=value)
         node.http.get(path)
-    head, body = b"GET /v1/menu/%b HTTP/1.1" % key.encode(), b""
+    head = b"GET /v1/menu/%b HTTP/1.1" % key.encode()
+    body = b""
     if is_bulk:
-        head, body = (
-            b"POST /bulk/get HTTP/1.1\r\nX-KV-Namespace: menu",
-            b'{"keys":["%b"]}' % key.encode(),
-        )
+        head = b"POST /bulk/get HTTP/1.1\r\nX-KV-Namespace: menu"
+        body = b'{"keys":["%b"]}' % key.encode()
     before = node.metric("kvp2p_cache_misses_total")
     with ExitStack() as stack:
         with node.paused_bucket_process():
             readers = stack.enter_context(sent_on_many_connections(node, head, body, count))
             wait_until(lambda: node.metric("kvp2p_cache_misses_total") >= before + count)
             assert all(node.http.get(path).content == value for path in paths)
-        assert {one.recv(12) for one in readers} == {b"HTTP/1.1 200"}
+        assert {reader.recv(12) for reader in readers} == {b"HTTP/1.1 200"}
         assert all(node.http.get(path).content == value for path in paths)
 
 
 def test_writes_that_wait_for_the_bucket_leave_uploads_to_local_values(node: Node) -> None:
-    head, value = b"PUT /v1/menu/crowd HTTP/1.1", bytes(40_000)
+    head = b"PUT /v1/menu/crowd HTTP/1.1"
+    value = bytes(40_000)
     with ExitStack() as stack:
         with node.paused_bucket_process():
             writers = stack.enter_context(
                 sent_on_many_connections(node, head, value, UPLOADS_MAX // 2 + 1)
             )
-            answered = wait_until(lambda: [one for one in writers if has_answer(one)])
+            answered = wait_until(lambda: [writer for writer in writers if has_answer(writer)])
             assert answered[0].recv(12) == b"HTTP/1.1 429"
             assert node.http.put("/v1/secrets/crowd", content=value).status_code == 200
-        assert all(one.recv(12) for one in writers)  # no upload goes on in the next test
+        assert all(writer.recv(12) for writer in writers)  # no upload goes on in the next test
 
 
 def test_empty_mount_point_gets_no_object(node: Node) -> None:
@@ -253,14 +260,16 @@ def test_reader_gets_the_newer_value_if_the_one_that_it_waits_for_is_lost(node: 
 
 
 def test_refused_write_leaves_no_object(node: Node) -> None:
-    before, too_soon = node.objects(), {"KV-Expires-At": "1"}
+    before = node.objects()
+    too_soon = {"KV-Expires-At": "1"}
     refused = node.http.put("/v1/menu/refused", content=bytes(50_000), headers=too_soon)
     assert refused.json()["error"]["code"] == "bad_expiry"
     wait_until(lambda: node.objects() <= before)
 
 
 def test_put_whose_condition_is_met_is_uploaded(node: Node) -> None:
-    before, condition = node.objects(), {"If-None-Match": "*"}
+    before = node.objects()
+    condition = {"If-None-Match": "*"}
     for _ in range(2):
         stored = node.http.put("/v1/menu/conditional", content=bytes(20_000), headers=condition)
         condition = {"If-Match": stored.raise_for_status().headers["ETag"]}
@@ -271,10 +280,12 @@ def test_put_whose_condition_is_met_is_uploaded(node: Node) -> None:
 def test_write_that_meets_a_change_to_local_storage_is_stored_locally(
     node: Node, size: int
 ) -> None:
-    title, value = f"changes-{size}", os.urandom(size)
+    title = f"changes-{size}"
+    value = os.urandom(size)
     namespace = node.cluster.admin.create_namespace(title).id
     node.set_storage(namespace, "bucket")
-    before, head = node.metric("kvp2p_bucket_uploads_total"), f"PUT /v1/{title}/key HTTP/1.1"
+    before = node.metric("kvp2p_bucket_uploads_total")
+    head = f"PUT /v1/{title}/key HTTP/1.1"
     with ExitStack() as stack:
         with node.paused_bucket_process():
             (writer,) = stack.enter_context(sent_on_many_connections(node, head.encode(), value, 1))
@@ -288,7 +299,8 @@ def test_write_that_meets_a_change_to_local_storage_is_stored_locally(
 
 
 def test_pipelined_writes_keep_their_order_on_both_ways_to_the_leader(node: Node) -> None:
-    member, sizes = node.cluster.member, [5, 20_000, 5, 5, 20_000, 20_000, 50_000, 5]
+    member = node.cluster.member
+    sizes = [5, 20_000, 5, 5, 20_000, 20_000, 50_000, 5]
     head = b"PUT /v1/menu/ordered HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer %b\r\n"
     head = head % member.token.encode() + b"Content-Length: %d\r\n\r\n"
     received = b""
@@ -302,7 +314,8 @@ def test_pipelined_writes_keep_their_order_on_both_ways_to_the_leader(node: Node
 
 def test_bulk_write_uploads_its_values_and_bulk_gets_return_them(node: Node) -> None:
     values = {f"bulk/{size}": os.urandom(size // 2).hex() for size in (10, 17_000, 18_000, 600_000)}
-    before, items = node.objects(), [{"key": key, "value": one} for key, one in values.items()]
+    before = node.objects()
+    items = [{"key": key, "value": value} for key, value in values.items()]
     node.http.put(node.rest + "/bulk", json=items).raise_for_status()
     assert len(node.objects() - before) == 3
     asked, binding = {"keys": [*values, "absent"]}, {"X-KV-Namespace": node.cluster.menu}
@@ -314,10 +327,8 @@ def test_bulk_write_uploads_its_values_and_bulk_gets_return_them(node: Node) -> 
 
 
 def test_bulk_get_returns_objects_and_local_chunks_together_during_a_move(node: Node) -> None:
-    namespace, binding = (
-        node.cluster.admin.create_namespace("mixed").id,
-        {"X-KV-Namespace": "mixed"},
-    )
+    namespace = node.cluster.admin.create_namespace("mixed").id
+    binding = {"X-KV-Namespace": "mixed"}
     values = {"object": "o" * 100_000, "chunks": "c" * 600_000}
     node.set_storage(namespace, "bucket")
     node.put("object", values["object"].encode(), "mixed")
@@ -331,7 +342,8 @@ def test_bulk_get_returns_objects_and_local_chunks_together_during_a_move(node: 
 
 
 def test_watch_with_values_and_the_history_return_the_values_of_objects(node: Node) -> None:
-    admin, values = node.cluster.admin, [os.urandom(20_000), os.urandom(20_000)]
+    admin = node.cluster.admin
+    values = [os.urandom(20_000), os.urandom(20_000)]
     versions = [admin.put("menu", "watched", value) for value in values]
     assert next(iter(admin.watch("menu", "watched", values=True))).value == values[1]
     assert node.http.get(f"/v1/menu/watched?version={versions[0]}").content == values[0]

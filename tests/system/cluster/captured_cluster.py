@@ -17,6 +17,7 @@ import socket
 import struct
 import sys
 import threading
+from base64 import b64encode
 from contextlib import suppress
 
 import trio
@@ -31,7 +32,9 @@ from tests.system.cluster.rig import Cluster, clients_of, running_cluster, until
 
 _ALL_PROTOCOLS = 3  # ETH_P_ALL
 _SOL_PACKET, _PACKET_STATISTICS = 263, 6
-_SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 1
+_SIOCGIFFLAGS = 0x8913
+_SIOCSIFFLAGS = 0x8914
+_IFF_UP = 1
 CANARY = b"a word that is sent without encryption"
 VALUE = os.urandom(12).hex()
 
@@ -103,6 +106,7 @@ def keys_of(cluster: Cluster) -> dict[str, bytes]:
     assert authority is not None
     return {
         "cluster key": credentials.cluster_key,
+        "cluster key in base64": b64encode(credentials.cluster_key),
         "cluster key in hex": credentials.cluster_key.hex().encode(),
         "private key": credentials.private_key.splitlines()[1].encode(),
         "authority key": unseal(authority, credentials.cluster_key).splitlines()[1].encode(),

@@ -133,9 +133,10 @@ class Cluster:
         found = find_leader(state)
         assert found is not None
         leader, status = found
-        ids = sorted(one["node_id"] for one in status["members"] if one["name"] in names)
+        ids = sorted(member["node_id"] for member in status["members"] if member["name"] in names)
         body = json.dumps({"voters": ids}).encode()
-        path, token = "/admin/v1/settings", state.admin_token
+        path = "/admin/v1/settings"
+        token = state.admin_token
         answer = http_request(leader, path, token, "PUT", body)
         assert answer is not None
         assert answer[0] == 200, answer
@@ -280,7 +281,8 @@ async def clients_of(
     cluster: Cluster, namespace: str, config: ClientConfig | None = None
 ) -> AsyncIterator[dict[str, OutcomeClient]]:
     """Open a client for each node, and create a namespace that every node has."""
-    state, wanted = cluster.state, config or ClientConfig()
+    state = cluster.state
+    wanted = config or ClientConfig()
     async with AsyncExitStack() as stack:
         opened = {
             node.name: await stack.enter_async_context(

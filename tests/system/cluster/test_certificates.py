@@ -71,7 +71,7 @@ async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Clu
         while time.monotonic() < rotated + 3:
             for client in clients.values():
                 assert (await client.put("rotated", "k", b"v")).__class__.__name__ == "Acked"
-        await until(lambda: all(certificate_of(cluster, one) != before[one] for one in NODES))
+        await until(lambda: all(certificate_of(cluster, name) != before[name] for name in NODES))
     assert cluster.status_of("n1")["term"] == terms, "the leader has not changed"
     # The clients above trust the old authority only. New connections with it still work.
     for name in NODES:
@@ -81,7 +81,8 @@ async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Clu
 
 
 def test_gateways_of_a_node_resume_the_same_tls_sessions(cluster: Cluster) -> None:
-    node, session = cluster.node("n1"), None
+    node = cluster.node("n1")
+    session = None
     context = client_context(str(node.directory / "ca.pem"))
     resumed = []
     for _ in range(12):  # the kernel chooses a gateway for each connection
@@ -132,7 +133,7 @@ def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
     stop_node(started.node)
     assert news in node.log.read_bytes()[started.log_from :]
     with Replica(node.directory) as replica:
-        assert "after-the-removal" not in {one.title for one in replica.namespaces()}
+        assert "after-the-removal" not in {namespace.title for namespace in replica.namespaces()}
 
 
 @pytest.mark.long

@@ -140,17 +140,20 @@ def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster
     node = cluster.node("n1")
     # Each process reports its counters once a second.
     deadline = time.monotonic() + SECONDS_MAX
-    text, names = "", set[str]()
+    text = ""
+    names = set[str]()
     of_members = {name for name in METRIC_HELP if not name.startswith("kvp2p_edge_")}
     while names != of_members and time.monotonic() < deadline:
         answer = http_request(node, "/metrics", cluster.state.admin_token)
         assert answer is not None
         text = answer[1].decode()
-        names = {one.name for one in described_metrics(text)}
+        names = {metric.name for metric in described_metrics(text)}
         time.sleep(0.05)
     assert names == of_members
     assert list(faults(text)) == []
-    assert [one.name for one in described_metrics(text) if one.kind != type_of(one.name)] == []
+    assert [
+        metric.name for metric in described_metrics(text) if metric.kind != type_of(metric.name)
+    ] == []
     assert len(set(METRIC_HELP.values())) == len(METRIC_HELP), "each metric has its own help text"
 
 
@@ -172,7 +175,9 @@ def test_api_process_has_a_lower_priority_than_the_others(cluster: Cluster) -> N
     pids = cluster.nodes()["n1"]["pids"]
     others = {os.getpriority(os.PRIO_PROCESS, pid) for pid in (pids["node"], *pids["gateways"])}
     assert others == {os.getpriority(os.PRIO_PROCESS, 0)}
-    assert {os.getpriority(os.PRIO_PROCESS, pids["api"])} == {min(19, one + 5) for one in others}
+    assert {os.getpriority(os.PRIO_PROCESS, pids["api"])} == {
+        min(19, niceness + 5) for niceness in others
+    }
 
 
 def test_kill_ends_all_processes_of_a_node_and_restart_keeps_its_ports(cluster: Cluster) -> None:
@@ -268,7 +273,8 @@ def test_node_is_ready_again_after_its_node_process_is_killed(cluster: Cluster) 
 
 
 def test_health_checks_and_keys_do_not_need_the_api_process(cluster: Cluster) -> None:
-    node, token = cluster.node("n1"), cluster.state.admin_token
+    node = cluster.node("n1")
+    token = cluster.state.admin_token
     pids = cluster.pids("n1")
 
     def status_of(path: str, method: str = "GET") -> int | None:
@@ -347,7 +353,7 @@ def test_added_node_has_the_same_data_and_can_be_removed(cluster: Cluster) -> No
     assert cluster.run("remove", "n3").stdout == "n3 is no member any more, its data is deleted\n"
     assert [node.name for node in cluster.state.nodes] == ["n1", "n2"]
     assert not (cluster.directory / "n3").exists()
-    assert {one["name"] for one in cluster.status_of("n1")["members"]} == {"n1", "n2"}
+    assert {member["name"] for member in cluster.status_of("n1")["members"]} == {"n1", "n2"}
 
 
 def test_node_whose_data_is_lost_can_be_removed(cluster: Cluster) -> None:
@@ -356,7 +362,7 @@ def test_node_whose_data_is_lost_can_be_removed(cluster: Cluster) -> None:
     shutil.rmtree(added.directory)
     cluster.run("remove", added.name)
     assert [node.name for node in cluster.state.nodes] == ["n1", "n2"]
-    assert {one["name"] for one in cluster.status_of("n1")["members"]} == {"n1", "n2"}
+    assert {member["name"] for member in cluster.status_of("n1")["members"]} == {"n1", "n2"}
 
 
 def test_missing_data_directory_is_reported_before_any_node_starts(tmp_path: Path) -> None:

@@ -9,7 +9,8 @@ from tests.waiting import wait_until
 
 
 def ask(cluster: Cluster, name: str, method: str, key: str, body: bytes = b"") -> tuple[int, bytes]:
-    path, token = f"/v1/menu{key}", cluster.state.admin_token
+    path = f"/v1/menu{key}"
+    token = cluster.state.admin_token
     return http_request(cluster.node(name), path, token, method, body) or (0, b"")
 
 
@@ -23,8 +24,11 @@ def test_commands_take_the_names_of_edges() -> None:
         ask(cluster, "n1", "PUT", "")
         cluster.run("add", *edge)
         edges = cluster.document("status")["edges"]
-        assert [(one["name"], one["ready"]) for one in edges] == [("e1", True), ("e2", True)]
-        assert all(None not in map(one.get, STATUS_FIELDS) for one in edges)
+        assert [(listed["name"], listed["ready"]) for listed in edges] == [
+            ("e1", True),
+            ("e2", True),
+        ]
+        assert all(None not in map(listed.get, STATUS_FIELDS) for listed in edges)
         wait_until(lambda: ask(cluster, "e1", "PUT", "/soup", b"leek")[0] == 200)
         assert ask(cluster, "e2", "PUT", "/soup", b"none")[0] == 421
         wait_until(lambda: ask(cluster, "e2", "GET", "/soup") == (200, b"leek"))
@@ -41,4 +45,4 @@ def test_commands_take_the_names_of_edges() -> None:
 
         cluster.run("remove", "e1")
         assert cluster.run("stop").stdout == "n1, e2 stopped, the data is kept\n"
-        assert [one["name"] for one in cluster.document("start")["edges"]] == ["e2"]
+        assert [listed["name"] for listed in cluster.document("start")["edges"]] == ["e2"]

@@ -102,7 +102,9 @@ async def until_led(cluster: Cluster) -> None:
     def is_led() -> bool:
         statuses = [cluster.status_of(name) for name in ("n2", "n3")]
         leaders = [status["node_id"] for status in statuses if status["leader"]]
-        return all(one["takes_writes"] and [one["leader_node_id"]] == leaders for one in statuses)
+        return all(
+            status["takes_writes"] and [status["leader_node_id"]] == leaders for status in statuses
+        )
 
     await until(is_led)
 
@@ -198,7 +200,7 @@ async def test_title_names_the_acknowledged_namespace_and_not_that_of_a_cut_off_
     cluster: Cluster,
 ) -> None:
     async with clients(cluster, "titles") as nodes:
-        await cut_off(cluster, *(partial(nodes["n1"].create_namespace, one) for one in TITLES))
+        await cut_off(cluster, *(partial(nodes["n1"].create_namespace, title) for title in TITLES))
         ids = {}
         for title in TITLES:
             made = await nodes["n2"].create_namespace(title)
@@ -208,8 +210,12 @@ async def test_title_names_the_acknowledged_namespace_and_not_that_of_a_cut_off_
             await until_acked(nodes["n2"], title, "key", b"acknowledged")
         await mend(cluster)
         for client in nodes.values():
-            listed = [(one.title, one.id) for one in await client.list_namespaces()]
-            assert sorted(one for one in listed if one[0] in TITLES) == sorted(ids.items())
+            listed = [
+                (namespace.title, namespace.id) for namespace in await client.list_namespaces()
+            ]
+            assert sorted(namespace for namespace in listed if namespace[0] in TITLES) == sorted(
+                ids.items()
+            )
         for title in TITLES:
             await assert_all_show(nodes, title, {"key": b"acknowledged"})
 
@@ -365,7 +371,8 @@ async def test_restored_backup_that_leads_alone_deposes_no_leader_and_brings_in_
         await in_thread(cluster.restart, "n3")
         await until_acked(nodes["n3"], "restored", "foreign", b"")
         body = json.dumps({"name": "foreign", "permissions": ["read"]}).encode()
-        path, admin_token = "/admin/v1/tokens", cluster.state.admin_token
+        path = "/admin/v1/tokens"
+        admin_token = cluster.state.admin_token
         answer = http_request(cluster.node("n3"), path, admin_token, "POST", body)
         assert answer is not None
         token = json.loads(answer[1])["token"]
@@ -420,7 +427,7 @@ async def test_node_that_lags_cannot_write_with_a_revoked_token(cluster: Cluster
 
         async def assert_not_listed() -> None:
             listed = (await ask(cluster, "n3", "GET", tokens, admin)).json()["tokens"]
-            assert created["id"] not in [one["id"] for one in listed]
+            assert created["id"] not in [namespace["id"] for namespace in listed]
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(assert_refused, "PUT", "/v1/revoked/k")

@@ -1,4 +1,4 @@
-"""What other users of a machine can learn about a node that runs there: nothing secret."""
+"""Other users of a machine can learn no secret of a node that runs there."""
 
 import resource
 import secrets

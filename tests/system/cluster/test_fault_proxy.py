@@ -63,7 +63,8 @@ class Pair:
 
     def __init__(self) -> None:
         self.proxy = FaultProxy()
-        self.a, self.b = Node("a", 1), Node("b", 2)
+        self.a = Node("a", 1)
+        self.b = Node("b", 2)
 
     @property
     def there(self) -> FaultLink:

@@ -81,11 +81,14 @@ def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     options = ("--edge", "--namespace", "menu-*", "--writable", "--forget-after", "600")
-    token, directory = cluster.printed_by("join-token", "create", *options), tmp_path / "till-1"
+    token = cluster.printed_by("join-token", "create", *options)
+    directory = tmp_path / "till-1"
     cluster.kvp2p("init", "--dir", str(directory), "--join", token, "--site", "berlin")
     with Replica(directory) as replica, replica.view() as view:
         txn = view.transaction
-        enrolment, own, rows = txn.enrolment, txn.credentials, list(txn.all_rows())
+        enrolment = txn.enrolment
+        own = txn.credentials
+        rows = list(txn.all_rows())
     with Replica(cluster.node("n1").directory) as replica, replica.view() as view:
         members = view.transaction.credentials
     assert enrolment is not None
@@ -93,7 +96,7 @@ def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     assert members is not None
     assert rows == []
     assert enrolment.key == signing_at(cluster, "n1").keys[-1]
-    assert sorted(one.name for one in enrolment.members) == list(NODES)
+    assert sorted(member.name for member in enrolment.members) == list(NODES)
     assert own.cluster_key != members.cluster_key
     assert own.authority != members.authority
     public_key = PrivateKey(own.cluster_key).public_key
@@ -127,13 +130,13 @@ async def test_token_admits_exactly_its_uses_when_200_edges_join_through_all_mem
     async with trio.open_nursery() as nursery:
         for number in range(200):
             nursery.start_soon(join, f"many-{number}", addresses[number % 3])
-    counts = Counter(one.partition(".")[0] for one in answers.values())
+    counts = Counter(reply.partition(".")[0] for reply in answers.values())
     used_up = "the cluster refuses: the join token was used already: it works 150 times"
     assert counts == {"joined": 150, used_up: 50}
     await until_equal(cluster)
     with Replica(cluster.node("n2").directory) as replica, replica.view() as view:
         stored = {key for key, _ in system_rows_under(view.transaction, EDGE_PREFIX + b"many-")}
-    assert stored == {edge_key(name) for name, one in answers.items() if one == "joined"}
+    assert stored == {edge_key(name) for name, reply in answers.items() if reply == "joined"}
 
 
 async def test_refused_and_repeated_requests_use_nothing(cluster: Cluster) -> None:
@@ -163,7 +166,7 @@ async def test_revoked_and_expired_tokens_say_so(cluster: Cluster) -> None:
 async def test_new_authority_ends_join_tokens_and_the_signing_key(cluster: Cluster) -> None:
     (token, _), before = new_token(cluster), signing_at(cluster, "n1")
     fingerprint = bytes.fromhex(admin(cluster, "POST", "authority/rotate")["fingerprint"])
-    await until(lambda: all(signing_at(cluster, one) != before for one in NODES))
+    await until(lambda: all(signing_at(cluster, name) != before for name in NODES))
     assert signing_at(cluster, "n1").keys[:-1] == before.keys
     ca_file = cluster.node("n1").directory / "ca.pem"
     await until(lambda: admin(cluster, "GET", "authority")["certificate"] == ca_file.read_text())

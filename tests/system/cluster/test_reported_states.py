@@ -41,7 +41,7 @@ def document(cluster: Cluster, name: str, path: str) -> dict[str, Any]:
 def remarks(cluster: Cluster, name: str) -> str:
     """Return the sentences that the console of a node shows."""
     found = document(cluster, name, "/admin/v1/cluster").get("remarks", ())
-    return "\n".join(one["text"] for one in found)
+    return "\n".join(problem["text"] for problem in found)
 
 
 @pytest.mark.long
@@ -52,7 +52,9 @@ def test_revoked_token_is_no_deleted_key_and_the_leader_has_no_skew(cluster: Clu
     assert purge["tombstones"] > 0
     assert purge["deleted_keys"] == cluster.metric("n1", "kvp2p_node_deleted_keys") == 0
     members = document(cluster, "n1", "/admin/v1/cluster")["members"]
-    assert {one["cells"]["SKEW"] for one in members if one["cells"]["ROLE"] == "leader"} == {"0 ms"}
+    assert {
+        member["cells"]["SKEW"] for member in members if member["cells"]["ROLE"] == "leader"
+    } == {"0 ms"}
 
 
 def test_status_and_metrics_report_a_gateway_that_has_died(cluster: Cluster) -> None:

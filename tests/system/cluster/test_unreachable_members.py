@@ -1,4 +1,4 @@
-"""Real nodes, one of which has joined with `--no-vote` and can be reached by nobody."""
+"""Real members. One has joined with `--no-vote`, and no other member can dial it."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def get(cluster: Cluster, node: str, path: str, method: str = "GET") -> dict[str
 
 
 def shop_in(document: dict[str, Any]) -> dict[str, Any]:
-    return next((one for one in document.get("members", ()) if one["name"] == "shop"), {})
+    return next((member for member in document.get("members", ()) if member["name"] == "shop"), {})
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +92,7 @@ def test_hung_member_delays_the_status_only_for_a_moment(cluster: Cluster) -> No
         assert time.monotonic() - begun < 15
     finally:
         cluster.kill("n3", signal.SIGCONT)
-    assert "1 of 4 nodes does not answer" in told
+    assert "1 of 4 members does not answer" in told
     assert "no answer over the links, nor from http" in told
 
 
@@ -100,7 +100,8 @@ async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
     cluster: Cluster,
 ) -> None:
     tokens = [get(cluster, "n1", "join-tokens", "POST")["join_token"] for _ in range(MEMBERS_MAX)]
-    members, refused = len(cluster.status_of("n1")["members"]), {}
+    members = len(cluster.status_of("n1")["members"])
+    refused = {}
 
     async def join(token: str) -> None:
         try:
@@ -132,7 +133,7 @@ def test_status_is_well_with_a_member_whose_only_link_leads_to_a_follower() -> N
 
         def is_well_with_one_link() -> bool:
             found = get(cluster, "n1", "cluster")
-            links = [one["cells"]["LINKS"] for one in found.get("members", ())]
+            links = [member["cells"]["LINKS"] for member in found.get("members", ())]
             return links == ["2/3", "3/3", "2/3", "1/3"] and found["state"] == "well"
 
         try:

@@ -1,4 +1,4 @@
-"""Tests with Cloudflare's clients, which share one cluster.
+"""Tests with Cloudflare's clients.
 
-This folder is a package, so that pytest can stop the cluster after the last test of the folder.
+This folder is a package, so that pytest stops the shared cluster after its last test.
 """

@@ -251,7 +251,7 @@ BULK: Final = (
             const found = await kv.get(["many/mark", "many/invalid", "many/deep"], "json");
             const texts = await kv.get(["many/mark", "many/invalid"]);
             let levels = 0;
-            for (let one = found.get("many/deep"); one; one = one[0]) levels++;
+            for (let level = found.get("many/deep"); level; level = level[0]) levels++;
             return [found.get("many/mark"), found.get("many/invalid"), levels, texts];
         """,
         gives=[1, "\ufffd", 1_500, {"many/mark": "1", "many/invalid": '"\ufffd"'}],
@@ -374,7 +374,7 @@ PUTTING: Final = (
             for (const key of keys) read.push((await far.get(key)) === key);
             for (const key of keys) await kv.delete(key);
             for (const key of keys) read.push((await kv.get(key)) === null);
-            return read.every((one) => one);
+            return read.every((value) => value);
         """,
         gives=True,
         cloudflare="work like all other keys",
@@ -569,8 +569,8 @@ LISTING: Final = (
             for (const name of ["a_1", "ab1", "a%1", "a\\1", "a*1", "A_1", "a 1", "a+1", "a+2"])
                 await kv.put(`prefix/${name}`, "v");
             const found = [];
-            for (const one of ["a_", "a%", "a\\", "a*", "A", "a ", "a+"])
-                found.push(names(await far.list({ prefix: `prefix/${one}` })).length);
+            for (const start of ["a_", "a%", "a\\", "a*", "A", "a ", "a+"])
+                found.push(names(await far.list({ prefix: `prefix/${start}` })).length);
             return found;
         """,
         gives=[1, 1, 1, 1, 1, 1, 2],

@@ -102,7 +102,7 @@ MANY: Final = (
             found = far.bulk_get(**at, keys=keys, with_metadata=True).to_dict()["values"]
             return [
                 far.bulk_get(**at, keys=keys).to_dict()["values"],
-                {key: one and [one["value"], one["metadata"]] for key, one in found.items()},
+                {key: pair and [pair["value"], pair["metadata"]] for key, pair in found.items()},
             ]
         """,
         gives=[
@@ -158,7 +158,7 @@ NAMESPACES: Final = (
                 made.supports_url_encoding,
             ]
             kv.delete(made.id, **account)
-            return [*names, made.id in [one.id for one in far.list(**account)]]
+            return [*names, made.id in [space.id for space in far.list(**account)]]
         """,
         gives=[True, 32, True, False],
         cloudflare="its id of 32 hex digits stays the same when it is renamed",
@@ -177,7 +177,7 @@ NAMESPACES: Final = (
         behaviour="`namespaces.list` over several pages",
         does="""
             pages = kv.list(account_id=at["account_id"], per_page=1)
-            return at["namespace_id"] in [one.id for one in pages]
+            return at["namespace_id"] in [space.id for space in pages]
         """,
         gives=True,
         cloudflare="all namespaces",
@@ -188,7 +188,7 @@ ACCOUNTS: Final = (
     Case(
         name="sdk-accounts",
         behaviour="`accounts.list` over several pages",
-        does='return [one.id for one in client.accounts.list()] == [at["account_id"]]',
+        does='return [account.id for account in client.accounts.list()] == [at["account_id"]]',
         gives=True,
         cloudflare="the accounts of the token",
     ),
@@ -200,7 +200,7 @@ ACCOUNTS: Final = (
                 api_email="a@b.example", api_key=client.api_token, base_url=client.base_url,
             )
             namespaces = older.kv.namespaces.list(account_id=at["account_id"])
-            return at["namespace_id"] in [one.id for one in namespaces]
+            return at["namespace_id"] in [space.id for space in namespaces]
         """,
         gives=True,
         cloudflare="has access",
@@ -226,7 +226,7 @@ ONLY_5: Final = (
             found = {"schema": sorted(get_type_hints(NamespaceCreateParams))}
             for name, label in {"mode": "instant", "jurisdiction": "eu"}.items():
                 made = kv.create(**account, title=title(name), **{name: label})
-                found[name] = [getattr(one, name) for one in (made, kv.get(made.id, **account))]
+                found[name] = [getattr(space, name) for space in (made, kv.get(made.id, **account))]
             return found
         """,
         gives={
@@ -253,7 +253,7 @@ ONLY_5: Final = (
             end = datetime.datetime.fromtimestamp(int(time.time()) + 3, datetime.UTC)
             made = tokens.create(name="short", policies=[policy], expires_on=end)
             time.sleep(max(0, end.timestamp() - time.time()))
-            ids = lambda **query: [one.id for one in tokens.list(**query)]
+            ids = lambda **query: [token.id for token in tokens.list(**query)]
             return [
                 [len(list(client.accounts.list(name=name))) for name in (account.name, "other")],
                 made.id in ids(),

@@ -56,20 +56,18 @@ def main() -> None:
     sdk: Any = import_module("cloudflare")
     # Do not retry requests, because a retry would hide a wrong first response.
     near, far = (
-        sdk.Cloudflare(api_token=place["token"], base_url=place[one], max_retries=0)
-        for one in ("near", "far")
+        sdk.Cloudflare(api_token=place["token"], base_url=place[node], max_retries=0)
+        for node in ("near", "far")
     )
-    kv, at = (
-        near.kv.namespaces,
-        {"account_id": place["account"], "namespace_id": place["namespace"]},
-    )
+    kv = near.kv.namespaces
+    at = {"account_id": place["account"], "namespace_id": place["namespace"]}
     words = {
         "client": near,
         "kv": kv,
         "far": CaughtUp(kv, far.kv.namespaces, at),
         "at": at,
         "store": lambda pairs: kv.bulk_update(
-            **at, body=[{"key": key, "value": one} for key, one in pairs.items()]
+            **at, body=[{"key": key, "value": value} for key, value in pairs.items()]
         ),
         "title": lambda name: f"{place['titles']} {name}",
         "json": json,

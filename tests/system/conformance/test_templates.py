@@ -22,8 +22,12 @@ from tests.system.conformance.running import Place, running_workerd, write_worke
 pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 60
-NUMBER, ACCOUNT, NAMESPACE, TOKEN = 17, "a" * 32, "b" * 32, "secret"
-KEY, VALUE = templates.KEY % NUMBER, templates.VALUES[0].decode()
+NUMBER = 17
+ACCOUNT = "a" * 32
+NAMESPACE = "b" * 32
+TOKEN = "secret"
+KEY = templates.KEY % NUMBER
+VALUE = templates.VALUES[0].decode()
 ANSWER = b'{"success":true,"errors":[],"messages":[],"result":{}}'
 # These depend on the machine, on the day or on chance.
 VARYING = re.compile(
@@ -46,8 +50,8 @@ class Recorder(socketserver.ThreadingTCPServer):
     def expect(self, *expected: Template) -> None:
         address = Address(f"127.0.0.1:{self.port}", ACCOUNT, NAMESPACE, TOKEN)
         made = [next(template.requests(address, iter([NUMBER]))) for template in expected]
-        assert [VARYING.sub(b"*", one) for one in self.requests] == [
-            VARYING.sub(b"*", one) for one in made
+        assert [VARYING.sub(b"*", request) for request in self.requests] == [
+            VARYING.sub(b"*", request) for request in made
         ]
 
 

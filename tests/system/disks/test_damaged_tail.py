@@ -27,7 +27,7 @@ def test_voter_with_a_damaged_tail_takes_a_new_disk_id_and_catches_up(short_tmp_
             position = moved_version(writer.tail.last, 1)
             writer.set_tail(writer.tail.appended(LogEntry(writer.tail.last, position)))
         flip_bit(nodes.data_file(3).parent, Flip(TAIL, position, 200))
-        assert [one.what for one in nodes.damage(3)] == ["record"]
+        assert [damage.what for damage in nodes.damage(3)] == ["record"]
         nodes.restart(3)
         wait_until(lambda: "tail_damaged" in nodes.log(3))
         wait_until(lambda: nodes.put("late", b"value").status == 200)

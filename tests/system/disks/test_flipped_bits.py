@@ -84,7 +84,8 @@ def test_damaged_url_of_the_bucket_is_not_written_again(short_tmp_path: Path) ->
             set_storage(nodes.directory, replica.resolve("things").hex(), "bucket")
         value = bytes(range(256)) * 1_000
         wait_until(lambda: nodes.put("before", value).status == 200)
-        store, full_key = nodes.data_file().parent, SYSTEM_NAMESPACE + BUCKET_KEY
+        store = nodes.data_file().parent
+        full_key = SYSTEM_NAMESPACE + BUCKET_KEY
         with Replica(store) as replica, replica.view() as view:
             row = view.stored_row(SYSTEM_NAMESPACE, BUCKET_KEY) or b""
         flip_bit(store, Flip(ROWS, full_key, 8 * (len(full_key) + row.index(b"/objects") + 1)))

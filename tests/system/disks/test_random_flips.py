@@ -31,7 +31,8 @@ class CheckingClient:
     """Knows the right answer for each key."""
 
     def __init__(self, nodes: Nodes, random: Random) -> None:
-        self.nodes, self.random = nodes, random
+        self.nodes = nodes
+        self.random = random
         self.values: dict[str, bytes] = {}  # empty for a deleted key
         self.statuses = Counter[int]()
 
@@ -40,7 +41,9 @@ class CheckingClient:
         random = self.random
         value = self.values[key] = random.randbytes(random.choice((0, 10, 300, 5_000, 70_000)))
         lifetime = {"KV_Expires_In": "9000"} if value and random.random() < 0.3 else {}
-        method, path, node = "PUT" if value else "DELETE", f"/v1/things/{key}", random.choice(NODES)
+        method = "PUT" if value else "DELETE"
+        path = f"/v1/things/{key}"
+        node = random.choice(NODES)
         wait_until(lambda: self.nodes.ask(method, path, value, node, **lifetime).status < 300)
         wait_until(lambda: all(self.read(key, node) == value for node in NODES))
 

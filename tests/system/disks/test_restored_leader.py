@@ -50,7 +50,8 @@ class Writer:
     def _write(self) -> None:
         number = 0
         while not self._stop.is_set():
-            key, value = f"key-{number % 40}", b"value %d " % number + bytes(5_000)
+            key = f"key-{number % 40}"
+            value = b"value %d " % number + bytes(5_000)
             if self._nodes.put(key, value).status == 200:
                 self.acked[key] = value
             number += 1

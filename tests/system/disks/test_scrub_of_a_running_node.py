@@ -60,8 +60,11 @@ class Writer(threading.Thread):
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Nodes]:
     """Run one node."""
-    with tempfile.TemporaryDirectory(prefix="kvp2p-") as name, running_nodes(Path(name), 1) as one:
-        yield one
+    with (
+        tempfile.TemporaryDirectory(prefix="kvp2p-") as name,
+        running_nodes(Path(name), 1) as running,
+    ):
+        yield running
 
 
 @pytest.mark.long
@@ -102,6 +105,6 @@ def test_scrub_finds_damage_in_the_file_of_a_running_node(nodes: Nodes) -> None:
             place = stored.find(value, place + 1)
     for options in ((), ("--consistent",)):
         status, document = scrub(nodes.directory / "n1", *options)
-        assert (status, [one["key"] for one in document["damage"]]) == (1, ["spoilt"])
+        assert (status, [damage["key"] for damage in document["damage"]]) == (1, ["spoilt"])
         assert "no other member to repair from" in document["repair"]["message"]
     assert nodes.get("sound").body == b"good"

@@ -49,7 +49,8 @@ def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Pa
         return run_shell(f"{limit}\n{commands}", short_tmp_path, shell_environment())
 
     created = run(f"kvp2p init --dir n1 --data-port {port} --mesh-port {mesh_port} --json")
-    url, token = f"http://127.0.0.1:{port}", json.loads(created)["admin_token"]
+    url = f"http://127.0.0.1:{port}"
+    token = json.loads(created)["admin_token"]
     large = bytes(25 << 20)
     with serving(limit, short_tmp_path / "n1", port):
         wait_until(lambda: request("PUT", f"{url}/v1/things", token).status in {200, 201})
@@ -123,10 +124,8 @@ def test_full_map_refuses_puts_but_not_deletes(tmp_path: Path) -> None:
 def test_map_that_an_old_reader_has_filled_takes_puts_again_when_the_reader_ends(
     tmp_path: Path,
 ) -> None:
-    map_bytes, puts = (
-        2 * STORE_RESERVE_BYTES,
-        [Put(SPACE, b"%d" % n, bytes(30_000)) for n in range(7)],
-    )
+    map_bytes = 2 * STORE_RESERVE_BYTES
+    puts = [Put(SPACE, b"%d" % n, bytes(30_000)) for n in range(7)]
     with LmdbStore.create(tmp_path, IDENTITY, bootstrapped=True, map_bytes=map_bytes) as store:
         store.history_bytes_max = 0
         write(store, CreateNamespace(SPACE, IDENTITY.account, "things"))

@@ -24,7 +24,8 @@ class Served:
     """A node, and the token with which a test uses it."""
 
     def __init__(self, directory: Path, token: str) -> None:
-        self.directory, self.token = directory, token
+        self.directory = directory
+        self.token = token
         self.config = with_address(load_config(directory / CONFIG_FILE))
         self.url = self.config.data_url
         self._process: subprocess.Popen[bytes] | None = None
@@ -93,7 +94,8 @@ class EdgeCluster:
     """
 
     def __init__(self, directory: Path, stack: ExitStack, settings: Mapping[str, object]) -> None:
-        self._directory, self._stack = directory, stack
+        self._directory = directory
+        self._stack = stack
         created = create_cluster(directory / "n1", "n1", {**_ports(), "gateways": 1, **settings})
         self.account = created.account_id.hex()
         self.member = Served(created.directory, created.admin_token)
@@ -143,7 +145,8 @@ class EdgeCluster:
 
     def restore(self, name: str, mesh_port: int) -> Served:
         """Return a node that is restored from an archive of the present data. It does not run."""
-        url, key = (self._directory / f"{name}-bucket").as_uri(), f"file:{self._directory}/key"
+        url = (self._directory / f"{name}-bucket").as_uri()
+        key = f"file:{self._directory}/key"
         ports = ("--data-port", str(choose_ports(1)[0]), "--mesh-port", str(mesh_port))
         for command in (
             ("archive", "start", url, "--key", key),

@@ -14,7 +14,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 def test_edge_dials_no_claimed_loopback_address_and_follows_a_new_key(tmp_path: Path) -> None:
     with edge_cluster(tmp_path) as cluster:
-        admin, liar = cluster.admin, cluster.add_edge("liar", site="shop")
+        admin = cluster.admin
+        liar = cluster.add_edge("liar", site="shop")
         wait_until(lambda: admin.edges().edges[0].url)
         liar.stop()
         till = cluster.add_edge("till", site="shop")

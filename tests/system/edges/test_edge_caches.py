@@ -58,7 +58,8 @@ def put(site: Site, path: str, size: int, through: Served | None = None) -> byte
 
 
 def ask(node: Served, method: str, path: str, body: bytes | None = None) -> httpx.Response:
-    url, headers = f"{node.url}/v1/{path}", {"Authorization": f"Bearer {node.token}"}
+    url = f"{node.url}/v1/{path}"
+    headers = {"Authorization": f"Bearer {node.token}"}
     return httpx.request(method, url, content=body, headers=headers, timeout=WAIT_S, verify=False)  # noqa: S501  no TLS
 
 
@@ -70,7 +71,7 @@ def get(node: Served, path: str) -> tuple[bytes, str | None]:
 
 def metric(node: Served, name: str) -> float:
     lines = node.ask("GET", "/metrics").body.decode().splitlines()
-    return next(float(one.split()[-1]) for one in lines if one.startswith(f"kvp2p_{name} "))
+    return next(float(line.split()[-1]) for line in lines if line.startswith(f"kvp2p_{name} "))
 
 
 def test_value_that_an_edge_writes_is_an_object_and_misses_once(site: Site) -> None:
@@ -118,7 +119,8 @@ def set_cached(edge: Served, old: str, new: str) -> None:
 
 
 def test_setting_moves_the_values_of_a_local_namespace_both_ways(site: Site) -> None:
-    edge, path = site.second, "menu-local/k"
+    edge = site.second
+    path = "menu-local/k"
     value = put(site, path, 300_000)
     cached = [(value, "HIT"), (value, "MISS")]  # a neighbour may have asked for it
     assert get(site.first, path) == (value, None)

@@ -84,7 +84,7 @@ def test_edge_whose_clock_is_a_year_off_goes_by_the_clock_of_the_cluster(
     assert edge.ask("PUT", "/v1/menu/clock", b"x", KV_Expires_In="60").status == 200
     assert edge.ask("GET", "/v1/menu/clock").status == 200
     wait_until(lambda: edge.status()["lag_ms"] == 0)
-    assert any("Check the time service" in one for one in edge.status()["problems"])
+    assert any("Check the time service" in problem for problem in edge.status()["problems"])
     trusted = ssl.create_default_context(cafile=edge.directory / "ca.pem")
 
     def answers_https() -> bool:
@@ -101,7 +101,8 @@ def test_edge_whose_clock_is_a_year_off_goes_by_the_clock_of_the_cluster(
 
 def test_edge_with_a_full_disk_answers_reads_and_catches_up_by_itself(cluster: EdgeCluster) -> None:
     edge = cluster.add_edge("full")
-    node, size = edge.pids()["node"], (edge.directory / "store" / "data.mdb").stat().st_size
+    node = edge.pids()["node"]
+    size = (edge.directory / "store" / "data.mdb").stat().st_size
     unlimited = resource.prlimit(node, resource.RLIMIT_FSIZE)
     resource.prlimit(node, resource.RLIMIT_FSIZE, (size + RESERVE_BYTES + 200_000, unlimited[1]))
     values = {f"full/{n}": os.urandom(200_000 if n % 4 == 3 else 30_000) for n in range(24)}
@@ -133,7 +134,7 @@ def test_scrub_of_an_edge_repairs_the_damage_that_it_finds(cluster: EdgeCluster)
                 os.pwrite(disk.fileno(), b"??", found.start())
     scrub = edge.command("scrub", str(edge.directory), "--json")
     report = json.loads(scrub.stdout)
-    assert {one["what"] for one in report["damage"]} >= {"row", "record"}
+    assert {damage["what"] for damage in report["damage"]} >= {"row", "record"}
     assert report["repair"]["is_repaired"], report
     assert {key: edge.ask("GET", f"/v1/menu/{key}").body for key in values} == values
     edge.stop()
@@ -142,7 +143,8 @@ def test_scrub_of_an_edge_repairs_the_damage_that_it_finds(cluster: EdgeCluster)
 def test_edge_that_reaches_only_another_edge_joins_reads_and_writes(cluster: EdgeCluster) -> None:
     # From ::1, the edge cannot dial the member at 127.0.0.1.
     relay = cluster.add_edge("relay", {"host": "::1"})
-    via, settings = relay.config.mesh_url.removeprefix("wss://"), {"mesh.dial_from": "::1"}
+    via = relay.config.mesh_url.removeprefix("wss://")
+    settings = {"mesh.dial_from": "::1"}
     hidden = cluster.add_edge("hidden", settings, is_writable=True, via=via)
     assert hidden.ask("GET", "/v1/menu/early").body == b"before the edge"
     assert hidden.ask("PUT", "/v1/menu/tunnelled", b"x").status == 200
@@ -173,7 +175,7 @@ def test_edge_follows_changes_of_its_namespaces_and_returns_from_a_backup(
 
     wait_until(lambda: has_secrets(edge))
     with Replica(edge.directory) as replica:
-        assert [one.title for one in replica.namespaces()] == ["secrets"]
+        assert [namespace.title for namespace in replica.namespaces()] == ["secrets"]
     assert check_store(edge.directory / "store") == []
     edge.stop()
 

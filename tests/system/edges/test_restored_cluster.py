@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 def member_names(node: Served) -> list[str]:
-    return sorted(one["name"] for one in node.status()["members"])
+    return sorted(member["name"] for member in node.status()["members"])
 
 
 def has_restored_data(edge: Served) -> bool:
@@ -26,7 +26,8 @@ def has_restored_data(edge: Served) -> bool:
 
 def test_restored_node_at_the_address_of_a_lost_member_stays_apart(tmp_path: Path) -> None:
     with edge_cluster(tmp_path) as cluster:
-        original, lost = cluster.member, cluster.add_member("n2", cluster.member)
+        original = cluster.member
+        lost = cluster.add_member("n2", cluster.member)
         cluster.admin.put("menu", "soup", "old")
         with lost.client() as lost_admin:  # the token names the address of this member
             join_token = lost_admin.admin("POST", "/join-tokens", {})["join_token"]
@@ -72,7 +73,7 @@ def test_edges_follow_a_restored_cluster_only_after_their_adoption(tmp_path: Pat
             assert "use --yes" in restored.command("edge", "adopt").stderr
             wait_until(lambda: till.ask("GET", "/v1/menu/later").status == 200)
             watch = reader.watch("menu")
-            assert [one.key for one in islice(watch, 3)] == ["later", "soup", ""]
+            assert [event.key for event in islice(watch, 3)] == ["later", "soup", ""]
 
             cluster.member.stop()
             wait_until(lambda: "`kvp2p edge adopt`" in str(relay.status()))
@@ -86,6 +87,6 @@ def test_edges_follow_a_restored_cluster_only_after_their_adoption(tmp_path: Pat
                 assert edge.ask("GET", "/v1/menu/later").status == 404
             for node in (restored, till):
                 assert node.ask("GET", "/v1/menu/soup", KV_Min_Version=lost).code == "version_lost"
-            changes = [(one.event, one.key) for one in islice(watch, 3)]
+            changes = [(event.event, event.key) for event in islice(watch, 3)]
             assert changes == [("reset", ""), ("put", "soup"), ("ready", "")]
         assert "`kvp2p edge adopt`" in relay.log()

@@ -15,9 +15,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 def test_edge_beyond_the_fork_is_named_until_it_is_rewound(tmp_path: Path) -> None:
     with edge_cluster(tmp_path) as cluster:
-        member, admin, edge = cluster.member, cluster.admin, cluster.add_edge("till")
+        member = cluster.member
+        admin = cluster.admin
+        edge = cluster.add_edge("till")
         wait_until(lambda: admin.edges().summary.states["current"] == 1)
-        assert [(one.upstream, one.lag_ms) for one in admin.edges().edges] == [("n1", 0)]
+        assert [(listed.upstream, listed.lag_ms) for listed in admin.edges().edges] == [("n1", 0)]
         make_backup(member.directory, tmp_path / "backup")
         lost = admin.put("menu", "lost", "only the edge will have this")
         wait_until(lambda: edge.ask("GET", "/v1/menu/lost").status == 200)

@@ -57,20 +57,20 @@ def test_edge_answers_reads_on_all_protocols(cluster: EdgeCluster, edge: Served)
     assert edge.ask("GET", "/v1/menu/tea", KV_Min_Version=version).body == b"2.50"
     with edge.client() as client:
         assert client.get("menu", "early") == b"before the edge"
-        assert [one.name for one in client.list("menu", "te")] == ["tea"]
+        assert [key.name for key in client.list("menu", "te")] == ["tea"]
         assert len(list(client.history("menu", "tea"))) == 2
-        assert [one.title for one in client.namespaces()] == ["menu"]
+        assert [namespace.title for namespace in client.namespaces()] == ["menu"]
     assert edge.ask("GET", "/tea", X_KV_Namespace="menu").body == b"2.50"
     assert edge.ask("GET", "/none", X_KV_Namespace="menu").status == 404
     menu = rest(cluster, cluster.menu)
     assert edge.ask("GET", f"{menu}/values/tea").body == b"2.50"
     bulk = edge.ask("POST", f"{menu}/bulk/get", b'{"keys":["tea"]}')
     assert bulk.document["result"]["values"] == {"tea": "2.50"}
-    assert [one["title"] for one in edge.ask("GET", rest(cluster, "")).document["result"]] == [
-        "menu"
-    ]
+    assert [
+        namespace["title"] for namespace in edge.ask("GET", rest(cluster, "")).document["result"]
+    ] == ["menu"]
     accounts = edge.ask("GET", "/client/v4/accounts").document["result"]
-    assert [one["id"] for one in accounts] == [cluster.account]
+    assert [account["id"] for account in accounts] == [cluster.account]
     with Replica(edge.directory) as replica:
         assert replica.get_with_metadata("menu", "tea") == (b"2.50", b'{"unit":"EUR"}')
 
@@ -140,7 +140,8 @@ def test_watch_continues_at_an_edge_from_the_position_of_a_member_and_back(
 def test_writes_through_an_edge_are_visible_there_at_once(
     cluster: EdgeCluster, edge: Served, reader: Served
 ) -> None:
-    large, menu = random.Random(1).randbytes(700_000), rest(cluster, cluster.menu)
+    large = random.Random(1).randbytes(700_000)
+    menu = rest(cluster, cluster.menu)
     assert edge.ask("PUT", "/v1/menu/large", large).status == 200
     assert edge.ask("PUT", "/worker", b"w", X_KV_Namespace="menu").status == 200
     assert edge.ask("PUT", f"{menu}/values/rest", b"r").status == 200
@@ -198,7 +199,7 @@ def test_status_and_metrics_show_the_edge(edge: Served, reader: Served) -> None:
     assert shown.returncode == 0, shown.stderr
     assert shown.stdout.splitlines()[1].split()[:5] == ["till-2", "edge", "berlin", "yes", "till-1"]
     text = edge.ask("GET", "/metrics").body.decode()
-    names = {one.name for one in described_metrics(text)}
+    names = {metric.name for metric in described_metrics(text)}
     assert {name for name in METRIC_HELP if name.startswith("kvp2p_edge_")} <= names
     assert "kvp2p_node_lag_seconds" in names
     assert list(faults(text)) == []
@@ -221,7 +222,7 @@ def test_tokens_for_a_prefix_and_for_metrics_have_their_limits_at_an_edge(
         ("GET", "/admin/v1/status", [403, 403]),
         ("GET", "/metrics", [403, 200]),
     ):
-        found = [request(method, edge.url + path, one).status for one in (limited, metrics)]
+        found = [request(method, edge.url + path, token).status for token in (limited, metrics)]
         assert found == statuses, path
     with Client(edge.url, limited) as client:
         assert next(iter(client.watch("menu", "own/"))).key == "own/k"
@@ -247,16 +248,23 @@ def test_disk_of_a_stolen_edge_has_nothing_but_its_own_namespaces(
         credentials.cluster_key,
         authority.sealed_key,
         bytes.fromhex(cluster.secrets),
-        *(b"the-secret-key", b"the secret value", b"secrets", foreign_hash),
-        *(b"tls/signing", b"tls/authority", b"admitted/", b"edge/till-1", b"voters"),
+        b"the-secret-key",
+        b"the secret value",
+        b"secrets",
+        foreign_hash,
+        b"tls/signing",
+        b"tls/authority",
+        b"admitted/",
+        b"edge/till-1",
+        b"voters",
     ]
 
     def found_in(directory: Path, wanted: list[bytes]) -> list[bytes]:
-        disk = b"".join(one.read_bytes() for one in directory.rglob("*") if one.is_file())
-        return [one for one in wanted if any(form in disk for form in forms_of(one))]
+        disk = b"".join(path.read_bytes() for path in directory.rglob("*") if path.is_file())
+        return [secret for secret in wanted if any(form in disk for form in forms_of(secret))]
 
     assert found_in(cluster.member.directory, of_the_member) == of_the_member
-    tokens = [one.encode() for one in (cluster.token, cluster.member.token)]
+    tokens = [token.encode() for token in (cluster.token, cluster.member.token)]
     assert found_in(edge.directory, of_the_member + tokens) == []
 
 
@@ -285,7 +293,7 @@ def test_edge_stops_serving_a_deleted_namespace_and_serves_it_again_after_an_und
         cluster.admin.admin("POST", f"/namespaces/{namespace}/undelete", {})
         wait_until(is_served)
         events = islice(limited.watch(namespace, after=ready.position), 3)
-        assert [(one.event, one.key) for one in events] == [
+        assert [(event.event, event.key) for event in events] == [
             ("reset", ""),
             ("put", "tea"),
             ("ready", ""),
@@ -301,9 +309,9 @@ def test_watcher_at_an_edge_follows_an_undo(cluster: EdgeCluster, edge: Served) 
     assert edge.ask("GET", "/v1/menu/undo/created", KV_Min_Version=last).status == 200
     with edge.client() as client:
         watch = client.watch("menu", "undo/")
-        assert [one.event for one in islice(watch, 3)] == ["put", "put", "ready"]
+        assert [event.event for event in islice(watch, 3)] == ["put", "put", "ready"]
         assert cluster.member.command("undo", "menu", "--to", good, "--yes").returncode == 0
-        changes = {(one.event, one.key) for one in islice(watch, 2)}
+        changes = {(event.event, event.key) for event in islice(watch, 2)}
         assert changes == {("put", "undo/changed"), ("delete", "undo/created")}
         assert client.get("menu", "undo/changed") == b"good"
 

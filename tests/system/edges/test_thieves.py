@@ -129,7 +129,8 @@ def test_thief_of_a_token_loses_it_and_its_url_tokens(cluster: EdgeCluster) -> N
 def test_thief_of_an_admin_token_loses_all_that_it_has_added(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
-    stolen, widened = cluster.new_token("admin"), cluster.add_edge("widened")
+    stolen = cluster.new_token("admin")
+    widened = cluster.add_edge("widened")
     with Client(cluster.member.url, stolen) as thief:
         fields = {"name": "backup", "permissions": ["admin"]}
         kept, used = (thief.admin("POST", "/tokens", fields) for _ in range(2))
@@ -163,7 +164,8 @@ def test_thief_of_a_join_token_loses_its_machines(cluster: EdgeCluster, tmp_path
 
 
 def test_thief_of_an_edge_gets_no_more_data(cluster: EdgeCluster) -> None:
-    edge, seen = cluster.add_edge("till"), cluster.new_token("read")
+    edge = cluster.add_edge("till")
+    seen = cluster.new_token("read")
     follow(cluster, "the disk of an edge", NAME="till", ID=id_of(seen))
     assert is_refused(cluster, seen)
     assert_cut_off(cluster, edge)
@@ -201,7 +203,9 @@ def test_thief_cannot_block_the_steps_by_asking_for_a_lost_voter(tmp_path: Path)
 
 
 def test_thief_of_a_master_key_cannot_open_the_disk(cluster: EdgeCluster, tmp_path: Path) -> None:
-    directory, stolen, new = cluster.member.directory, tmp_path / "stolen", tmp_path / "new"
+    directory = cluster.member.directory
+    stolen = tmp_path / "stolen"
+    new = tmp_path / "new"
     for path in (stolen, new):
         path.touch(0o600)
         path.write_text(secrets.token_hex(32))

@@ -36,7 +36,9 @@ from scripts.programs.cluster.state_file import HOST
 from scripts.programs.third_party.installing import AZURITE, S3_SERVERS, installed
 from tests.waiting import WAIT_S, wait_until
 
-_KEY_ID, _SECRET, _REGION = f"GK{os.urandom(12).hex()}", os.urandom(32).hex(), "us-east-1"
+_KEY_ID = f"GK{os.urandom(12).hex()}"
+_SECRET = os.urandom(32).hex()
+_REGION = "us-east-1"
 _CREDENTIALS = {"AWS_ACCESS_KEY_ID": _KEY_ID, "AWS_SECRET_ACCESS_KEY": _SECRET}
 _LOCK = (
     b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>"
@@ -149,8 +151,10 @@ def ask_s3(
     service: str = "s3",
 ) -> str:
     """Send a request with Signature Version 4, as the owner of the server. Return its answer."""
-    endpoint, now = os.environ["AWS_ENDPOINT_URL"], time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    scope, digest = f"{now[:8]}/{_REGION}/{service}/aws4_request", sha256(body).hexdigest()
+    endpoint = os.environ["AWS_ENDPOINT_URL"]
+    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    scope = f"{now[:8]}/{_REGION}/{service}/aws4_request"
+    digest = sha256(body).hexdigest()
     fields = {
         "content-md5": b64encode(md5(body, usedforsecurity=False).digest()).decode(),
         "host": endpoint.partition("://")[2],
@@ -203,7 +207,6 @@ def _running(
 def _write_certificates(folder: Path) -> None:
     authority_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     authority, server = map(x509.Name.from_rfc4514_string, ("CN=authority", "CN=server"))
-    days = (datetime.now(UTC) - timedelta(days=1), datetime.now(UTC) + timedelta(days=1))
     address = x509.SubjectAlternativeName([x509.IPAddress(ip_address(HOST))])
     may_sign = x509.BasicConstraints(ca=True, path_length=0)
     for file, name, own_key, extension in (
@@ -211,7 +214,14 @@ def _write_certificates(folder: Path) -> None:
         ("public.crt", server, key, address),
     ):
         serial = x509.random_serial_number()
-        builder = x509.CertificateBuilder(authority, name, own_key.public_key(), serial, *days)
+        builder = x509.CertificateBuilder(
+            issuer_name=authority,
+            subject_name=name,
+            public_key=own_key.public_key(),
+            serial_number=serial,
+            not_valid_before=datetime.now(UTC) - timedelta(days=1),
+            not_valid_after=datetime.now(UTC) + timedelta(days=1),
+        )
         certificate = builder.add_extension(extension, critical=True).sign(authority_key, SHA256())
         (folder / file).write_bytes(certificate.public_bytes(Encoding.PEM))
     secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

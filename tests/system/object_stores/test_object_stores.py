@@ -88,7 +88,8 @@ def test_values_are_swept_archived_and_restored_amid_foreign_objects(
     run_command: Run,
     short_tmp_path: Path,
 ) -> None:
-    kvp2p, key = run_command, ("--key", f"file:{short_tmp_path}/key")
+    kvp2p = run_command
+    key = ("--key", f"file:{short_tmp_path}/key")
     with server(short_tmp_path) as store:
         with running(new_node(short_tmp_path)) as node, node.client() as client:
             epoch = "{cluster_id}-{epoch}".format_map(node.status())
@@ -153,7 +154,9 @@ def test_listing_past_a_foreign_name_is_complete_wherever_its_pages_end(
 def test_append_only_archive_works_under_object_lock_without_the_right_to_delete(
     run_command: Run, short_tmp_path: Path
 ) -> None:
-    kvp2p, url, key = run_command, "s3://locked/kv", ("--key", "environment:ARCHIVE_KEY")
+    kvp2p = run_command
+    url = "s3://locked/kv"
+    key = ("--key", "environment:ARCHIVE_KEY")
     with servers.locked_minio(short_tmp_path):
         with (
             patch.dict(os.environ, AWS_CA_BUNDLE=""),

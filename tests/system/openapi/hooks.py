@@ -1,8 +1,9 @@
 """What schemathesis must know about a node. This runs in its environment, in a temporary folder.
 
-Keeps true: the only URLs that the node gets are in this folder. It sends requests on only to
+Keeps true: the only URLs that the node gets are in this folder. It forwards requests only to
 members, and the cluster has no second one.
-In and out: `real.json` has things that exist. `served.txt` gets the requests that have succeeded.
+In and out: `real.json` names resources that exist. `served.txt` gets the requests that have
+succeeded.
 """
 
 import json
@@ -78,7 +79,9 @@ def _split_forms(paths: Any) -> None:
         for selector, names in forms.items():
             wanted = {selector, *names}
             own = [
-                one for one in merged["parameters"] if one["in"] == "path" or one["name"] in wanted
+                parameter
+                for parameter in merged["parameters"]
+                if parameter["in"] == "path" or parameter["name"] in wanted
             ]
             form = merged | {"parameters": own, "operationId": merged["operationId"] + selector}
             if selector:
@@ -128,10 +131,13 @@ def after_call(_context: Any, case: Any, response: Any) -> None:
 
 def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> bool:
     """Return whether a failed check is a finding."""
-    kind, text, sent = type(failure).__name__, response.content.decode("latin-1"), response.request
+    kind = type(failure).__name__
+    text = response.content.decode("latin-1")
+    sent = response.request
     label = case.operation.label
     if sent.method == "HEAD" and response.status_code >= 400:  # only a GET gets the message
-        headers, label = dict(sent.headers), label.replace("HEAD", "GET")
+        headers = dict(sent.headers)
+        label = label.replace("HEAD", "GET")
         text = import_module("requests").get(sent.url, headers=headers, timeout=60).text
     if kind in {"AllowHeaderMismatch", "UnsupportedMethodResponse"}:
         return "/nodes/" not in case.path  # one route serves all paths below it

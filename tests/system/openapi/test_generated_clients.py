@@ -62,7 +62,8 @@ def build_typescript(folder: Path) -> list[str]:
 
 def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str, dict[str, Any]]:
     """Return the arguments besides the path, by the id of the operation and its selector."""
-    folder, version = cluster.member.directory.parent, values["version"]
+    folder = cluster.member.directory.parent
+    version = values["version"]
     epoch, node = {"epoch": values["epoch"]}, {"node_id": values["node_id"]}
     stored = {"metadata": [1], "headers": {"content-type": "text/css"}, "expires_at": LARGE}
     bodies = {
@@ -100,13 +101,16 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
 def every_call(cluster: EdgeCluster) -> list[tuple[str, dict[str, Any]]]:
     """Return each form with its call. The reads come after the writes, and before the deletes."""
     real: Any = real_things(cluster)
-    paths, values = json.loads(openapi_json())["paths"], real["values"] | {"key": "tea/green"}
-    by_form, calls = arguments_by_form(cluster, values), []
+    paths = json.loads(openapi_json())["paths"]
+    values = real["values"] | {"key": "tea/green"}
+    by_form = arguments_by_form(cluster, values)
+    calls = []
     for line, _ in request_forms():
         plain_line, mark, selector = line.partition("?")
         method, path = plain_line.split()
         operation = paths[path][method.lower()]
-        name, takes = operation["operationId"], model_in(operation.get("requestBody"))
+        name = operation["operationId"]
+        takes = model_in(operation.get("requestBody"))
         arguments: dict[str, Any] = {selector: True} if selector else {}
         arguments |= by_form.get(name.removesuffix("_at_node") + mark + selector, {})
         if takes:
@@ -162,7 +166,8 @@ def test_generated_client_makes_every_call(
             for (line, _), answer in zip(calls, printed.splitlines(), strict=True)
         }
         for line, answer in answers.items():
-            body, result = answer["body"], answer.get("result", "") or ""
+            body = answer["body"]
+            result = answer.get("result", "") or ""
             assert answer["status"] < 300 or re.search(NEVER_SERVED, line), f"{line}: {body}"
             if result != body:
                 assert without_nulls(result) == without_nulls(json.loads(body)), line

@@ -31,7 +31,8 @@ NEVER_SERVED = "/members/|/rejoin|/adopt-edges"
 
 def real_things(cluster: EdgeCluster) -> dict[str, object]:
     """Create what the requests shall name, and return it as `hooks.py` expects it."""
-    client, status = cluster.admin, cluster.member.status()
+    client = cluster.admin
+    status = cluster.member.status()
     version = client.put("menu", "tea/green", "2.50", metadata={"unit": "EUR"})
     client.put("menu", "deleted", b"\xff", headers={"content-type": "image/png"})
     client.delete("menu", "deleted")
@@ -43,7 +44,7 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
     for whole, form in request_forms():
         line, _, selector = whole.partition("?")
         forms.setdefault(line, {})[selector] = [
-            one.partition(".")[0] for one in form.parameters.split()
+            parameter.partition(".")[0] for parameter in form.parameters.split()
         ]
     namespace = "/admin/v1/namespaces/{namespace_id}"
     return {
@@ -77,9 +78,11 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
 
 
 def test_schemathesis_has_no_finding(tmp_path: Path) -> None:
-    program, options = installed(SCHEMATHESIS) / "bin/st", os.environ.get("SCHEMATHESIS_OPTIONS")
+    program = installed(SCHEMATHESIS) / "bin/st"
+    options = os.environ.get("SCHEMATHESIS_OPTIONS")
     with edge_cluster(tmp_path, {"http.min_version_wait_ms": 1}) as cluster:
-        member, edge = cluster.member, cluster.add_edge("till")
+        member = cluster.member
+        edge = cluster.add_edge("till")
         assert httpx.get(f"{edge.url}/openapi.json", trust_env=False).content == openapi_json()
         edge.stop()
         (tmp_path / "real.json").write_text(json.dumps(real_things(cluster)))

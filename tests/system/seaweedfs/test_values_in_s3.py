@@ -44,7 +44,8 @@ class Shop:
     """A node with the namespaces `assets`, in the bucket, and `local`."""
 
     def __init__(self, cluster: Cluster, http: httpx.Client) -> None:
-        self.cluster, self.http = cluster, http
+        self.cluster = cluster
+        self.http = http
 
     def store(self, value: bytes) -> str:
         """Write a new key of `assets`, and return its path. The cache does not have it."""
@@ -106,7 +107,8 @@ def changed(content: bytes, at: int) -> bytes:
 @contextmanager
 def damaged_value(shop: Shop, damage: Damage) -> Iterator[str]:
     """Yield the path of a value whose object is damaged. Then repair it, and read it."""
-    path, bucket = shop.store(LARGE), ObjectStoreBucket(URL)
+    path = shop.store(LARGE)
+    bucket = ObjectStoreBucket(URL)
     name, cipher = shop.object_of(path)
     content = bucket.get(name, cipher.object_bytes)
     assert content is not None

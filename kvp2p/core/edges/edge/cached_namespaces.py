@@ -33,14 +33,19 @@ def follow_patterns(txn: WriteTransaction, patterns: tuple[str, ...]) -> None:
         decode_namespace(key, row[ROW_HEAD_BYTES:])
         for key, row in system_rows_under(txn, NAMESPACE_PREFIX)
     ]
-    cached = {one.namespace for one in named if matches(patterns, one, txn.identity.account)}
+    cached = {
+        record.namespace for record in named if matches(patterns, record, txn.identity.account)
+    }
     # The rows of a namespace that the edge has lost will be removed. No source has their chunks.
-    lost = {*before.namespaces, *before.converting} - {one.namespace for one in named}
-    cached.update(one for one in lost if next(txn.rows(one), None))
+    lost = {*before.namespaces, *before.converting} - {record.namespace for record in named}
+    cached.update(namespace for namespace in lost if next(txn.rows(namespace), None))
     caching = structs.replace(before, patterns=patterns)
     if changed := cached ^ set(before.namespaces):
-        # Those that need no network come first.
-        order = sorted({*before.converting, *changed}, key=lambda one: (one not in cached, one))
+        # Newly cached namespaces come first, because they need no chunks from the network.
+        order = sorted(
+            {*before.converting, *changed},
+            key=lambda namespace: (namespace not in cached, namespace),
+        )
         caching = Caching(patterns, tuple(sorted(cached)), tuple(order))
     _store(txn, caching)
 
@@ -50,7 +55,9 @@ def convert_rows(txn: WriteTransaction, chunks: ChunkRows) -> None:
     caching = txn.edge_progress.caching
     if not caching.converting:
         return
-    namespace, upto, work = caching.converting[0], caching.converted_upto, 0
+    namespace = caching.converting[0]
+    upto = caching.converted_upto
+    work = 0
     while work < CHUNKS_SWEPT_MAX:
         found = next(txn.rows(namespace, after=upto or None), None)
         if found is None:
@@ -62,7 +69,8 @@ def convert_rows(txn: WriteTransaction, chunks: ChunkRows) -> None:
                 break
         else:
             chunks.drop_contents(row)
-        upto, work = key, work + 1 + len(row_chunks(row))
+        upto = key
+        work = work + 1 + len(row_chunks(row))
     _store(txn, structs.replace(caching, converted_upto=upto))
 
 

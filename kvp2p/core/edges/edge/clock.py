@@ -32,7 +32,7 @@ class EdgeClock:
         self.is_known = False
         self._uptime_ms = uptime_ms
         self._read_at_ms = uptime_ms()
-        # Both are the times at `_read_at_ms`.
+        # The bounds of the cluster's clock at the moment `_read_at_ms`.
         self._earliest_ms = self._latest_ms = max(guess_ms, signed_ms)
         # A machine whose clock has gone back cannot tell for how long it was off.
         self._lost_ms = self._earliest_ms - guess_ms
@@ -64,19 +64,23 @@ class EdgeClock:
 
     def add_answer(self, clock_ms: int, round_trip_ms: int, position: Version) -> int:
         """Use the answer of a member at a position. Return by how much the clock was set back."""
-        earliest_ms, latest_ms = self.earliest_ms(), self._latest_ms + self._elapsed_ms(1)
+        earliest_ms = self.earliest_ms()
+        latest_ms = self._latest_ms + self._elapsed_ms(1)
         is_set_back = earliest_ms > clock_ms + round_trip_ms + TOLERANCE_MS
-        self._earliest_ms, self._latest_ms = clock_ms, clock_ms + round_trip_ms
+        self._earliest_ms = clock_ms
+        self._latest_ms = clock_ms + round_trip_ms
         if self.is_known and not is_set_back:  # what was known before may be more precise
             self._earliest_ms = max(clock_ms, earliest_ms)
             if clock_ms <= latest_ms:
                 self._latest_ms = min(self._latest_ms, latest_ms)
         self._set_back_at = position if is_set_back else min(position, self._set_back_at)
-        self._read_at_ms, self._lost_ms = self._uptime_ms(), 0
-        self.is_known, self._has_jumped = True, False
+        self._read_at_ms = self._uptime_ms()
+        self._lost_ms = 0
+        self.is_known = True
+        self._has_jumped = False
         return earliest_ms - clock_ms if is_set_back else 0
 
     @property
     def is_precise(self) -> bool:
-        """Whether the last answer has told the time within TOLERANCE_MS."""
+        """Whether the last answer was precise to within TOLERANCE_MS."""
         return self._latest_ms - self._earliest_ms <= TOLERANCE_MS

@@ -109,7 +109,8 @@ class Links:
     ) -> None:
         self.state = state
         self.ways: list[Way] = []
-        self._url, self._join = url, join
+        self._url = url
+        self._join = join
         self._failures = ["", ""]  # of the last direct dial, and of the last one through a relay
         self._on_rewind = on_rewind
         self._report = report
@@ -151,10 +152,11 @@ class Links:
 
     def _order_ways(self) -> None:
         enrolment, random = self.state.enrolment, self.state.random
-        members, relays = [one.url for one in enrolment.members], list(enrolment.relays)
+        members = [member.url for member in enrolment.members]
+        relays = list(enrolment.relays)
         unknown = [url for url in self._join if url not in members + relays]
         direct = sorted(map(Way, members + unknown), key=lambda _: random.random())
-        relays += unknown + [one.url for one in enrolment.neighbours[:3]]
+        relays += unknown + [neighbour.url for neighbour in enrolment.neighbours[:3]]
         tunnels = (Way(url, is_tunnel=True) for url in dict.fromkeys(relays))
         self.ways = [*direct[:3], *tunnels, *direct[3:]]
 
@@ -200,15 +202,15 @@ class Links:
 
     def _dial_member(self) -> None:
         state = self.state
-        links = [one for one in state.links.values() if one.is_member]
-        opened = [one for one in links if one.is_open]
+        links = [link for link in state.links.values() if link.is_member]
+        opened = [link for link in links if link.is_open]
         if opened and not self._is_other_member_due(opened):
             return
         if len(links) >= _DIALS_MAX or not state.is_due(self._dial_at_ns):
             return
-        busy = {Way(one.url, one.is_tunnel) for one in links}
-        way = next((one for one in self.ways if one not in busy), self.ways[0])
-        if way in busy and any(one.tls_key and not one.is_open for one in links):
+        busy = {Way(link.url, link.is_tunnel) for link in links}
+        way = next((way for way in self.ways if way not in busy), self.ways[0])
+        if way in busy and any(link.tls_key and not link.is_open for link in links):
             return  # the line is slow, and a second handshake would not be quicker
         self.ways.remove(way)
         self.ways.append(way)
@@ -224,9 +226,9 @@ class Links:
     def _is_other_member_due(self, opened: list[EdgeLink]) -> bool:
         """Return whether the open links to members bring no deltas, although they were asked to."""
         state = self.state
-        if state.upstream is not None or not all(one.is_grafted for one in opened):
+        if state.upstream is not None or not all(link.is_grafted for link in opened):
             return False
-        newest = max(opened, key=lambda one: one.began_ns)
+        newest = max(opened, key=lambda link: link.began_ns)
         if not state.is_due(newest.clocks_ns[1] + 2_000 * MS):
             return False
         if len(opened) > 1 and state.is_due(newest.began_ns + MEMBER_SILENCE_NS):
@@ -238,17 +240,19 @@ class Links:
         state = self.state
         if state.is_due(max(upstream.began_ns + _RACE_AFTER_NS, self._raced_ns + _RENEWAL_NS)):
             self._raced_ns = state.now_ns
-            others = [one for one in self.ways if not one.is_tunnel and one.url != upstream.url]
+            others = [way for way in self.ways if not way.is_tunnel and way.url != upstream.url]
             for way in others[: _DIALS_MAX - 1]:
                 link = self._dial("", way.url, is_member=True)
-                link.is_race, link.answer_due_ns = True, state.now_ns + upstream.opening_ns * 4 // 5
+                link.is_race = True
+                link.answer_due_ns = state.now_ns + upstream.opening_ns * 4 // 5
                 self.review()
 
     def _dial(self, name: str, url: str, *, is_member: bool, is_tunnel: bool = False) -> EdgeLink:
         state = self.state
         self._dials += 1
         link = self._add(-self._dials, is_member=is_member, name=name)
-        link.url, link.is_tunnel = url, is_tunnel
+        link.url = url
+        link.is_tunnel = is_tunnel
         state.effects.append(Dial(link.number, url, is_tunnel))
         return link
 
@@ -266,11 +270,11 @@ class Links:
         state, known = self.state, self.state.enrolment.neighbours
         if state.enrolment.refusal:
             return []
-        # Of two links between two edges, both keep the one that the first in order has dialled.
-        links = [one for one in state.links.values() if not one.is_member]
-        links.sort(key=lambda one: (one.is_open, (one.number < 0) == (state.name < one.name)))
-        by_name = {one.name: one for one in links}
-        dials_left = _DIALS_MAX - sum(one.number < 0 and not one.is_open for one in links)
+        # Of two links between two edges, both keep the one that the smaller name has dialled.
+        links = [link for link in state.links.values() if not link.is_member]
+        links.sort(key=lambda link: (link.is_open, (link.number < 0) == (state.name < link.name)))
+        by_name = {link.name: link for link in links}
+        dials_left = _DIALS_MAX - sum(link.number < 0 and not link.is_open for link in links)
         chosen: list[EdgeLink] = []
         start = 1 + int(self._shortcut * (len(known) - 1))
         for order in (known, known[start:] + known[:start]):
@@ -284,7 +288,8 @@ class Links:
                 retry = self._retries.get(name)
                 if link is None and dials_left > 0 and state.is_due(retry[0] if retry else 0):
                     self._dial(name, url, is_member=False)
-                    by_name[name], dials_left = state.links[-self._dials], dials_left - 1
+                    by_name[name] = state.links[-self._dials]
+                    dials_left = dials_left - 1
                 if retry is None:
                     break  # wait for the result of the first dial
         return chosen
@@ -339,7 +344,8 @@ class Links:
             state.upstream = None
             state.notice("upstream_lost", upstream=link.name, reason=reason)
         if link.is_member and not (link.is_open or link.is_race):
-            way, last = f"{'via ' * link.is_tunnel}{link.url}: ", self._failures[link.is_tunnel]
+            way = f"{'via ' * link.is_tunnel}{link.url}: "
+            last = self._failures[link.is_tunnel]
             # After a restore, the addresses of the lost members must not hide the one that answers.
             if last.startswith(way) or reason in _UNPROVEN or not last.endswith(_UNPROVEN):
                 self._failures[link.is_tunnel] = way + reason
@@ -395,7 +401,8 @@ class Links:
         state = self.state
         if event.link < 0:
             if (link := state.links.get(event.link)) is not None:
-                link.tls_key, link.opening_ns = event.tls_key, state.now_ns - link.began_ns
+                link.tls_key = event.tls_key
+                link.opening_ns = state.now_ns - link.began_ns
                 link.answer_due_ns += HANDSHAKE_NS * link.is_race
             return
         if (loser := self._unproven.take(event.link, event.address)) is not None:
@@ -406,8 +413,17 @@ class Links:
             self.close(link, "this edge has no valid certificate")
             return
         proof = state.private_key.sign(listener_context(state.cluster, link.tls_key))
-        head = (WIRE_VERSION, state.cluster, state.name, link.nonce, proof)
-        state.send(link, Challenge(*head, certificate=state.enrolment.certificate))
+        state.send(
+            link,
+            Challenge(
+                wire_version=WIRE_VERSION,
+                cluster=state.cluster,
+                name=state.name,
+                nonce=link.nonce,
+                proof=proof,
+                certificate=state.enrolment.certificate,
+            ),
+        )
 
     def on_challenge(self, link: EdgeLink, challenge: Challenge) -> None:
         state = self.state
@@ -441,7 +457,8 @@ class Links:
                 self._close_others(link, "the cluster has a new signing key")
         elif not self._admit(link, challenge.certificate, covered, challenge.proof):
             return
-        link.nonce, link.renew_sent_ns = challenge.nonce, state.now_ns
+        link.nonce = challenge.nonce
+        link.renew_sent_ns = state.now_ns
         proof = state.private_key.sign(dialler_context(state.cluster, link.tls_key, link.nonce))
         certificate = b"" if link.is_member else state.enrolment.certificate
         state.send(link, EdgeProof(state.name, proof, self._url, certificate))
@@ -451,8 +468,8 @@ class Links:
         covered = dialler_context(state.cluster, link.tls_key, link.nonce)
         if not self._admit(link, proof.certificate, covered, proof.proof):
             return
-        accepted = [one for one in state.open_links(to_members=False) if one.number > 0]
-        same = [one for one in accepted if one.name == link.name]
+        accepted = [other for other in state.open_links(to_members=False) if other.number > 0]
+        same = [other for other in accepted if other.name == link.name]
         if len(same) > 2:  # a link from before its restart, or a copy of its directory
             self.close(same[0], "this edge has newer links from the same name")
         elif len(accepted) > EDGE_LINKS_MAX:
@@ -478,7 +495,9 @@ class Links:
         if link.number < 0 and certificate.name != link.name:
             self.close(link, f"this address belongs to {certificate.name} now")
             return False
-        link.name, link.certificate, link.is_open = certificate.name, certificate, True
+        link.name = certificate.name
+        link.certificate = certificate
+        link.is_open = True
         self._unproven.release(link.number)
         link.answer_due_ns = NEVER
         self.review()
@@ -549,20 +568,25 @@ class Links:
         age_ms = (state.now_ns - (link.renew_sent_ns or link.began_ns)) // MS
         state.set_clock(renewal.clock_ms, age_ms, certificate.position)
         self._signed_ms = max(certificate.issued_ms, min(self._signed_ms, renewal.clock_ms))
-        link.is_open, link.renew_sent_ns, link.answer_due_ns = True, 0, NEVER
+        link.is_open = True
+        link.renew_sent_ns = 0
+        link.answer_due_ns = NEVER
         link.clocks_ns = (renewal.mono_ns, state.now_ns)
         if epoch.id != state.epoch.id:
             self._close_others(link, "the cluster has begun a new epoch")
             if is_beyond_fork:
-                self._revoked, self._void_before = {}, VERSION_ZERO
+                self._revoked = {}
+                self._void_before = VERSION_ZERO
                 self._on_rewind(epoch)
             else:
                 state.epoch = epoch
         # New edges that start together get their answers before any of their addresses is stored.
         is_too_early = state.certificate is None and certificate.site and not renewal.neighbours
         self._enrol(link, renewal)
-        self._failures, self._renewed_ns = ["", ""], state.now_ns
-        # Each renewal brings a member a report. So no relay can have this edge forgotten.
+        self._failures = ["", ""]
+        self._renewed_ns = state.now_ns
+        # Each renewal brings a member a report. So the cluster does not forget this edge, even if a
+        # relay drops its reports.
         renewal_ns = min(_RENEWAL_NS, renewal.forget_after_s * 1_000 * MS or NEVER)
         renewal_ns = renewal_ns if state.clock.is_precise else _SLOW_RENEWAL_NS
         renewal_ns = _EARLY_RENEWAL_NS // 2 if is_too_early else renewal_ns
@@ -572,36 +596,42 @@ class Links:
     def _enrol(self, link: EdgeLink, renewal: Renewal) -> None:
         state = self.state
         before, stream = state.enrolment, state.stream
-        members, relays = renewal.members or before.members, before.relays
+        members = renewal.members or before.members
+        relays = before.relays
         if link.is_tunnel and link.url not in relays:
             # This may be the only way to a member, even when the relay is no neighbour any more.
             relays = (*relays[: _RELAYS_MAX - 1], link.url)
         renewed = structs.replace(before, certificate=renewal.certificate, refusal="")
         state.use(structs.replace(renewed, members=members, relays=relays))
-        linked = {one.name for one in state.open_links(to_members=False)}
+        linked = {other.name for other in state.open_links(to_members=False)}
         if state.stream != stream:
             self._close_others(link, "this edge has other namespaces now")
             linked.clear()
             link.needs_graft = link.is_grafted
         self._remember(
-            [*renewal.neighbours, *(one for one in before.neighbours if one.name in linked)]
+            [
+                *renewal.neighbours,
+                *(neighbour for neighbour in before.neighbours if neighbour.name in linked),
+            ]
         )
         state.store_enrolment()
         self._order_ways()
         way = Way(link.url, link.is_tunnel)
         # Other ways may not work from here, so try this one first next time.
-        self.ways = [way, *(one for one in self.ways if one != way)]
+        self.ways = [way, *(other for other in self.ways if other != way)]
 
     def _remember(self, neighbours: list[Address]) -> None:
         """Keep some neighbours, in the order of the ring. The last address of a name counts."""
         state = self.state
-        by_name = {one.name: one for one in neighbours if one.name != state.name}
+        by_name = {
+            neighbour.name: neighbour for neighbour in neighbours if neighbour.name != state.name
+        }
         names = sorted(by_name, key=lambda name: (name < state.name, name))
         kept = tuple(by_name[name] for name in names[: 2 * EDGE_NEIGHBOURS_MAX])
         self._retries = {
-            one.name: self._retries[one.name]
-            for one in kept
-            if one.name in self._retries and one in state.enrolment.neighbours
+            neighbour.name: self._retries[neighbour.name]
+            for neighbour in kept
+            if neighbour.name in self._retries and neighbour in state.enrolment.neighbours
         }
         state.use(structs.replace(state.enrolment, neighbours=kept))
         self.review()

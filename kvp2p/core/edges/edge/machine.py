@@ -124,7 +124,8 @@ class EdgeMachine:
                 self.snapshots.reset()
                 self.chunks.reset()
                 self.repair.on_disk_full()
-                self._is_resetting, self._is_converting = True, False
+                self._is_resetting = True
+                self._is_converting = False
             case CallerWrite() | StageChunk():
                 self.callers.on_write(event)
             case EndUpload():
@@ -145,7 +146,8 @@ class EdgeMachine:
 
     def _advance(self) -> None:
         state = self.state
-        state.wake_at_ns, state.needs_member = NEVER, False
+        state.wake_at_ns = NEVER
+        state.needs_member = False
         if not state.storing:
             self._on_all_stored()
         signer = (state.enrolment.key, state.stream, state.epoch.id)
@@ -176,8 +178,14 @@ class EdgeMachine:
             self._trim_at_ns = state.now_ns + _TRIM_NS
             settings = self._settings
             older_than = self._log_ages.old_below(state.store.position, state.now, state.current_ms)
-            limits = (older_than, settings.log_positions_max, LOG_TRIM_MAX)
-            state.persist(LogTrim(state.store.position, *limits))
+            state.persist(
+                LogTrim(
+                    removable=state.store.position,
+                    older_than=older_than,
+                    positions_max=settings.log_positions_max,
+                    count_max=LOG_TRIM_MAX,
+                )
+            )
 
     def _on_all_stored(self) -> None:
         state, store = self.state, self.state.store
@@ -201,7 +209,7 @@ class EdgeMachine:
                 state.notice("caught_up_after_full_disk")
 
     def _convert(self) -> None:
-        """Let the store follow the setting for cached namespaces, one batch at a time."""
+        """Apply the setting `cached_namespaces` to the store, one batch at a time."""
         state, caching = self.state, self.state.store.progress.caching
         has_rows = caching.converting and not state.store.awaits_chunks
         if self._is_converting or not (has_rows or caching.patterns != self._cached):
@@ -220,11 +228,14 @@ class EdgeMachine:
         state.notice("edge_rewinds", "warning", epoch=epoch.id.hex(), position=state.head.hex())
         self.tree.stop_following("the cluster has begun a new epoch")
         self.snapshots.reset()
-        state.paused_until_ns, state.current_ms = NEVER, 0
+        state.paused_until_ns = NEVER
+        state.current_ms = 0
         state.store = state.store._replace(bootstrapped=False)
 
         def on_stored(_: EdgeResult) -> None:
-            state.epoch, self._is_resetting, self._was_ready = epoch, True, False
+            state.epoch = epoch
+            self._is_resetting = True
+            self._was_ready = False
             state.store_enrolment()
 
         state.persist(RewindBatch(epoch), on_stored)
@@ -232,7 +243,8 @@ class EdgeMachine:
     # --- messages
 
     def _on_message(self, event: Arrived) -> None:
-        link, message = self.state.links.get(event.link), event.message
+        link = self.state.links.get(event.link)
+        message = event.message
         if link is None:
             return
         link.heard_ns = self.state.now_ns
@@ -306,7 +318,7 @@ class EdgeMachine:
                 link.wanted_part = message
             case messages.SliceRequest():
                 if self.tree.has_all_revocations:
-                    # A fetch for the upstream would ask the upstream.
+                    # Never fetch for the upstream: the request would go back to it.
                     may_fetch = message.may_fetch and link is not state.upstream
                     request = structs.replace(message, may_fetch=may_fetch)
                     state.effects.append(ServeSlice(link.number, request))
@@ -319,7 +331,7 @@ class EdgeMachine:
                 raise RemoteProtocolError(f"an edge must not send a {type(message).__name__}")
 
     def _pass_report(self, link: EdgeLink, report: PassReport) -> None:
-        """Drop what is too much. Otherwise a flood from below would cost this edge its upstream."""
+        """Pass a report upstream, at a limited rate. The upstream would reject a flood."""
         state, upstream = self.state, self.state.upstream
         has_way = upstream is not link and report.hops < EDGE_HOPS_MAX
         if upstream and has_way and self._passed_reports.take(PASSED_REPORT, state.now_ns):
@@ -377,7 +389,8 @@ class EdgeMachine:
         link = upstream or next(iter(state.open_links(to_members=True)), None)
         if link is None:
             return
-        self._reported, self._reported_ns = facts, state.now_ns
+        self._reported = facts
+        self._reported_ns = state.now_ns
         self._report_at_ns = state.now_ns + REPORT_NS
         self._send_report(link, state.clock_ms(), facts[0])
         state.is_due(self._report_at_ns)

@@ -40,7 +40,7 @@ class _RepairStep(Enum):
 
 
 class EdgeRepair:
-    """Repairs the store. `rows` counts those that all repairs have changed."""
+    """Repairs the store. `rows` counts the rows that all repairs have changed."""
 
     def __init__(self, state: EdgeState, tree: Tree, *, is_due: bool) -> None:
         self.state = state
@@ -118,7 +118,8 @@ class EdgeRepair:
     def _copy(self, _: EdgeResult) -> None:
         counters = self.state.counters
         self._step = _RepairStep.COPYING
-        self._snapshots, self._part_rows = counters.snapshots, counters.part_rows
+        self._snapshots = counters.snapshots
+        self._part_rows = counters.part_rows
         self.tree.stop_following("the store is damaged")
 
     def _fetch(self, _: EdgeResult) -> None:

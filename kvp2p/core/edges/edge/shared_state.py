@@ -107,7 +107,7 @@ class EdgeState:
         self.counters = EdgeCounters()
         self.links: dict[LinkId, EdgeLink] = {}
         self.upstream: EdgeLink | None = None
-        self.needs_member = False  # each part sets it while it does
+        self.needs_member = False  # set by each part that needs a link to a member
         self.store = summary.state
         self.epoch = summary.state.epoch
         self.head = summary.state.head
@@ -122,7 +122,7 @@ class EdgeState:
         self.damaged_chunks: dict[ChunkId, RowKey] = {}  # each with a row that lists it
         self._tickets = 0
         self._penalties: dict[str, _Penalty] = {}
-        self.was_set_back = False  # the cluster's clock was, and the tree still has the old times
+        self.was_set_back = False  # the cluster's clock went back; `Tree` has not adjusted yet
         self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
         guess_ms = now.wall_ms + summary.clock_offset_ms
         self.clock = EdgeClock(lambda: self.now.uptime_ns // MS, guess_ms, self.current_ms)
@@ -168,13 +168,20 @@ class EdgeState:
 
     def store_enrolment(self) -> None:
         self.stored_offset_ms = self.clock_ms() - self.now.wall_ms
-        times = (self.stored_offset_ms, self.current_ms)
-        self.persist(EnrolmentBatch(self.enrolment, self.epoch, *times))
+        self.persist(
+            EnrolmentBatch(
+                enrolment=self.enrolment,
+                epoch=self.epoch,
+                clock_offset_ms=self.stored_offset_ms,
+                current_ms=self.current_ms,
+            )
+        )
 
     def on_stored(self, result: EdgeResult) -> None:
         done = self.storing.popleft()
         self.storing_bytes -= done.size
-        before_ms, self.store = self.store.progress.current_ms, result.state
+        before_ms = self.store.progress.current_ms
+        self.store = result.state
         self.counters.part_rows += result.changed_rows
         for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:
             self.damaged_chunks[chunk] = row_key
@@ -188,7 +195,7 @@ class EdgeState:
             done.on_stored(result)
 
     def on_disk_full(self, reason: str) -> None:
-        """Forget all that the waiting batches would lead to, and pause."""
+        """Forget the expected results of the waiting batches, and pause."""
         self.storing_bytes -= self.storing.popleft().size
         for waiting in self.storing:
             waiting.on_stored = None
@@ -229,9 +236,11 @@ class EdgeState:
     # --- links
 
     def open_links(self, *, to_members: bool) -> list[EdgeLink]:
-        return [one for one in self.links.values() if one.is_open and one.is_member == to_members]
+        return [
+            link for link in self.links.values() if link.is_open and link.is_member == to_members
+        ]
 
     def member_link(self) -> EdgeLink | None:
         """Return the link to a member that was heard last. Without one, ask for one."""
         self.needs_member = True
-        return max(self.open_links(to_members=True), key=lambda one: one.heard_ns, default=None)
+        return max(self.open_links(to_members=True), key=lambda link: link.heard_ns, default=None)

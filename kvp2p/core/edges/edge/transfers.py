@@ -65,7 +65,7 @@ class _Asker:
         self._asked_ns = 0
 
     def source(self) -> EdgeLink | None:
-        """Return whom to ask for something that this edge needs itself."""
+        """Return the link for a request of this edge itself."""
         state = self.state
         if state.is_due(self.waiting_since_ns + PATIENCE_NS):
             return state.member_link() or state.upstream
@@ -133,7 +133,8 @@ class Snapshots:
         """Give up the snapshot and the kept parts. If one is still needed, it starts over."""
         if self._is_running:
             self.tree.stop_following("the snapshot starts over")
-        self._is_running, self._runs = False, None
+        self._is_running = False
+        self._runs = None
         self._attempt += 1
         self._kept.clear()
         self._kept_bytes = 0
@@ -143,11 +144,13 @@ class Snapshots:
         is_waiting = self._is_running and self._after is None
         if not (state.is_following or is_waiting) and state.is_due(state.paused_until_ns):
             self.reset()
-            self._is_running, self._asker.waiting_since_ns = True, state.now_ns
+            self._is_running = True
+            self._asker.waiting_since_ns = state.now_ns
             self._hash_after(None)
         while self._kept and state.is_due(self._kept[0].arrived_ns + _PART_KEPT_NS):
             self._drop_oldest()
-        unanswered, source = self._serve_neighbours(), state.upstream
+        unanswered = self._serve_neighbours()
+        source = state.upstream
         if unanswered and not state.is_due(self._relay_at_ns):
             unanswered = []
         # Also while the store works. Otherwise the link to a member would be closed as unused.
@@ -173,7 +176,8 @@ class Snapshots:
 
     def _hash_after(self, after: RowKey | None) -> None:
         attempt = self._attempt
-        self._after, self._runs = after, None
+        self._after = after
+        self._runs = None
 
         def on_hashed(result: EdgeResult) -> None:
             if attempt == self._attempt:
@@ -183,11 +187,12 @@ class Snapshots:
 
     def _use_own_part(self, runs: tuple[Run, ...]) -> PartRequest | None:
         """Apply the next part if it has arrived. Return the request for it if it has not."""
-        state, is_first = self.state, self._after is None
-        # With a first part of the former holding, a relay could have this edge start over for ever.
+        state = self.state
+        is_first = self._after is None
+        # A relay could restart the snapshot for ever by sending a first part of the old holding.
         least = max(state.head, self.tree.changed_at) if is_first else self._least
         request = PartRequest(self._after, least, runs)
-        usable = [one for one in self._kept if one.answers(request)]
+        usable = [kept for kept in self._kept if kept.answers(request)]
         if is_first and usable:
             self._apply(decode_signed(usable[-1].signed, RangeDelta), runs)
             return None
@@ -195,17 +200,20 @@ class Snapshots:
             if kept.holding == state.holding and kept.position <= state.head:
                 self._apply(decode_signed(kept.signed, RangeDelta), runs)
                 return None
-        return None if any(one.position > state.head for one in usable) else request
+        return None if any(kept.position > state.head for kept in usable) else request
 
     def _apply(self, part: RangeDelta, runs: tuple[Run, ...]) -> None:
-        state, tree, attempt = self.state, self.tree, self._attempt
+        state = self.state
+        tree = self.tree
+        attempt = self._attempt
         if part.after is None:
             state.holding, state.is_following, self._least = part.holding, True, part.position
             tree.restart_at(part.position)
         tree.links.on_signed_rows(part.clock_ms, part.rows)
         tree.has_all_revocations = part.upto is None or part.upto[0] != SYSTEM_NAMESPACE
-        # Any key marks that the first part is there, so that a change of the holding starts over.
-        self._after, self._runs = part.upto or (SYSTEM_NAMESPACE, b""), None
+        # `_after` must not be None from now on, so that a new holding restarts the snapshot.
+        self._after = part.upto or (SYSTEM_NAMESPACE, b"")
+        self._runs = None
         state.counters.parts += 1
         if _is_full(part, runs):
             self._asker.on_progress(self._last_source)
@@ -238,14 +246,14 @@ class Snapshots:
             if request is None or not tree.has_all_revocations:
                 continue
             usable = [
-                one
-                for one in self._kept
-                if one.answers(request)
-                and (one.holding == state.holding or one.position > state.head)
-                and (one.after is not None or tree.can_continue(one.position))
+                kept
+                for kept in self._kept
+                if kept.answers(request)
+                and (kept.holding == state.holding or kept.position > state.head)
+                and (kept.after is not None or tree.can_continue(kept.position))
             ]
             # A part waits for the head, because a delta before it may revoke this neighbour [E3].
-            reached = [one for one in usable if one.position <= state.head]
+            reached = [kept for kept in usable if kept.position <= state.head]
             if reached:
                 link.wanted_part = None
                 state.send(link, Part(reached[0].signed))
@@ -279,12 +287,18 @@ class Snapshots:
         part = decode_signed(signed, RangeDelta)
         for _, key, row in part.rows:
             check_row(key, row)
-        facts = (part.after, part.position, part.holding, frozenset(part.equal))
-        kept = _KeptPart(signed, *facts, state.now_ns)
+        kept = _KeptPart(
+            signed=signed,
+            after=part.after,
+            position=part.position,
+            holding=part.holding,
+            equal=frozenset(part.equal),
+            arrived_ns=state.now_ns,
+        )
         # A part with an empty range would answer the next request too, and so on.
         has_range = part.after is None or part.upto is None or part.after < part.upto
-        is_new = has_range and all(one.signed != signed for one in self._kept)
-        # A new edge has no position that would keep a relay from giving it last week's tokens.
+        is_new = has_range and all(kept.signed != signed for kept in self._kept)
+        # A new edge has no position yet, so a relay could send it an old part with revoked tokens.
         issued_ms = state.certificate.issued_ms if state.certificate else 0
         is_old = state.head == VERSION_ZERO and part.clock_ms < issued_ms - _FIRST_PART_AGE_MS_MAX
         is_useful = part.epoch == state.epoch.id and kept.answers(request) and is_new
@@ -303,7 +317,7 @@ class Snapshots:
 def _is_full(part: RangeDelta, runs: tuple[Run, ...]) -> bool:
     """Return whether a part is as large as a member makes it. A relay can ask for tiny ones."""
     is_past_runs = part.upto is None or (bool(runs) and part.upto >= runs[-1].upto)
-    return is_past_runs or sum(sent_bytes(*one[1:]) for one in part.rows) >= DELTA_BYTES
+    return is_past_runs or sum(sent_bytes(*keyed_row[1:]) for keyed_row in part.rows) >= DELTA_BYTES
 
 
 class ChunkFetcher:
@@ -323,7 +337,9 @@ class ChunkFetcher:
         self._is_storing = False
 
     def advance(self) -> None:
-        state, wanted, asker = self.state, self.state.store.wanted, self._asker
+        state = self.state
+        wanted = self.state.store.wanted
+        asker = self._asker
         wanted += tuple((row_key, chunk) for chunk, row_key in state.damaged_chunks.items())
         if self._is_idle:
             asker.waiting_since_ns = state.now_ns
@@ -333,11 +349,14 @@ class ChunkFetcher:
         source = asker.source()
         if source is not None and asker.may_ask(source):
             # All slices of a chunk come from one link, so that a wrong hash shows who has lied.
-            self._wanted, self._content = wanted[self._skips % len(wanted)], b""
+            self._wanted = wanted[self._skips % len(wanted)]
+            self._content = b""
             asker.ask(source, SliceRequest(*self._wanted, 0))
 
     def on_slice(self, link: EdgeLink, piece: Slice) -> None:
-        state, wanted, asker = self.state, self._wanted, self._asker
+        state = self.state
+        wanted = self._wanted
+        asker = self._asker
         expected = wanted and (wanted[1], len(self._content))
         if not wanted or link is not asker.asked or (piece.chunk, piece.offset) != expected:
             link.allowance.spend(10, state.now_ns)
@@ -355,7 +374,9 @@ class ChunkFetcher:
             return
         if chunk_id(content) != piece.chunk:
             raise RemoteProtocolError("a chunk does not match its hash")
-        self._is_storing, self._skips, self._content = True, 0, b""
+        self._is_storing = True
+        self._skips = 0
+        self._content = b""
         asker.on_progress(link)
         batch = ChunkBatch(contents=((piece.chunk, content),))
 

@@ -50,7 +50,7 @@ from kvp2p.core.limits import (
 )
 
 STALE_NS: Final = HEARTBEAT_NS + 500 * MS
-# The others are guesses.
+# The following values are guesses.
 _AHEAD_NS: Final = 300 * MS  # how long the upstream may take to bring an announced position
 _ANNOUNCE_NS: Final = 250 * MS
 _IDLE_ANNOUNCE_NS: Final = 60_000 * MS
@@ -137,7 +137,7 @@ class Tree:
     def _search(self) -> None:
         state = self.state
         if self._member_at_ns is None:
-            # The others wait, so that seldom two of a site ask a member.
+            # The other edges wait, so that usually only one of a site asks a member.
             is_first = self._was_root or not state.enrolment.neighbours
             wait_ms = 0 if is_first else 200 + 700 * state.random.random()
             self._member_at_ns = state.now_ns + int(wait_ms * MS)
@@ -155,7 +155,9 @@ class Tree:
 
     def _graft(self, link: EdgeLink) -> None:
         state = self.state
-        link.is_grafted, link.needs_graft, link.grafted_ns = True, False, state.now_ns
+        link.is_grafted = True
+        link.needs_graft = False
+        link.grafted_ns = state.now_ns
         link.grafted_at = state.head if state.is_following else None
         state.send(link, Graft(link.grafted_at))
         self.links.expect_answer(link)
@@ -170,7 +172,7 @@ class Tree:
         state = self.state
         if upstream.needs_graft:
             self._graft(upstream)
-        others = [one for one in state.links.values() if one.is_open and one is not upstream]
+        others = [link for link in state.links.values() if link.is_open and link is not upstream]
         for link in others:
             if link.is_grafted:
                 if not state.is_due(link.grafted_ns + STALE_NS):
@@ -181,15 +183,17 @@ class Tree:
                     self.links.leave_member(link, "this tunnel brings nothing new")
                     self.links.renew_early()
                     return
-        better = [one for one in others if self._is_worth_a_trial(one) and self._may_graft(one)]
-        chosen = min(better, key=lambda one: one.route or ("", 0), default=None)
+        better = [link for link in others if self._is_worth_a_trial(link) and self._may_graft(link)]
+        chosen = min(better, key=lambda link: link.route or ("", 0), default=None)
         if chosen is None and self._is_comparison_due(upstream):
-            chosen = next((one for one in others if one.is_member), None)
+            chosen = next((link for link in others if link.is_member), None)
             if chosen is not None:
-                self._compare_at_ns, self._has_compared = None, True
+                self._compare_at_ns = None
+                self._has_compared = True
             elif upstream.is_member:
                 self.links.leave_member(upstream, "it is far behind")
-                self._compare_at_ns, self._has_compared = None, True
+                self._compare_at_ns = None
+                self._has_compared = True
             else:
                 state.needs_member = True
         if chosen is not None:
@@ -225,7 +229,8 @@ class Tree:
         state = self.state
         lag_ns = state.clock.age_ms(self.head_current_ms) * MS
         if not state.is_following or lag_ns <= STALE_NS:
-            self._compare_at_ns, self._has_compared = None, False
+            self._compare_at_ns = None
+            self._has_compared = False
             return False
         if self._compare_at_ns is None:
             turn = (1 + len(state.enrolment.neighbours)) * state.random.random()
@@ -243,20 +248,22 @@ class Tree:
         if upstream is not None:
             route = (state.name, 0) if upstream.is_member else _route_through(upstream)
         if route != self.route or state.is_due(self._all_announced_ns + _IDLE_ANNOUNCE_NS):
-            self.route, self._all_announced_ns = route, state.now_ns
+            self.route = route
+            self._all_announced_ns = state.now_ns
             receivers = state.open_links(to_members=False)
         elif self._announced != self._last_write and state.is_due(
             self._announced_ns + _ANNOUNCE_NS
         ):
             neighbours = state.open_links(to_members=False)
             receivers = [
-                one for one in neighbours if one.subscribed_at is None and one is not upstream
+                link for link in neighbours if link.subscribed_at is None and link is not upstream
             ]
         else:
             return
-        self._announced, self._announced_ns = self._last_write, state.now_ns
+        self._announced = self._last_write
+        self._announced_ns = state.now_ns
         if receivers:
-            state.effects.append(Transmit(tuple([one.number for one in receivers]), self.hint()))
+            state.effects.append(Transmit(tuple([link.number for link in receivers]), self.hint()))
 
     def hint(self) -> Announce:
         """Return what this edge announces now."""
@@ -269,7 +276,8 @@ class Tree:
         link.allowance.spend(1, state.now_ns)
         link.route = None if announce.root is None else (announce.root, announce.hops)
         if link.shown <= state.head:
-            link.shown, link.shown_ns = announce.position, state.now_ns
+            link.shown = announce.position
+            link.shown_ns = state.now_ns
         link.shown = min(link.shown, announce.position)
 
     def on_more(self, link: EdgeLink) -> None:
@@ -277,7 +285,7 @@ class Tree:
         link.needs_graft = link.is_grafted
 
     def on_lacks(self, link: EdgeLink) -> None:
-        """Only a member can cause a snapshot. A relay that lacks deltas is just of no use now."""
+        """Handle a Lacks. From a member it starts a snapshot, but from a relay it does not."""
         state = self.state
         link.allowance.spend(1, state.now_ns)
         if not link.is_grafted:
@@ -287,7 +295,8 @@ class Tree:
             if link.grafted_at == state.head:
                 self.stop_following("the member's log does not continue from this position")
             return
-        link.is_grafted, link.lacks = False, link.grafted_at
+        link.is_grafted = False
+        link.lacks = link.grafted_at
         if state.upstream is link:
             state.upstream = None
 
@@ -360,8 +369,10 @@ class Tree:
         late = former.name if former and self._is_ahead(link) else self._former
         if late and late != link.name:
             state.penalize(late)
-        state.upstream, self._was_root = link, link.is_member
-        self._former, self._member_at_ns = "", None
+        state.upstream = link
+        self._was_root = link.is_member
+        self._former = ""
+        self._member_at_ns = None
         state.counters.upstream_changes += 1
         state.notice("upstream_changed", upstream=link.name)
         for other in state.links.values():
@@ -380,17 +391,18 @@ class Tree:
         self.links.on_signed_rows(delta.clock_ms, delta.writes)
         if self.has_all_revocations or not delta.writes:
             receivers = [
-                one.number
-                for one in state.links.values()
-                if one.subscribed_at is not None and one.subscribed_at <= delta.upto
-                if one is not source
+                link.number
+                for link in state.links.values()
+                if link.subscribed_at is not None and link.subscribed_at <= delta.upto
+                if link is not source
             ]
             if receivers:
                 state.effects.append(Transmit(tuple(receivers), Push(signed)))
         if not state.is_following:
             return
         self.head_current_ms = max(self.head_current_ms, delta.clock_ms - delta.lag_ms)
-        is_new_position, state.head = delta.upto > state.head, delta.upto
+        is_new_position = delta.upto > state.head
+        state.head = delta.upto
         if is_new_position:
             self._keep(_KeptDelta(delta.after, delta.upto, signed))
             self._last_write = delta.upto if delta.writes else self._last_write
@@ -399,13 +411,15 @@ class Tree:
             if not self.has_all_revocations:
                 # A revocation may be in a part that is still missing [E2]. The later parts bring
                 # the other rows, because they are not older than the head.
-                system = tuple(one for one in delta.writes if one[0] == SYSTEM_NAMESPACE)
+                system = tuple(
+                    keyed_row for keyed_row in delta.writes if keyed_row[0] == SYSTEM_NAMESPACE
+                )
                 delta = structs.replace(delta, writes=system)
             state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
 
     def _doubt_clock(self, delta: Delta) -> None:
         """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
-        # Deltas with writes are also late when they are those that the edge has missed.
+        # An old time in a delta with writes proves nothing: the edge may be catching up.
         expected_ms = self._clock_ms if delta.writes else self.state.clock_ms()
         was_late, self._is_late = self._is_late, delta.clock_ms < expected_ms - STALE_NS // MS
         if self._is_late and not was_late:
@@ -420,7 +434,8 @@ class Tree:
     def restart_at(self, head: Version) -> None:
         """Continue from another position: that of a snapshot, or of the store after a full disk."""
         state = self.state
-        state.head, self.head_current_ms = head, state.current_ms
+        state.head = head
+        self.head_current_ms = state.current_ms
         self.forget_deltas()
         for link in state.links.values():
             link.needs_graft = link.is_grafted
@@ -429,7 +444,8 @@ class Tree:
         """Drop the kept deltas, because they are of another key, stream, epoch or position."""
         self._kept.clear()
         self._kept_bytes = self._clock_ms = self._trial_clock_ms = 0
-        self._heartbeat, self._last_write = b"", VERSION_ZERO
+        self._heartbeat = b""
+        self._last_write = VERSION_ZERO
         self.changed_at = VERSION_ZERO
 
     # --- passing deltas on
@@ -450,11 +466,12 @@ class Tree:
                 state.send(link, Lacks())
                 return
             size = 0
-            for kept in dropwhile(lambda one: one.upto <= after, self._kept):
+            for kept in dropwhile(lambda kept: kept.upto <= after, self._kept):
                 if size >= _ANSWER_BYTES:
                     state.send(link, More())
                     return
-                last, size = kept.signed, size + len(kept.signed)
+                last = kept.signed
+                size = size + len(kept.signed)
                 state.send(link, Push(last))
         link.subscribed_at = after or VERSION_ZERO
         if self._heartbeat and self._heartbeat != last:

@@ -11,7 +11,7 @@ Keeps true
   so a wrong hash shows who has lied.
 * B7: a fetch fails only if no source is left. If a member no longer has the row, the failure waits
   until the readers of this edge see the newer one.
-* I9: the slices on their way take about a second of their link. So deltas wait no longer.
+* I9: the requested slices fill a link for about a second, so deltas wait at most that long.
 In and out: `FetchValue` in; `Fetched` out. The host limits the number of fetches and their time.
 """
 
@@ -46,7 +46,7 @@ _Place = tuple[int, int]  # the index of a chunk, and an offset in it
 
 
 class _Asked(NamedTuple):
-    """A request without an answer. `queued_bytes` counts it and those before it."""
+    """An open request. `queued_bytes` is its size plus that of the earlier open ones."""
 
     fetch: int
     place: _Place
@@ -111,8 +111,13 @@ class MissFetcher:
         self._next_request = 1
 
     def begin(self, event: FetchValue) -> None:
-        facts = (event.row_key, row_version(event.row), listed_chunks(event.row))
-        self._fetches[event.fetch] = _Miss(event.fetch, *facts, self.state.now_ns)
+        self._fetches[event.fetch] = _Miss(
+            number=event.fetch,
+            row_key=event.row_key,
+            version=row_version(event.row),
+            chunks=listed_chunks(event.row),
+            progress_ns=self.state.now_ns,
+        )
 
     def end(self, number: int) -> None:
         """Forget a fetch. Its requests count until they are answered."""
@@ -170,14 +175,21 @@ class MissFetcher:
         return oldest is not None and self.state.now_ns >= oldest.sent_ns + _ANSWER_NS
 
     def _begin_attempt(self, fetch: _Miss, link: EdgeLink) -> None:
-        state, may_fetch = self.state, link.is_member or link is self.state.upstream
+        state = self.state
+        may_fetch = link.is_member or link is self.state.upstream
         is_doubted = fetch.timeouts[link.number] or self._is_silent(link)
         is_patient = link.is_member or (may_fetch and not is_doubted)
         patience_ns = _FETCHING_NS if is_patient else _ANSWER_NS
         indexes = range(fetch.index, len(fetch.chunks.ids))
         places = [place for index in indexes for place in fetch.places_of(index)]
-        times = (patience_ns, state.now_ns)
-        fetch.attempt = _Attempt(link, may_fetch, *times, self._next_request, places)
+        fetch.attempt = _Attempt(
+            link=link,
+            may_fetch=may_fetch,
+            patience_ns=patience_ns,
+            heard_ns=state.now_ns,
+            first_request=self._next_request,
+            unasked=places,
+        )
         state.is_due(state.now_ns + patience_ns)
 
     def _failure(self, fetch: _Miss) -> str:
@@ -193,37 +205,54 @@ class MissFetcher:
     def _window(self, link: EdgeLink) -> _Window:
         if link.number not in self._windows:
             kept = {
-                number: one for number, one in self._windows.items() if number in self.state.links
+                number: window
+                for number, window in self._windows.items()
+                if number in self.state.links
             }
             self._windows = kept | {link.number: _Window()}
         window = self._windows[link.number]
-        asked, lost_ns = window.asked, self.state.now_ns - MEMBER_SILENCE_NS
+        asked = window.asked
+        lost_ns = self.state.now_ns - MEMBER_SILENCE_NS
         while asked and asked[oldest := next(iter(asked))].sent_ns < lost_ns:
             del asked[oldest]
         return window
 
     def _ask(self, fetch: _Miss, attempt: _Attempt) -> bool:
         """Ask for the next slice if there is room for it. Return whether there is."""
-        state, window = self.state, self._window(attempt.link)
+        state = self.state
+        window = self._window(attempt.link)
         if not attempt.unasked or attempt.unasked[0][0] >= fetch.index + _CHUNKS_AHEAD:
             return False
-        queued_bytes = sum([one.size for one in window.asked.values()])
+        queued_bytes = sum([asked.size for asked in window.asked.values()])
         is_full = queued_bytes > window.bytes_max or len(window.asked) == EDGE_SLICES_MAX
         if is_full or not state.is_due(attempt.ask_at_ns):
             return False
         index, offset = place = heappop(attempt.unasked)
-        size, number = min(CHUNK_PART_BYTES, fetch.size_of(index) - offset), self._next_request
+        size = min(CHUNK_PART_BYTES, fetch.size_of(index) - offset)
+        number = self._next_request
         window.asked[number] = _Asked(fetch.number, place, size, queued_bytes + size, state.now_ns)
-        what = (fetch.row_key, fetch.chunks.ids[index], offset, number, fetch.version)
-        state.send(attempt.link, SliceRequest(*what, attempt.may_fetch, not attempt.has_asked))
-        self._next_request, attempt.has_asked = number + 1, True
+        state.send(
+            attempt.link,
+            SliceRequest(
+                row_key=fetch.row_key,
+                chunk=fetch.chunks.ids[index],
+                offset=offset,
+                request=number,
+                version=fetch.version,
+                may_fetch=attempt.may_fetch,
+                is_first=not attempt.has_asked,
+            ),
+        )
+        self._next_request = number + 1
+        attempt.has_asked = True
         if attempt.link.is_member:
             self.links.keep_member()
             self.links.expect_answer(attempt.link)
         return True
 
     def on_slice(self, link: EdgeLink, piece: Slice) -> None:
-        state, window = self.state, self._window(link)
+        state = self.state
+        window = self._window(link)
         asked = window.asked.pop(piece.request, None)
         if asked is None:
             link.allowance.spend(10, state.now_ns)

@@ -50,7 +50,7 @@ from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
 
 @dataclass(slots=True, eq=False)
 class EdgeLoad:
-    """What an edge has open at a member. Its links share this, so more links bring it no more."""
+    """The open requests of an edge at a member. All its links share the same limits."""
 
     requests: int = 0
     uploads: int = 0
@@ -114,8 +114,15 @@ class EdgeWrites:
                 token = _token_of(txn, message.token, clock_ms)
                 _check(txn, operations, token, _writable(holding), writer)
                 deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
-                write = (operations, deadline_ns, message.acknowledge, token)
-                effect = Submit(next(self._numbers), *write, writer.name, writer.address)
+                effect = Submit(
+                    request=next(self._numbers),
+                    operations=operations,
+                    deadline_ns=deadline_ns,
+                    acknowledge=message.acknowledge,
+                    token=token,
+                    edge=writer.name,
+                    address=writer.address,
+                )
         except RequestError as error:
             self._respond(writer, message.request, not_applied(error.code, error.message))
             return
@@ -189,12 +196,12 @@ def _check(
     holding: Holding,
     writer: LinkWrites,
 ) -> None:
-    keys = [one.key for one in operations if isinstance(one, Put | Delete)]
+    keys = [operation.key for operation in operations if isinstance(operation, Put | Delete)]
     if len(keys) < len(operations):
         raise RequestError("forbidden", "through an edge, clients can only put and delete keys")
-    if any(isinstance(one, Put) and one.is_object for one in operations):
+    if any(isinstance(operation, Put) and operation.is_object for operation in operations):
         raise RequestError("forbidden", "only a member can store an object")
-    for namespace in {one.namespace for one in operations}:
+    for namespace in {operation.namespace for operation in operations}:
         owner = namespace_owner_in(txn.row(SYSTEM_NAMESPACE, namespace_key(namespace)))
         if namespace not in holding.namespaces or owner is None:
             raise RequestError("forbidden", "this edge does not hold the namespace")

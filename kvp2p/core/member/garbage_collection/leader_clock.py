@@ -1,4 +1,4 @@
-"""The leader's clock, which decides when values expire. Each node estimates it.
+"""The leader's clock, which decides when values expire. Each member estimates it.
 
 Decides: the time that counts for expiry.
 Keeps true: I7. A replica never hides a value before its leader would.
@@ -173,7 +173,9 @@ class LeaderClock:
     def distrust(self) -> None:
         """Make the estimate provisional again, because it is that of another leader."""
         self._readings.clear()
-        self._latest_ms, self.is_known, self.term = 0, False, 0
+        self._latest_ms = 0
+        self.is_known = False
+        self.term = 0
 
     def _set_role(self, now: Now, *, leads: bool) -> None:
         if leads != self._leads:

@@ -45,7 +45,8 @@ class PurgeSchedule:
         if shared.now.mono_ns >= self._trim_at_ns:
             self._trim_at_ns = shared.now.mono_ns + settings.purge_interval_ms * MS
             self._trim()
-        leader, limits = self.election.leader, self._due_limits()
+        leader = self.election.leader
+        limits = self._due_limits()
         if leader is None or limits is None or not leader.serves:
             self.start()
             return
@@ -69,7 +70,9 @@ class PurgeSchedule:
 
     def _due_limits(self) -> PurgeLimits | None:
         """Return what a Purge may remove now, or None if nothing is old enough."""
-        shared, settings, garbage = self.shared, self.shared.settings, self.shared.store.garbage
+        shared = self.shared
+        settings = self.shared.settings
+        garbage = self.shared.store.garbage
         clock_ms = self._known_clock_ms()
         # An expired row is kept as long as a tombstone, so that a returning watcher learns of it.
         expired_ms = clock_ms - max(settings.purge_after_ms, settings.purge_skew_ms)
@@ -81,7 +84,9 @@ class PurgeSchedule:
         return limits if has_old_tombstone or has_expired_row else None
 
     def _trim(self) -> None:
-        shared, settings, garbage = self.shared, self.shared.settings, self.shared.store.garbage
+        shared = self.shared
+        settings = self.shared.settings
+        garbage = self.shared.store.garbage
         has_garbage = garbage.log_positions or garbage.history_bytes
         if self._is_trimming or shared.is_stopping or not has_garbage:
             return

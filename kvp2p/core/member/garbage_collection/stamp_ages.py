@@ -46,7 +46,8 @@ class StampAges:
 
         `clock_ms` is the cluster's clock, or 0 if it is unknown.
         """
-        samples, age_ns = self._samples, self._age_ms * 1_000_000
+        samples = self._samples
+        age_ns = self._age_ms * 1_000_000
         before, self._position = self._position, position
         stamp = version_stamp(position)
         if version_epoch(position) != version_epoch(before) or stamp < version_stamp(before):

@@ -4,15 +4,15 @@ A repair begins when a state hash differs, when a salvage has removed rows or ch
 `kvp2p scrub` asks for it. It works in rounds. Each round asks the peers for digests, waits, and
 then does the first step that applies:
 
-1. *Recount*, unless the majority has this node's hash and no damage is known. The stored hash says
-   what was written. After a recount it says what is there.
+1. *Recount*, unless the majority has this node's hash and no damage is known. The stored hash
+   covers the rows as they were written, and a recount those that exist now.
 2. *Copy* the lost rows from any peer, or those that differ from one with the majority's hash. Then
    recount.
 3. *End*, if no damage is left and no hash differs.
 
 Decides: when a node distrusts its store, and from which peer it takes rows.
 Keeps true
-* A node takes rows only from a peer with the majority's hash, and only if its own is another one.
+* A node takes rows only from a peer with the majority's hash, and only if its own hash differs.
   The exception are lost rows, which replace nothing.
 * No part is applied during a snapshot, which relies on the rows that it has hashed [I6].
 * I9. One batch or one request is under way at a time.
@@ -105,7 +105,7 @@ class Repair:
     def on_command(self, command: RepairStore) -> None:
         """Begin a repair because a scrub has found damage, or reject the command."""
         outcome = Outcome(Ending.ACKED)
-        if all(one.node in self.shared.removals for one in self.members.others()):
+        if all(member.node in self.shared.removals for member in self.members.others()):
             # A recount would only hide that rows are missing.
             outcome = refused("bad_request", "the cluster has no other member to repair from")
         else:
@@ -116,8 +116,11 @@ class Repair:
         """Distrust the store: recount it in the next round."""
         if not self._is_suspect:
             self.shared.notice("repair_started", reason=reason)
-            self._is_suspect, self._rows_before, self._corrections = True, self.replaced_rows, 0
-        self._needs_recount, self._idle_rounds = True, 0
+            self._is_suspect = True
+            self._rows_before = self.replaced_rows
+            self._corrections = 0
+        self._needs_recount = True
+        self._idle_rounds = 0
         if self._copy is None and not self._is_persisting:
             self._begin_round()
 
@@ -130,7 +133,7 @@ class Repair:
         self._begin_if_different()
 
     def on_store_changed(self) -> None:
-        """Compare the digests, and apply the part, whose positions the store has reached."""
+        """Handle the digests and the part that have waited for the store's new position."""
         self.hashes.on_store_changed()
         if self._had_lost_rows and not self.shared.store.has_lost_rows:
             self._had_lost_rows = False
@@ -195,7 +198,9 @@ class Repair:
             self._needs_recount = self.state is RepairState.WAITING and bool(self.chunks.damaged)
 
     def _end(self, *, is_diverged: bool) -> None:
-        self._is_suspect, self._idle_rounds, self._after = False, 0, None
+        self._is_suspect = False
+        self._idle_rounds = 0
+        self._after = None
         rows = self.replaced_rows - self._rows_before
         if rows or self._corrections:
             self.repairs += 1
@@ -215,7 +220,8 @@ class Repair:
             done(result)
 
         def fail(_: str) -> None:
-            self._is_persisting, self._needs_recount = False, True
+            self._is_persisting = False
+            self._needs_recount = True
             self._begin_idle_round()
 
         self.shared.persist(batch, end, fail)
@@ -266,7 +272,8 @@ class Repair:
             and copy.is_asked
             and (copy.peer, copy.number, self._after) == (peer, part.snapshot, part.after)
         ):
-            copy.is_asked, copy.part = False, part
+            copy.is_asked = False
+            copy.part = part
             self._apply_part()
 
     def _apply_part(self) -> None:
@@ -285,7 +292,8 @@ class Repair:
             replaced, self._after = result.repaired
             self.replaced_rows += replaced
             if replaced:
-                self._needs_recount, self._idle_rounds = True, 0
+                self._needs_recount = True
+                self._idle_rounds = 0
             if not (copy.has_majority or self.shared.store.has_lost_rows):
                 self._after = None  # the rest of the store has nothing to fill
             if self._after is not None:

@@ -78,7 +78,8 @@ class SnapshotTransfer:
         peer = shared.choose(sources)
         self._started += 1
         has_rows = shared.store.state_hash != 0
-        self._current, self.log.is_copying = _Transfer(self._started, peer, least, has_rows), True
+        self._current = _Transfer(self._started, peer, least, has_rows)
+        self.log.is_copying = True
         reason = (
             "no log reaches back to the missing entries"
             if shared.store.bootstrapped
@@ -136,14 +137,18 @@ class SnapshotTransfer:
             self.log.on_store_changed()
         elif current.last_part is not None:
             if not self._parts_in_flight:
-                self._current, self._timeout_factor = None, 1
+                self._current = None
+                self._timeout_factor = 1
                 shared.drop_timer(Timer.SNAPSHOT)
                 shared.notice("snapshot_received", peer=self.members.name_of(current.peer))
                 self._persist(SnapshotBatch(current.last_part, current.first_position))
         elif not current.parts_awaited and self._parts_in_flight <= _PARTS_IN_FLIGHT_MAX // 2:
-            current.parts_awaited, current.request = SNAPSHOT_PARTS_MAX, None
+            current.parts_awaited = SNAPSHOT_PARTS_MAX
+            current.request = None
             if current.has_rows:
-                self._persist(HashBatch(current.after), lambda one: self._ask(current, one.runs))
+                self._persist(
+                    HashBatch(current.after), lambda result: self._ask(current, result.runs)
+                )
             else:
                 self._ask(current, ())
 

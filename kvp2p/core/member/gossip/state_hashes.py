@@ -51,7 +51,7 @@ class StateHashes:
         own[position] = state_hash
         if len(own) > STATE_HASHES_MAX:
             del own[next(iter(own))]
-        for peer in [peer for peer, one in self._ahead.items() if one.position <= position]:
+        for peer in [peer for peer, digest in self._ahead.items() if digest.position <= position]:
             self._compare(peer, self._ahead.pop(peer))
 
     def on_digest(self, peer: NodeId, digest: Digest) -> None:
@@ -64,14 +64,16 @@ class StateHashes:
             self._compare(peer, digest)
 
     def _compare(self, peer: NodeId, digest: Digest) -> None:
-        shared, own = self.shared, self._own.get(digest.position)
+        shared = self.shared
+        own = self._own.get(digest.position)
         if own is None:
             return
         offset = (int.from_bytes(digest.state_hash, "big") - own) & STATE_HASH_MASK
         if offset and not shared.peers[peer].diverged:
             name = self.members.name_of(peer)
             shared.notice("diverged", "error", peer=name, position=digest.position.hex())
-        self.offsets[peer], shared.peers[peer].diverged = offset, offset != 0
+        self.offsets[peer] = offset
+        shared.peers[peer].diverged = offset != 0
 
     def forget(self, peer: NodeId) -> None:
         """Forget a peer whose link has ended."""
@@ -91,7 +93,9 @@ class StateHashes:
         third one during a partition.
         """
         shared = self.shared
-        members = {one.node for one in self.members.all()}.union(self.offsets) - shared.removals
+        members = {member.node for member in self.members.all()}.union(
+            self.offsets
+        ) - shared.removals
         offsets = [offset for peer, offset in self.offsets.items() if peer in members]
         offset, count = Counter([0, *offsets]).most_common(1)[0]
         return offset if 2 * count > len(members) else None

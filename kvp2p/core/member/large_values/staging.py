@@ -186,7 +186,11 @@ class Stagings:
 
     def on_peer_down(self, peer: NodeId) -> None:
         """End the stagings that need a closed link. `ChunkPulls` has forgotten them already."""
-        lost = [one for one in self._open.values() if one.source == peer and not one.is_complete]
+        lost = [
+            staging
+            for staging in self._open.values()
+            if staging.source == peer and not staging.is_complete
+        ]
         for staging in lost:
             staging.missing.clear()
         for staging in lost:
@@ -209,7 +213,7 @@ class Stagings:
         self._requested[key] = self.start(request.chunks, peer, done)
 
     def on_release(self, peer: NodeId, release: ReleaseChunks) -> None:
-        """Release the chunks of a write that has ended. If it is in the tail, that keeps them."""
+        """Release the chunks of a write that has ended. An entry in the tail keeps its own."""
         staging = self._requested.pop((peer, release.request), None)
         if staging is not None:
             self.end(staging)

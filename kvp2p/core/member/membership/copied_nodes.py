@@ -64,7 +64,11 @@ class CopiedNodes:
         shared = self.shared
         before = shared.exclusion
         shared.exclusion = next(
-            (self._text(one) for one in self._reports.values() if one.refused_by is not None),
+            (
+                self._text(report)
+                for report in self._reports.values()
+                if report.refused_by is not None
+            ),
             self.members.removal,
         )
         if shared.exclusion and not before:

@@ -1,9 +1,9 @@
 """The list of all access to a cluster: tokens, join tokens, members, edges, archive and bucket.
 
 Decides: what counts as a grant, and the command that ends each one.
-Keeps true: the list has every grant that was acknowledged before the request. Without a leader that
-confirms this, the request fails. The leader refuses the writes of a revoked token, so a list after
-a revocation has all that this token has left behind.
+Keeps true: the list has every grant that was acknowledged before the request. The request fails if
+no leader confirms this. The leader refuses the writes of a revoked token, so a list after a
+revocation has every grant that this token has created.
 """
 
 from __future__ import annotations
@@ -64,11 +64,12 @@ class AdminAccess:
 
 
 def _members(txn: ReadTransaction) -> Iterator[Grant]:
-    """Yield all admitted nodes, also those that have never started."""
+    """Yield all admitted members, also those that have never started."""
     names = {member.node: member.name for member in txn.members}
-    gone = removed_members_of(txn) - voters_of(txn).nodes()  # a voter still gets all data
+    gone = removed_members_of(txn) - voters_of(txn).nodes()  # a removed voter still gets all data
     for key, row in system_rows_under(txn, ADMITTED_PREFIX):
-        node, admitted = admitted_node(key), decode_row_value(row, AdmittedRow)
+        node = admitted_node(key)
+        admitted = decode_row_value(row, AdmittedRow)
         if node is not None and admitted is not None and node not in gone:
             yield Grant(
                 kind="member",

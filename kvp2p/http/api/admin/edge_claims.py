@@ -19,7 +19,7 @@ from kvp2p.core.edges.messages import BEYOND_FORK
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.ids import version_epoch
 
-_COPIED_MS: Final = 4 * SILENT_MS  # two processes count as a problem for so long; guess
+_COPIED_MS: Final = 4 * SILENT_MS  # how long a copied edge is reported as a problem; guess
 _KEY_PROBLEMS: Final = {
     "old": (
         "it reports an old signing key. If that lasts while it runs, a removed member may feed it: "
@@ -33,7 +33,7 @@ _KEY_PROBLEMS: Final = {
 
 
 class ClusterFacts(NamedTuple):
-    """What the members know themselves. `keys` says of each signing key: `old` or `present`."""
+    """The facts with which reports are compared. `keys` maps signing keys to `old` or `present`."""
 
     clock_ms: int
     epoch: Epoch
@@ -43,7 +43,7 @@ class ClusterFacts(NamedTuple):
 
 
 def known_keys(signing: SigningRow | None, pages: Iterable[ContactPage]) -> dict[KeyId | None, str]:
-    """Return the keys of this member, and of the others, which may have a newer one."""
+    """Return the signing keys that any member knows, each marked as `old` or `present`."""
     keys = [key.id for key in signing.keys] if signing else []
     keys += [page.key for page in pages if page.key is not None]
     present = max(keys, default=None)
@@ -67,14 +67,18 @@ def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     if is_recent:
         edge.state = "behind" if report.lag_ms or edge.problems else "current"
     if is_recent and edge.signing_key == "present":
-        edge.lag_ms, edge.upstream = report.lag_ms, _possible_upstream(report, facts)
+        edge.lag_ms = report.lag_ms
+        edge.upstream = _possible_upstream(report, facts)
     edge.copied = report.copied_ms > 0 and facts.clock_ms - report.copied_ms < _COPIED_MS
     if edge.copied:
         edge.problems.append("two processes report under this name: its directory was copied")
 
 
 def _add_fork(edge: EdgeInfo, report: LastReport, epoch: Epoch) -> None:
-    """No member has a lost write, so none can prove this claim. It counts if it is possible."""
+    """Mark the edge as beyond the fork, if its position allows that.
+
+    The members lack the lost writes, so they cannot prove the claim of the edge.
+    """
     is_on_other_branch = epoch.excludes(report.position)
     if report.problem.startswith(BEYOND_FORK):
         # During a snapshot, an edge has writes beyond the position that it reports.

@@ -62,7 +62,8 @@ class ClusterPermissions:
     def require_for_node(self, request: Request, permission: Permission) -> Token:
         """Return the token of a request for the state of this node.
 
-        An edge accepts each token that may read, because it must not be shown a mightier one.
+        An edge accepts any token that may read. It is not trusted, so it must not need an admin
+        token.
         """
         with self.view_for_any_token(request) as (_, token):
             if permission is Permission.METRICS and Permission.READ in token.permissions:

@@ -52,7 +52,9 @@ class Accounts:
         with self._credentials.replica.view() as view:
             accounts = accessible_accounts(view, self._credentials.token(view, call))
         name = call.query.get(b"name", b"").decode("utf-8", "replace")
-        return call.page_response([_as_json(one) for one in accounts if name in ("", one.name)])
+        return call.page_response(
+            [_as_json(account) for account in accounts if name in ("", account.name)]
+        )
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
         with self._credentials.replica.view() as view:
@@ -74,11 +76,15 @@ class Accounts:
         """Return the account of the token, in the form of a membership."""
         with self._credentials.replica.view() as view:
             token = self._credentials.token(view, call)
-            own = [one for one in accessible_accounts(view, token) if one.account == token.account]
+            own = [
+                account
+                for account in accessible_accounts(view, token)
+                if account.account == token.account
+            ]
         return call.page_response(
             [
-                {"id": one.account.hex(), "status": "accepted", "account": _as_json(one)}
-                for one in own
+                {"id": account.account.hex(), "status": "accepted", "account": _as_json(account)}
+                for account in own
             ]
         )
 
@@ -95,16 +101,18 @@ class Accounts:
 
 def accessible_accounts(view: View, token: Token) -> Sequence[Account]:
     """Return the accounts that a token sees, ordered by id."""
-    if view.is_edge:  # it has no rows of accounts
+    if view.is_edge:  # an edge has no rows of accounts
         return [Account(token.account, token.account.hex())]
     sees_all = _is_cluster_admin(view, token)
-    return [one for one in all_accounts(view) if sees_all or one.account == token.account]
+    return [
+        account for account in all_accounts(view) if sees_all or account.account == token.account
+    ]
 
 
 def account_in_path(call: Call, accounts: Sequence[Account]) -> Account:
     """Return the account in the path of a call. Raises CloudflareError if `accounts` lacks it."""
     account_id = call.path_parameters["account"].decode("latin-1").lower()
-    found = next((one for one in accounts if one.account.hex() == account_id), None)
+    found = next((account for account in accounts if account.account.hex() == account_id), None)
     if found is None:
         raise CloudflareError(403, AUTHENTICATION, "Authentication error")
     return found

@@ -7,8 +7,8 @@ Keeps true:
 * If the rows of a request have at most WRITE_BYTES_MAX together, and no value is over 32 KiB, the
   request is stored as one write: either all items are stored, or none.
 * I9. The bodies of all requests share a limited memory. The operations of a small body count
-  towards it. Of a large body, only those of its next writes are in memory. While a body is parsed,
-  other tasks run every few milliseconds.
+  towards it. A large body has only the operations of its next writes in memory. While a body is
+  parsed, other tasks run every few milliseconds.
 * The RequestError for an invalid item contains the number of the item.
 """
 
@@ -28,7 +28,7 @@ import trio
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
-from kvp2p.core.data.operations import Delete, Put, plain_put
+from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
@@ -52,17 +52,8 @@ from kvp2p.http.api.guard import ApiGuard, guarded
 from kvp2p.http.api.json_responses import begin_write
 from kvp2p.http.cloudflare.bulk_get import BulkValues, parse_bulk_get
 from kvp2p.http.cloudflare.bulk_items import value_of
-from kvp2p.http.cloudflare.errors import (
-    BAD_BULK_GET,
-    GENERIC,
-    CloudflareError,
-    with_operation,
-)
-from kvp2p.http.cloudflare.rules import (
-    bounded_metadata,
-    cloudflare_text,
-    expiry_of,
-)
+from kvp2p.http.cloudflare.errors import BAD_BULK_GET, GENERIC, CloudflareError, with_operation
+from kvp2p.http.cloudflare.rules import bounded_metadata, cloudflare_text, expiry_of
 from kvp2p.http.json_text import JSON_STRING, encode_metadata, strict_json
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_stream import ValueStreams
@@ -111,7 +102,7 @@ class Bulk:
         with self._body_memory.reserving(guarded(call.request).holder) as reserve:
 
             def accept(count: int) -> None:
-                # A revoked token must not keep its memory.
+                # Check the token for each part, so that a revocation frees the memory of the body.
                 self._credentials.writable(call, KEYS_LATER)
                 reserve(count)
 
@@ -132,7 +123,7 @@ class Bulk:
         failure = translate_outcome(stored.failure, operation)
         if not stored.acked_count:
             raise failure
-        # wrangler takes any 200 for success, and other errors say that nothing was applied [I10].
+        # Send 504: wrangler treats any 200 as success, and other errors mean *not applied* [I10].
         text = (
             f"Only {stored.acked_count} keys are known to be written. The others: {failure.message}"
         )
@@ -159,7 +150,8 @@ class Bulk:
 
     async def _find(self, call: Call, body: bytes) -> Response:
         request = replace(parse_bulk_get(body), has_expiration=True)
-        entry, (before, after) = guarded(call.request), envelope_around("values")
+        entry = guarded(call.request)
+        before, after = envelope_around("values")
         entry.keys = request.raw_keys
         with ExitStack() as stack:
             view = stack.enter_context(self._credentials.replica.view())
@@ -223,7 +215,8 @@ async def checked_operations(
             kept = []
     places: list[ItemRange] = []
     last_numbers: dict[bytes, int] = {}
-    slice_ends_at, count = perf_counter() + _TIME_SLICE_SECONDS, 0
+    slice_ends_at = perf_counter() + _TIME_SLICE_SECONDS
+    count = 0
     try:
         for run in _runs(body, parse_item):
             if perf_counter() >= slice_ends_at:  # let other tasks run
@@ -232,16 +225,22 @@ async def checked_operations(
             if run is None:
                 continue
             places.append(run.place)
-            last_numbers.update({one.key: at for at, one in enumerate(run.operations, count)})
+            last_numbers.update(
+                {operation.key: at for at, operation in enumerate(run.operations, count)}
+            )
             count += len(run.operations)
             if kept is not None:
                 kept += run.operations
     except ValueError as error:
         raise RequestError("bad_request", "The body must be a JSON array") from error
-    operations = kept or chain.from_iterable(_parse_again(body, one, parse_item) for one in places)
+    operations = kept or chain.from_iterable(
+        _parse_again(body, place, parse_item) for place in places
+    )
     if len(last_numbers) == count:
         return last_numbers, operations
-    return last_numbers, (one for at, one in enumerate(operations) if last_numbers[one.key] == at)
+    return last_numbers, (
+        operation for at, operation in enumerate(operations) if last_numbers[operation.key] == at
+    )
 
 
 def _runs(body: bytearray, parse_item: ParseItem) -> Iterator[_ItemRun | None]:
@@ -250,7 +249,8 @@ def _runs(body: bytearray, parse_item: ParseItem) -> Iterator[_ItemRun | None]:
     msgspec parses many items in one call. Where that fails, the items are parsed one by one. So
     only that slower way rejects a body. Raises ValueError and RequestError.
     """
-    begin, count = _first_item_at(body), 0
+    begin = _first_item_at(body)
+    count = 0
     while True:
         run = _guess_run(body, begin, parse_item)
         if run is not None and count + len(run.operations) <= BULK_ITEMS_MAX:
@@ -270,7 +270,8 @@ def _runs(body: bytearray, parse_item: ParseItem) -> Iterator[_ItemRun | None]:
                     raise RequestError("bad_limit", text, BULK_ITEMS_MAX)
                 yield _ItemRun(place, [_parse_numbered_item(body, place, parse_item, count)])
                 end = place[1]
-                # Pass all bytes that the guess has read, so that the time stays linear.
+                # Guess again only after the bytes that the failed guess has read. So the time stays
+                # linear.
                 if end > begin + _RUN_BYTES_MAX and body[end] == _COMMA:
                     break
             else:
@@ -338,7 +339,7 @@ def _put_of(namespace: NamespaceId, now: float, item: object) -> Put:
         )
     key = _key_of(item.get("key"))
     if len(item) == 2 and "value" in item:  # the usual item
-        return plain_put(namespace, key, value_of(item))
+        return Put(namespace, key, value_of(item))
     seconds = {
         name.encode("ascii"): str(item[name]).encode("utf-8", "replace")
         for name in ("expiration", "expiration_ttl")
@@ -389,7 +390,9 @@ def split_array(body: bytes | bytearray, begin: int = 0) -> Iterator[ItemRange |
     * I9. No Python object is created for the whole array.
     * The time is linear in the length of the body, even if the body is invalid.
     """
-    begin, depth, count_before = begin or _first_item_at(body), 0, 0
+    begin = begin or _first_item_at(body)
+    depth = 0
+    count_before = 0
     for count, token in enumerate(_TOKEN.finditer(body, begin), 1):
         if count % _TOKENS_PER_STEP == 0:
             yield None
@@ -408,7 +411,8 @@ def split_array(body: bytes | bytearray, begin: int = 0) -> Iterator[ItemRange |
             case b",":
                 if not depth:
                     yield begin, at
-                    begin, count_before = at + 1, count
+                    begin = at + 1
+                    count_before = count
             case _ if depth:
                 depth -= 1
             case _:

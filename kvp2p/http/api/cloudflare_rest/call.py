@@ -128,7 +128,8 @@ class Authorizer:
 
         If `permission` is given, the token must also have this permission on the whole account.
         """
-        token, path = self.token(view, call), call.request.scope["raw_path"]
+        token = self.token(view, call)
+        path = call.request.scope["raw_path"]
         require_account(token, call.path_parameters["account"], path, permission)
         return token
 
@@ -136,7 +137,8 @@ class Authorizer:
         self, view: View, call: Call, permission: Permission, keys: Iterable[bytes] = ALL_KEYS
     ) -> StoredNamespace:
         """Return the namespace in the path. The token must have `permission` on it."""
-        token, raw_id = self.account(view, call), call.path_parameters["namespace"]
+        token = self.account(view, call)
+        raw_id = call.path_parameters["namespace"]
         return namespace_of(self._token_checker, view, token, raw_id, permission, keys)
 
     def writable(self, call: Call, keys: Iterable[bytes]) -> NamespaceId:

@@ -41,7 +41,8 @@ def envelope_around(member: str) -> tuple[bytes, bytes]:
 
 def failure_response(*errors: CloudflareError, result: object = None) -> Response:
     """Return a response with errors. Its status is the status of the first error."""
-    first, headers = errors[0], {"Cache-Control": "no-store"}
+    first = errors[0]
+    headers = {"Cache-Control": "no-store"}
     if first.status in {429, 503}:
         headers["Retry-After"] = str(first.retry_after_s or RETRY_AFTER_SECONDS)
     if not first.is_repeatable:

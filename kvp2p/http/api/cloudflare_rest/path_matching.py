@@ -65,8 +65,8 @@ class CloudflareRoutes(BaseRoute):
     def __init__(self, routes: Sequence[RestRoute], endpoints: Endpoints) -> None:
         self._endpoints = endpoints
         self._table: dict[str, dict[str, RestRoute]] = {}
-        for one in routes:
-            self._table.setdefault(one.pattern, {})[one.method] = one
+        for route in routes:
+            self._table.setdefault(route.pattern, {})[route.method] = route
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
         """Match every HTTP request whose path begins with PREFIX."""
@@ -126,7 +126,8 @@ class CloudflareRoutes(BaseRoute):
 
 def _describe(call: Call) -> None:
     """Tell the audit log what the path names."""
-    parameters, entry = call.path_parameters, guarded(call.request)
+    parameters = call.path_parameters
+    entry = guarded(call.request)
     entry.namespace = logged_namespace(parameters.get("namespace", b""))
     entry.subject = unquote(parameters.get("token", b""), errors="backslashreplace")
 

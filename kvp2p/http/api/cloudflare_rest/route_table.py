@@ -24,20 +24,21 @@ def cloudflare_routes(
     replica: Replica, node: NodeClient, endpoints: Endpoints, cache: CacheReads
 ) -> CloudflareRoutes:
     """Return all routes under /client/v4."""
-    credentials, writer = Authorizer(replica, node), ValueWriter(node)
+    credentials = Authorizer(replica, node)
+    writer = ValueWriter(node)
     namespaces = Namespaces(credentials, node)
     bulk = Bulk(credentials, writer, endpoints.guard, cache)
-    one = "/{namespace}"
+    namespace_path = "/{namespace}"
     storage = [
         ("GET", "", namespaces.list, "list namespaces", audit_log.LIST_NAMESPACES),
         ("POST", "", namespaces.create, "create namespace", audit_log.CREATE_NAMESPACE),
-        ("GET", one, namespaces.get, "get namespace", audit_log.LIST_NAMESPACES),
-        ("PUT", one, namespaces.rename, "rename namespace", audit_log.RENAME_NAMESPACE),
-        ("DELETE", one, namespaces.delete, "", audit_log.DELETE_NAMESPACE),
-        ("PUT", one + "/bulk", bulk.put, "put", audit_log.PUT_KEY),
-        ("DELETE", one + "/bulk", bulk.delete, "remove key", audit_log.DELETE_KEY),
-        ("POST", one + "/bulk/delete", bulk.delete, "remove key", audit_log.DELETE_KEY),
-        ("POST", one + "/bulk/get", bulk.get, "bulk get keys", audit_log.GET_KEY),
+        ("GET", namespace_path, namespaces.get, "get namespace", audit_log.LIST_NAMESPACES),
+        ("PUT", namespace_path, namespaces.rename, "rename namespace", audit_log.RENAME_NAMESPACE),
+        ("DELETE", namespace_path, namespaces.delete, "", audit_log.DELETE_NAMESPACE),
+        ("PUT", namespace_path + "/bulk", bulk.put, "put", audit_log.PUT_KEY),
+        ("DELETE", namespace_path + "/bulk", bulk.delete, "remove key", audit_log.DELETE_KEY),
+        ("POST", namespace_path + "/bulk/delete", bulk.delete, "remove key", audit_log.DELETE_KEY),
+        ("POST", namespace_path + "/bulk/get", bulk.get, "bulk get keys", audit_log.GET_KEY),
     ]
     routes = [
         RestRoute(method, f"accounts/{{account}}/{prefix}/namespaces{path}", handler, name, logged)

@@ -106,7 +106,10 @@ class Tokens:
             self._credentials.token(view, call)
         scopes = [ACCOUNT_RESOURCE.removesuffix(".")]
         return result_response(
-            [{"id": one, "name": name, "scopes": scopes} for one, (name, _) in _GROUPS.items()]
+            [
+                {"id": group_id, "name": name, "scopes": scopes}
+                for group_id, (name, _) in _GROUPS.items()
+            ]
         )
 
     async def list(self, call: Call) -> Response:  # async is required by Handler
@@ -114,8 +117,8 @@ class Tokens:
         with self._credentials.replica.view() as view:
             tokens = self._tokens(view, call)
         if call.query.get(b"include_expired") != b"true":
-            tokens = [one for one in tokens if not 0 < one.expires_at <= time.time()]
-        return call.page_response([_as_json(one) for one in tokens])
+            tokens = [token for token in tokens if not 0 < token.expires_at <= time.time()]
+        return call.page_response([_as_json(token) for token in tokens])
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
         with self._credentials.replica.view() as view:
@@ -155,7 +158,8 @@ class Tokens:
     async def delete(self, call: Call) -> Response:
         """Revoke a token. The query `with_children=true` is an extension of kvp2p."""
         with self._credentials.replica.view() as view:
-            token, caller = self._token_in_path(view, call), self._credentials.token(view, call)
+            token = self._token_in_path(view, call)
+            caller = self._credentials.token(view, call)
         replica = self._credentials.replica
         outcome = await revoke_token(call.request, replica, self._node, caller, token.token_id)
         if outcome.ending is not Ending.ACKED:
@@ -173,17 +177,19 @@ class Tokens:
         return (
             [account_in_path(call, seen).account]
             if "account" in call.path_parameters
-            else [one.account for one in seen]
+            else [account.account for account in seen]
         )
 
     def _tokens(self, view: View, call: Call) -> Sequence[Token]:
         accounts = self._administered_accounts(view, call)
-        tokens = [one for one in all_tokens(view) if one.account in accounts]
-        return sorted(tokens, key=lambda one: (one.created_ms, one.token_id))
+        tokens = [token for token in all_tokens(view) if token.account in accounts]
+        return sorted(tokens, key=lambda token: (token.created_ms, token.token_id))
 
     def _token_in_path(self, view: View, call: Call) -> Token:
         token_id = call.path_parameters["token"].decode("latin-1")
-        found = next((one for one in self._tokens(view, call) if one.token_id == token_id), None)
+        found = next(
+            (token for token in self._tokens(view, call) if token.token_id == token_id), None
+        )
         if found is None:
             raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
         return found
@@ -196,22 +202,26 @@ class Tokens:
         A policy for the whole account has None instead of a list of namespaces. `accounts` are the
         accounts that the caller administers.
         """
-        whole = {ACCOUNT_RESOURCE + one.hex(): one for one in accounts}
+        whole = {ACCOUNT_RESOURCE + account.hex(): account for account in accounts}
         if len(resources) == 1 and (only := next(iter(resources))) in whole:
             return whole[only], None
         known = {
-            NAMESPACE_RESOURCE + one.namespace.hex(): one
-            for one in self._credentials.replica.namespaces()
+            NAMESPACE_RESOURCE + namespace.namespace.hex(): namespace
+            for namespace in self._credentials.replica.namespaces()
         }
-        named = [known[one] for one in resources if one in known and known[one].account in accounts]
-        owners = {one.account for one in named}
+        named = [
+            known[resource]
+            for resource in resources
+            if resource in known and known[resource].account in accounts
+        ]
+        owners = {namespace.account for namespace in named}
         if len(named) < len(resources) or len(owners) != 1:
             raise RequestError(
                 "bad_request",
                 f"resources must be one account that you administer ({ACCOUNT_RESOURCE}ID), "
                 f"or namespaces of one such account ({NAMESPACE_RESOURCE}ID)",
             )
-        return owners.pop(), frozenset(one.namespace for one in named)
+        return owners.pop(), frozenset(namespace.namespace for namespace in named)
 
 
 def _parse_policies(policies: object) -> tuple[frozenset[Permission], frozenset[str]]:
@@ -255,7 +265,7 @@ def _parse_permissions(group: object) -> frozenset[Permission]:
 
 
 def _parse_resources(resources: Mapping[Any, object]) -> frozenset[str]:
-    if not resources or any(one != "*" for one in resources.values()):
+    if not resources or any(scope != "*" for scope in resources.values()):
         raise RequestError(
             "bad_request", 'resources must be a non-empty object, and each value must be "*"'
         )
@@ -271,7 +281,7 @@ def _parse_condition(condition: object) -> tuple[str, ...]:
         }:
             allowed, excluded = ranges.get("in") or [], ranges.get("not_in") or []
             if isinstance(allowed, list) and isinstance(excluded, list):
-                listed = [*allowed, *(f"{EXCLUDED}{one}" for one in excluded)]
+                listed = [*allowed, *(f"{EXCLUDED}{cidr}" for cidr in excluded)]
                 return parse_addresses(listed or None)
         case {**fields} if not fields:
             return ()
@@ -283,8 +293,10 @@ def _parse_condition(condition: object) -> tuple[str, ...]:
 
 
 def _condition_as_json(token: Token) -> dict[str, object]:
-    excluded = [one.removeprefix(EXCLUDED) for one in token.addresses if one.startswith(EXCLUDED)]
-    allowed = [one for one in token.addresses if not one.startswith(EXCLUDED)]
+    excluded = [
+        cidr.removeprefix(EXCLUDED) for cidr in token.addresses if cidr.startswith(EXCLUDED)
+    ]
+    allowed = [cidr for cidr in token.addresses if not cidr.startswith(EXCLUDED)]
     ranges = {name: found for name, found in (("in", allowed), ("not_in", excluded)) if found}
     return {"condition": {"request_ip": ranges}} if ranges else {}
 
@@ -320,16 +332,21 @@ def _as_json(token: Token) -> dict[str, object]:
     Cloudflare has no permission group for writing alone. So a token that may write but not read is
     shown with the group that permits both.
     """
-    groups = [one for one, (_, granted) in _GROUPS.items() if granted <= token.permissions]
+    groups = [
+        group_id for group_id, (_, granted) in _GROUPS.items() if granted <= token.permissions
+    ]
     if Permission.ADMIN in token.permissions:
         groups = [ADMIN_GROUP]
     elif Permission.WRITE in token.permissions:
-        groups = [WRITE_GROUP, *(one for one in groups if one not in {READ_GROUP, WRITE_GROUP})]
-    prefixes = [one.decode("utf-8", "replace") for one in token.prefixes]
+        groups = [
+            WRITE_GROUP,
+            *(group_id for group_id in groups if group_id not in {READ_GROUP, WRITE_GROUP}),
+        ]
+    prefixes = [prefix.decode("utf-8", "replace") for prefix in token.prefixes]
     if token.namespaces is None:
         resources = [ACCOUNT_RESOURCE + token.account.hex()]
     else:
-        resources = [NAMESPACE_RESOURCE + one.hex() for one in sorted(token.namespaces)]
+        resources = [NAMESPACE_RESOURCE + namespace.hex() for namespace in sorted(token.namespaces)]
     return {
         "id": token.token_id,
         "name": token.name,
@@ -343,7 +360,9 @@ def _as_json(token: Token) -> dict[str, object]:
             {
                 "id": token.token_id,
                 "effect": "allow",
-                "permission_groups": [{"id": one, "name": _GROUPS[one][0]} for one in groups],
+                "permission_groups": [
+                    {"id": group_id, "name": _GROUPS[group_id][0]} for group_id in groups
+                ],
                 "resources": dict.fromkeys(resources, "*"),
             }
         ],

@@ -116,7 +116,8 @@ class ValueWriter:
         ) -> None:
             nonlocal count
             task_status.started()
-            keys, is_acked = [one.key for one in group], False
+            keys = [operation.key for operation in group]
+            is_acked = False
             if not failures:
                 outcome = (
                     _CLIENT_GONE if client.may_have_given_up else await self._store(group, client)
@@ -142,8 +143,9 @@ class ValueWriter:
                     await nursery.start(store, group, under_way[-1])  # so they are sent in order
                 else:
                     await store(group, trio.Event())
-        # A refusal says that nothing was applied. That is not true beside an unknown outcome [I10].
-        failure = max(failures, key=lambda one: one.ending is Ending.UNKNOWN, default=None)
+        # Report an unknown outcome first, because a refusal would mean that nothing was applied
+        # [I10].
+        failure = max(failures, key=lambda failure: failure.ending is Ending.UNKNOWN, default=None)
         return WriteResult(count, failed_keys, failure)
 
     async def _store(self, group: list[Put | Delete], client: RequestClient) -> Outcome:
@@ -165,15 +167,16 @@ def _group_operations(operations: Iterable[Put | Delete]) -> Iterator[list[Put |
     """Divide operations into groups that fit into one write."""
     group: list[Put | Delete] = []
     group_bytes = 0
-    for one in operations:
-        size = operation_bytes(one)
-        if size > INLINE_VALUE_BYTES_MAX and _is_large(one):
-            yield [one]
+    for operation in operations:
+        size = operation_bytes(operation)
+        if size > INLINE_VALUE_BYTES_MAX and _is_large(operation):
+            yield [operation]
             continue
         if group and (group_bytes + size > WRITE_BYTES_MAX or len(group) == OPS_PER_WRITE_MAX):
             yield group
-            group, group_bytes = [], 0
-        group.append(one)
+            group = []
+            group_bytes = 0
+        group.append(operation)
         group_bytes += size
     if group:
         yield group

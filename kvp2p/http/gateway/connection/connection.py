@@ -90,12 +90,15 @@ class Connection:
 
         The caller must then call `proceed`, and end the `RequestBatch`.
         """
-        pipeline, context, self.repeated_get = self.pipeline, self._context, None
+        pipeline = self.pipeline
+        context = self._context
+        self.repeated_get = None
         if self.is_closed:
             return
         try:
             if not data:
-                self._client_has_finished, self._is_reading = True, False
+                self._client_has_finished = True
+                self._is_reading = False
                 context.poll.ignore(self)
                 pipeline.client_finished()
             elif not pipeline.is_ending:  # everything after the last request is dropped
@@ -138,7 +141,9 @@ class Connection:
 
     def proceed(self) -> None:
         """Send the responses. Then decide what is next: parse the rest, read, wait, or end."""
-        pipeline, parser, sender = self.pipeline, self._parser, self._sender
+        pipeline = self.pipeline
+        parser = self._parser
+        sender = self._sender
         try:
             if sender.parts:
                 sender.flush()
@@ -162,8 +167,9 @@ class Connection:
             self._fail()
 
     def _read_or_wait(self) -> None:
-        """If requests or responses must end first, `resume` is called then."""
-        pipeline, poll = self.pipeline, self._context.poll
+        """Read on, or pause until requests or responses have ended. They then call `resume`."""
+        pipeline = self.pipeline
+        poll = self._context.poll
         is_sending = self._sender.is_sending or pipeline.watcher is not None
         if pipeline.is_ending and not (self._is_shut or is_sending or self.is_closed):
             self._shut()
@@ -171,7 +177,8 @@ class Connection:
             return
         if pipeline.is_ending or self._parser.is_over:
             self._unparsed = b""
-        is_full, is_busy = pipeline.is_full, pipeline.is_busy
+        is_full = pipeline.is_full
+        is_busy = pipeline.is_busy
         is_done = self._is_between_requests and not (
             is_busy or pipeline.is_ending or self._unparsed
         )
@@ -188,7 +195,9 @@ class Connection:
             self._is_reading = not self._context.is_draining
 
     def _set_deadline(self, *, is_full: bool, is_busy: bool) -> None:
-        settings, parser, now = self._context.settings, self._parser, monotonic()
+        settings = self._context.settings
+        parser = self._parser
+        now = monotonic()
         is_same_head = self._is_head_timed and not parser.has_new_head
         self._is_head_timed = parser.has_new_head = False
         if self._is_shut:
@@ -281,7 +290,8 @@ class Connection:
         """Close the socket. Idempotent."""
         if self.is_closed:
             return
-        self.is_closed, self.repeated_get = True, None
+        self.is_closed = True
+        self.repeated_get = None
         self._context.poll.ignore(self)
         self._sender.close()
         self._parser.close()

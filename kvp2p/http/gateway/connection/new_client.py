@@ -118,8 +118,8 @@ class NewClient:
 class RefusedClients:
     """The clients that connect while the gateway has `connections_max` connections.
 
-    Each gets its refusal when its request has arrived, because an EventSource needs another one
-    than other clients. [I9] The number of waiting clients and their time are limited.
+    Each gets its refusal when its request has arrived, because an EventSource needs a different
+    refusal than other clients. [I9] The number of waiting clients and their time are limited.
     """
 
     def __init__(self, context: ConnectionContext) -> None:
@@ -147,7 +147,9 @@ class RefusedClients:
         with suppress(OSError):
             data = accepted.recv(HTTP_RECEIVE_BYTES)
         if data.startswith(TLS_FIRST_BYTE):
-            return  # a response would look like a port without TLS, which no client tries again
+            # Send no plain response to a TLS client: it would assume a port without TLS, and not
+            # retry.
+            return
         limit = self._context.settings.connections_max
         response = error_response(
             "too_many_connections", f"this gateway has {limit} connections, its limit", limit

@@ -29,7 +29,7 @@ _VALUE: Final = bytes(range(0x20, 0x7F))  # the usual characters in the value of
 
 
 def repeated_get_of(view: CurrentView, exchange: Exchange) -> RepeatedGet | None:
-    """Return what answers the GETs that repeat this one, or None if each needs the general path."""
+    """Return a `RepeatedGet` for this GET, or None if later GETs need the general path."""
     fields = exchange.fields
     line = exchange.head.partition(b"\n")[0]
     after_key = (b"?" + exchange.query if exchange.query else b"") + b" HTTP/1.1\r"
@@ -53,11 +53,13 @@ class RepeatedGet:
     ) -> None:
         assert exchange.read is not None, "it has read a key"
         self._namespace, self._format, self._generation = exchange.read
-        self._view, self._known_lines = view, exchange.fields.lines
+        self._view = view
+        self._known_lines = exchange.fields.lines
         # The original holds its response, which may be large.
         self._exchange = Exchange(exchange.method, exchange.route, exchange.fields)
         self._needs_no_token = exchange.authorization is None
-        self._before_key, self._after_key = before_key, after_key
+        self._before_key = before_key
+        self._after_key = after_key
         self._key_at = slice(len(before_key), -len(after_key))
         self._headers = exchange.head.partition(b"\n")[2]
         # The headers before and after the value of an unknown header that has changed.
@@ -68,7 +70,8 @@ class RepeatedGet:
     def answer(self, data: bytes) -> bytes | None:
         """Return the response if `data` is exactly one such request. Otherwise return None."""
         line, _, headers = data.partition(b"\n")
-        key, value_format = line[self._key_at], self._format
+        key = line[self._key_at]
+        value_format = self._format
         if (
             not line.startswith(self._before_key)
             or not line.endswith(self._after_key)
@@ -112,7 +115,7 @@ class RepeatedGet:
             return False
         if not before:
             first = self._headers.split(b"\n")
-            at = next((at for at, one in enumerate(lines[1:-2], 1) if one not in first), 0)
+            at = next((at for at, line in enumerate(lines[1:-2], 1) if line not in first), 0)
             name, _, _ = lines[at].partition(b":")
             if at:  # it is not a known header, because those have not changed
                 self._before_value = b"\n".join([*lines[1:at], name + b":"])

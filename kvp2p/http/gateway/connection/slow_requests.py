@@ -1,9 +1,10 @@
-"""Requests that turn out slow: further ones of their token and route let others run first.
+"""After a slow request, further requests with its token and route let other requests run first.
 
 Decides: which requests wait before they start. It uses measured time, and knows no handler.
 Keeps true:
-* I9. In one step of the `StepQueue`, the slow requests of a token on one route take
-  HTTP_SLOW_STEP_SECONDS and one request more. The number of its connections does not matter.
+* I9. In one step of the `StepQueue`, the slow requests of a token on one route take at most
+  HTTP_SLOW_STEP_SECONDS, plus the time of one request. The number of its connections does not
+  matter.
 * A waiting request has not started. So it keeps its order, and its token is checked afterwards.
 In and out: a `Pipeline` asks for the queue of each request, and opens one after a slow request.
 
@@ -33,7 +34,7 @@ class SlowQueue:
     """The waiting connections of one token and route, in their order."""
 
     waiting: dict[Wake, None] = field(default_factory=dict)
-    used_s: float = 0.0  # by slow requests, in this step
+    used_s: float = 0.0  # the processor time of slow requests in this step
 
     @property
     def must_wait(self) -> bool:
@@ -62,10 +63,11 @@ class SlowRequests:
 
     def open_queue(self, exchange: Exchange) -> None:
         """Time the next requests that have the token and the route of this one."""
-        name = self._holder(exchange), exchange.route
+        holder = self._holder(exchange)
+        name = holder, exchange.route
         if name not in self.queues:
             self.queues[name] = SlowQueue()
-            self._nursery.start_soon(self._serve, *name)
+            self._nursery.start_soon(self._serve, holder, exchange.route)
 
     def forget(self, wake: Wake) -> None:
         """Remove a connection that ends."""
@@ -74,7 +76,7 @@ class SlowRequests:
 
     def _holder(self, exchange: Exchange) -> Holder:
         if self._view.token_checker.needs_verifying(exchange.authorization or b""):
-            return NO_TOKEN  # that work belongs to the request, which is timed
+            return NO_TOKEN  # verify the signature later, while the request is timed
         try:
             return self._view.holder(exchange.authorization)
         except StoreError:  # the handler reports it
@@ -84,7 +86,8 @@ class SlowRequests:
         queue = self.queues[holder, route]
         while queue.used_s or queue.waiting:
             await self._steps.wait(holder)
-            queue.used_s, ends_at = 0.0, monotonic() + HTTP_ROUND_SECONDS
+            queue.used_s = 0.0
+            ends_at = monotonic() + HTTP_ROUND_SECONDS
             while queue.waiting and not queue.must_wait and monotonic() < ends_at:
                 wake = next(iter(queue.waiting))
                 del queue.waiting[wake]

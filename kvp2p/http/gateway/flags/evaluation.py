@@ -37,7 +37,7 @@ def failure(key: str, code: str, details: str) -> bytes:
 
 
 class Flag:
-    """A flag that is ready for evaluations. An invalid one answers each with an error."""
+    """A compiled flag. An invalid flag answers each evaluation with an error."""
 
     def __init__(self, key: bytes, value: bytes) -> None:
         from kvp2p.http.gateway.flags.rules import Rule  # only nodes with flags need it
@@ -61,7 +61,8 @@ class Flag:
         variant = self._variants.get(value_of(flag.default_variant or None), _CODE_DEFAULT)
         reason = b"DEFAULT" if flag.targeting or not flag.default_variant else b"STATIC"
         if flag.state == "DISABLED":
-            variant, reason = _CODE_DEFAULT, b"DISABLED"
+            variant = _CODE_DEFAULT
+            reason = b"DISABLED"
         elif flag.targeting:
             self._rule = Rule(flag.targeting)
         self._default = 200, b'%b,%b,"reason":"%b"}' % (self._start, variant, reason)
@@ -112,7 +113,8 @@ class FlagCache:
             flag = Flag(key, row[row_value_at(row) :] if is_value(row) else b"")
             cached = _Cached(flag, len(key) + len(row) + flag.memory_bytes())
             if self._bytes + cached.memory_bytes > FLAGS_CACHED_BYTES_MAX:
-                self._flags, self._bytes = {}, 0
+                self._flags = {}
+                self._bytes = 0
             self._flags[key, row] = cached
             self._bytes += cached.memory_bytes
         cached.is_used = True

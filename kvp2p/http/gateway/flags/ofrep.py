@@ -74,20 +74,24 @@ class OfrepHandler:
         self, values: ValueResponses, watchers: Watchers, node: NodeClient, wait_ms: int
     ) -> None:
         self._view: CurrentView = values.view
-        self._values, self._delayed, self._watchers = values, values.delayed, watchers
-        self._node, self._wait_ms = node, wait_ms
+        self._values = values
+        self._delayed = values.delayed
+        self._watchers = watchers
+        self._node = node
+        self._wait_ms = wait_ms
         self.cache = FlagCache()
         self._long_evaluations = StepQueue()
 
     def choose_namespace(self, exchange: Exchange) -> None:
-        """Give a request under /ofrep the namespace of flags of its token, if that has only one."""
-        view, checker = self._view.open(), self._view.token_checker
+        """Set the namespace of a request under /ofrep, if its token has only one with flags."""
+        view = self._view.open()
+        checker = self._view.token_checker
         if found := checker.only_namespace_of_flags(view, exchange.authorization or b""):
             exchange.namespace = hexlify(found)
 
     def _namespace(self, exchange: Exchange, keys: Sequence[bytes] = KEYS_LATER) -> NamespaceId:
         if not exchange.namespace:
-            self._view.token(exchange.authorization)  # an invalid one gets 401
+            self._view.token(exchange.authorization)  # raises 401 for an invalid token
             raise RequestError("bad_namespace", _NO_NAMESPACE)
         if exchange.fields.has_options:
             exchange.fields.require_local("an evaluation")
@@ -118,8 +122,9 @@ class OfrepHandler:
         return None
 
     def _answers(self, body: bytes, exchange: Exchange) -> Iterator[bytes]:
-        """Read all flags now. The result evaluates them, and needs no view."""
-        view, context = self._view, _context_of(body)
+        """Read all flags now. Return an iterator that evaluates them without a view."""
+        view = self._view
+        context = _context_of(body)
         prefixes = view.token(exchange.authorization).prefixes or ALL_KEYS
         namespace = self._namespace(exchange)
         rows = flag_rows(view.open().transaction, namespace, prefixes, view.replica.now)
@@ -127,7 +132,8 @@ class OfrepHandler:
 
     def _all_now(self, body: bytes, exchange: Exchange) -> Response | None:
         """Return the response, or None if it takes too long for one step."""
-        answers, ends_at = [], monotonic() + HTTP_LISTS_AHEAD_SECONDS_MAX
+        answers = []
+        ends_at = monotonic() + HTTP_LISTS_AHEAD_SECONDS_MAX
         for answer in self._answers(body, exchange):
             answers.append(answer)
             if monotonic() > ends_at:
@@ -137,12 +143,15 @@ class OfrepHandler:
     async def _all_in_steps(
         self, body: bytes, version: Version | None, exchange: Exchange
     ) -> Response:
-        if version is not None:  # if it does not arrive, older flags are better than none
+        # If the version does not arrive in time, answer with the older flags.
+        if version is not None:
             await self._node.await_version(version, self._wait_ms)
         holder = self._view.holder(exchange.authorization)
         self._view.close()
         async with self._long_evaluations.alone(holder):
-            answers, left_s, began_s = [], FLAGS_SECONDS_MAX, thread_time()
+            answers = []
+            left_s = FLAGS_SECONDS_MAX
+            began_s = thread_time()
             for answer in () if exchange.is_abandoned else self._answers(body, exchange):
                 answers.append(answer)
                 if (step_s := thread_time() - began_s) < HTTP_READING_SECONDS:
@@ -158,7 +167,8 @@ class OfrepHandler:
             return self._response(exchange, answers)
 
     def _response(self, exchange: Exchange, answers: list[bytes]) -> Response:
-        namespace, title = self._namespace(exchange), title_in(exchange.namespace)
+        namespace = self._namespace(exchange)
+        title = title_in(exchange.namespace)
         token = stream_token(exchange.authorization or b"", namespace, title)
         name = quote(title or namespace.hex(), safe="").encode("ascii")
         path = found[1] if (found := _PROXY_PATH.search(exchange.head)) else b""
@@ -203,7 +213,7 @@ def _encoder_for(prefixes: tuple[bytes, ...]) -> Encoder:
 
 
 def _refetch_event(prefixes: tuple[bytes, ...], events: Sequence[Event], _position: str) -> bytes:
-    if all(one.key and not one.key.startswith(prefixes) for one in events):
+    if all(event.key and not event.key.startswith(prefixes) for event in events):
         return b""
     return _refetch_at(events[-1].version)
 
@@ -223,8 +233,10 @@ class _FlagWatcher(Watcher):
     _pause_ends = 0.0
 
     def flush(self) -> None:
-        self._due = max([self._due, *(one for one in self.unsent if one.startswith(_REFETCH))])
-        self.unsent = [one for one in self.unsent if one and not one.startswith(_REFETCH)]
+        self._due = max(
+            [self._due, *(event for event in self.unsent if event.startswith(_REFETCH))]
+        )
+        self.unsent = [event for event in self.unsent if event and not event.startswith(_REFETCH)]
         if self._due == _REFETCH_WITHOUT_VERSION:
             # The evaluation may go to a node at which the title still names the old namespace.
             self._due = _refetch_at(self.moved_at)
@@ -232,5 +244,6 @@ class _FlagWatcher(Watcher):
             self._watchers.flush_later(self)
         elif self._due:
             self.unsent.insert(0, self._due)
-            self._due, self._pause_ends = b"", monotonic() + _EVENT_PAUSE_SECONDS
+            self._due = b""
+            self._pause_ends = monotonic() + _EVENT_PAUSE_SECONDS
         super().flush()

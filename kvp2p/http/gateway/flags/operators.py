@@ -55,7 +55,7 @@ _TEXT_OR_NULL: Final = (str, type(None))
 
 
 def compare(test: Test, left: Any, right: Any, budget: Budget) -> bool:
-    """Return the result of one of COMPARISONS. Only two texts are not compared as numbers."""
+    """Return the result of one of COMPARISONS. Compare as numbers, unless both values are texts."""
     if type(left) is str and type(right) is str:
         budget.spend(min(len(left), len(right)) // CHARS_PER_STEP)
         return test(left, right)
@@ -169,7 +169,8 @@ def _compare_versions(values: list[Any], budget: Budget) -> bool | None:
 
 def choose_share(hashed: str, shares: list[Any], budget: Budget) -> Any:
     """Return the variant of the share that a text falls into, or None if a share is invalid."""
-    total, ends = 0.0, []
+    total = 0.0
+    ends = []
     for share in shares:
         if type(share) is not list or not 1 <= len(share) <= 2:
             return None

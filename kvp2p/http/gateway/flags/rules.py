@@ -51,7 +51,8 @@ class Rule:
         return None if result is None else text_of(result, run)
 
     def memory_bytes(self) -> int:
-        total, waiting = 0, [self._root]
+        total = 0
+        waiting = [self._root]
         while waiting:
             if not callable(part := waiting.pop()):
                 total += sys.getsizeof(part)
@@ -66,7 +67,8 @@ class Rule:
             return self._compile_operation(name, given)
         if type(rule) is not list:
             return rule
-        steps, items = self._steps, list(map(self._compile, rule))
+        steps = self._steps
+        items = list(map(self._compile, rule))
         if tuple in map(type, items):
             return _list, items
         self._steps = steps  # a constant list is one part
@@ -75,7 +77,8 @@ class Rule:
     def _compile_operation(self, name: str, given: Any) -> Part:
         if name in _LOOPS:
             items, *start = map(self._compile, [given[0], *given[2:]])
-            steps, body = self._steps, self._compile(given[1])
+            steps = self._steps
+            body = self._compile(given[1])
             body_steps, self._steps = self._steps - steps, steps + 1
             return _LOOPS[name], items, body, body_steps, *start
         arguments = list(map(self._compile, given if type(given) is list else [given]))

@@ -110,24 +110,26 @@ class GetHandler:
         """Answer GET of a namespace: a page of its keys in byte order."""
         namespace, query = prefix_query(self.view, exchange, _LIST_PARAMETERS)
         replica = self.view.replica
-        prefix, delimiter = prefix_of(query), query.get(b"delimiter", b"")
+        prefix = prefix_of(query)
+        delimiter = query.get(b"delimiter", b"")
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
         limit = limit_of(query, LIST_KEYS_MAX)
         preview = _preview_of(query)
         has_values = flag_of(query, b"values") or preview is not None
         if has_values or exchange.fields.is_linearizable():
             # `Replica.list` is faster, but opens another transaction than the view has.
-            txn, now_s = self.view.open().transaction, replica.now()
+            txn = self.view.open().transaction
+            now_s = replica.now()
             size = LIST_VALUES_BYTES_MAX if has_values else None
             page = page_of(txn, namespace, prefix, limit, cursor, lambda: now_s, delimiter, size)
         else:
             page = replica.list(namespace, prefix, limit, cursor, delimiter)
         end = b""
         if delimiter:
-            prefixes = [one.decode("utf-8", "replace") for one in page.prefixes]
+            prefixes = [prefix.decode("utf-8", "replace") for prefix in page.prefixes]
             end = b',"prefixes":' + ascii_json(prefixes)
         if has_values:
-            listed = self._with_values(namespace, (one.key for one in page.keys), preview)
+            listed = self._with_values(namespace, (listed.key for listed in page.keys), preview)
         else:
             listed = keys_json(page, has_versions=True)
         return self.values.document(exchange, json_response(page_json(page, listed, end)))
@@ -146,7 +148,9 @@ class GetHandler:
         self, namespace: NamespaceId, keys: Iterable[bytes], preview: int | None
     ) -> bytes:
         """Return a JSON list of keys, with the values that are in their rows and fit [I9]."""
-        view, room, items = self.view.open(), LIST_VALUES_BYTES_MAX, []
+        view = self.view.open()
+        room = LIST_VALUES_BYTES_MAX
+        items = []
         for key in keys:
             if (row := view.visible_row(namespace, key)) is None:
                 continue
@@ -154,7 +158,8 @@ class GetHandler:
             if is_value(row) and room > 0:
                 members += value_members(row[row_value_at(row) :], preview)
                 room -= len(row)
-            name, version = ascii_json(key.decode("utf-8", "replace")), hexlify(row_version(row))
+            name = ascii_json(key.decode("utf-8", "replace"))
+            version = hexlify(row_version(row))
             items.append(b'{"name":%b,"version":"%b"%b}' % (name, version, members))
         return b"[%b]" % b",".join(items)
 
@@ -164,7 +169,8 @@ class GetHandler:
         `?name=` selects one by its title or id. A token that may only write can do that, too.
         """
         token = self.view.token(exchange.authorization)
-        view, checker = self.view.open(), self.view.token_checker
+        view = self.view.open()
+        checker = self.view.token_checker
         name = parse_query(exchange.query, frozenset({b"name"})).get(b"name")
         if name is not None:
             permission = READ if token.has(READ) else Permission.WRITE
@@ -177,15 +183,19 @@ class GetHandler:
                 "forbidden", f"the token {token.name!r} does not have the permission read"
             )
         listed = [
-            {"id": one.namespace.hex(), "title": one.title}
-            | ({"bucket_threshold": one.bucket_threshold} if one.bucket_threshold else {})
-            | ({"has_flags": True} if one.has_flags else {})
-            for one in seen
+            {"id": namespace.namespace.hex(), "title": namespace.title}
+            | (
+                {"bucket_threshold": namespace.bucket_threshold}
+                if namespace.bucket_threshold
+                else {}
+            )
+            | ({"has_flags": True} if namespace.has_flags else {})
+            for namespace in seen
         ]
         return self.values.document(exchange, json_response(ascii_json({"namespaces": listed})))
 
     def why_incomplete(self, exchange: Exchange) -> str:
-        """Return why the view may show a read some writes without the earlier ones, or else ""."""
+        """Return why this read could see a write without all earlier ones, or "" if it cannot."""
         transaction = self.view.open().transaction
         if not transaction.bootstrapped or transaction.uncovered != VERSION_ZERO:
             return "it is still catching up with the log"

@@ -68,7 +68,7 @@ from kvp2p.store.reads.listing import decode_cursor, encode_cursor
 _PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
 _PAST_PARAMETERS: Final = frozenset({b"at", b"changed", b"prefix", b"limit", b"cursor"})
 _DELETED_PARAMETERS: Final = frozenset({b"deleted", b"prefix", b"limit", b"cursor"})
-_ROWS_PER_VERSION: Final = 5  # guess: a lookup in the history costs as much as so many listed rows
+_ROWS_PER_VERSION: Final = 5  # guess: the cost of a lookup in the history, in listed rows
 _PAST_CURSOR: Final = re.compile(rb"([0-9a-f]{16})([\w-]+)")  # a stamp, and the cursor of a list
 _BAD_CURSOR: Final = "the cursor is damaged; pass the cursor of the previous page unchanged"
 
@@ -93,7 +93,8 @@ class HistoryHandler:
 
     def check(self, exchange: Exchange) -> tuple[RowKey, bool]:
         """Return the key of a request, and whether its token may also write the key."""
-        token, key = self.view.token(exchange.authorization), decode_key(exchange.key)
+        token = self.view.token(exchange.authorization)
+        key = decode_key(exchange.key)
         found = self.view.token_checker.namespace(
             self.view.open(), token, exchange.namespace, READ, [key]
         )
@@ -102,7 +103,8 @@ class HistoryHandler:
 
     async def versions(self, exchange: Exchange) -> Response:
         """Answer `?history`: a page of the versions of a key, the newest first."""
-        page, holder = self._page(exchange), self.view.holder(exchange.authorization)
+        page = self._page(exchange)
+        holder = self.view.holder(exchange.authorization)
         self.view.close()
         authors: dict[Version, LoggedAuthor] = {}
         if self.audit_file is not None and page.may_write and page.members:
@@ -114,7 +116,9 @@ class HistoryHandler:
                 )
             finally:
                 self._searches.release(holder)
-        by = {version: b',"by":' + ascii_json(one._asdict()) for version, one in authors.items()}
+        by = {
+            version: b',"by":' + ascii_json(author._asdict()) for version, author in authors.items()
+        }
         listed = b",".join(
             b"{%b%b}" % (members, by.get(version, b"")) for version, members in page.members.items()
         )
@@ -131,7 +135,10 @@ class HistoryHandler:
         if newest is None:
             raise RequestError("bad_cursor", _BAD_CURSOR)
         found = versions_of(self.view.open().transaction, row_key, self.view.replica.now(), newest)
-        members = {row_version(one.row): _members(one) for one in islice(found, limit)}
+        members = {
+            row_version(key_version.row): _members(key_version)
+            for key_version in islice(found, limit)
+        }
         following = next(found, None)
         return _Page(members, None if following is None else row_version(following.row), may_write)
 
@@ -160,18 +167,22 @@ class HistoryHandler:
         """Answer `?at=`: a page of the keys as they were at a time, and as they are now."""
         namespace, query = prefix_query(self.view, exchange, _PAST_PARAMETERS)
         txn = self.view.open().transaction
-        limit, only_changed = limit_of(query, LIST_KEYS_MAX), flag_of(query, b"changed")
+        limit = limit_of(query, LIST_KEYS_MAX)
+        only_changed = flag_of(query, b"changed")
         now_s = self.view.replica.now()
-        stamp, after = _stamp_of(txn, query[b"at"], int(now_s * 1_000)), None
+        stamp = _stamp_of(txn, query[b"at"], int(now_s * 1_000))
+        after = None
         if query.get(b"cursor"):
             stamp, after = _continued(namespace, query[b"cursor"], stamp)
         listed: list[bytes] = []
         end = b"true"
-        for count, one in enumerate(keys_at(txn, namespace, prefix_of(query), after, stamp, now_s)):
-            if one.is_changed or (one.then and not only_changed):
-                listed.append(_past_key(txn, namespace, one))
+        for count, past in enumerate(
+            keys_at(txn, namespace, prefix_of(query), after, stamp, now_s)
+        ):
+            if past.is_changed or (past.then and not only_changed):
+                listed.append(_past_key(txn, namespace, past))
             if len(listed) == limit or count == LIST_ROWS_SCANNED_MAX:
-                cursor = encode_cursor(namespace, one.key).encode()
+                cursor = encode_cursor(namespace, past.key).encode()
                 end = b'false,"cursor":"%016x%b"' % (stamp, cursor)
                 break
         parts = (b",".join(listed), hexlify(txn.position), end)
@@ -181,17 +192,21 @@ class HistoryHandler:
     def deleted_keys(self, exchange: Exchange) -> Response:
         """Answer `?deleted`: a page of the deleted keys whose last value can still be read."""
         namespace, query = prefix_query(self.view, exchange, _DELETED_PARAMETERS)
-        view, txn = self.view, self.view.open().transaction
-        prefix, limit = prefix_of(query), limit_of(query, LIST_KEYS_MAX)
+        view = self.view
+        txn = self.view.open().transaction
+        prefix = prefix_of(query)
+        limit = limit_of(query, LIST_KEYS_MAX)
         flag_of(query, b"deleted")  # rejects an invalid value
         exchange.fields.require_local("a list of deleted keys")
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace")
         after = decode_cursor(namespace, cursor) if cursor else None
         listed: list[bytes] = []
-        rows, end = 0, b"true"
+        rows = 0
+        end = b"true"
         for key, versions in deleted_keys(txn, namespace, prefix, after, view.replica.now()):
             if versions and versions[-1].has_value:
-                name, then = ascii_json(key.decode("utf-8", "replace")), versions[-1].row
+                name = ascii_json(key.decode("utf-8", "replace"))
+                then = versions[-1].row
                 parts = (name, version_ms(row_version(versions[-2].row)), _value_members(then))
                 listed.append(b'{"name":%b,"deleted_ms":%d,%b}' % parts)
             rows += 1 + _ROWS_PER_VERSION * len(versions)
@@ -232,13 +247,13 @@ def _continued(namespace: NamespaceId, cursor: bytes, stamp_max: Stamp) -> tuple
     return Stamp(int(found[1], 16)), decode_cursor(namespace, found[2].decode())
 
 
-def _past_key(txn: ReadTransaction, namespace: NamespaceId, one: PastKey) -> bytes:
-    members = b'"name":' + ascii_json(one.key.decode("utf-8", "replace"))
-    if one.then is not None:
-        is_readable = ascii_json(has_value(txn, namespace, one.then))
-        members += b',"then":{%b,"has_value":%b}' % (_value_members(one.then), is_readable)
-    if one.now is not None:
-        members += b',"now":{%b}' % _value_members(one.now)
+def _past_key(txn: ReadTransaction, namespace: NamespaceId, past: PastKey) -> bytes:
+    members = b'"name":' + ascii_json(past.key.decode("utf-8", "replace"))
+    if past.then is not None:
+        is_readable = ascii_json(has_value(txn, namespace, past.then))
+        members += b',"then":{%b,"has_value":%b}' % (_value_members(past.then), is_readable)
+    if past.now is not None:
+        members += b',"now":{%b}' % _value_members(past.now)
     return b"{%b}" % members
 
 
@@ -246,14 +261,18 @@ def _value_members(row: bytes) -> bytes:
     return b'"version":"%b"%b' % (hexlify(row_version(row)), row_members(row))
 
 
-def _members(one: KeyVersion) -> bytes:
-    version = row_version(one.row)
+def _members(key_version: KeyVersion) -> bytes:
+    version = row_version(key_version.row)
     members = b'"version":"%b","event":"%b","time_ms":%d,"current":%b' % (
         hexlify(version),
-        b"delete" if is_tombstone(one.row) else b"put",
+        b"delete" if is_tombstone(key_version.row) else b"put",
         version_ms(version),
-        ascii_json(one.is_current),
+        ascii_json(key_version.is_current),
     )
-    if is_tombstone(one.row):
+    if is_tombstone(key_version.row):
         return members
-    return b'%b%b,"has_value":%b' % (members, row_members(one.row), ascii_json(one.has_value))
+    return b'%b%b,"has_value":%b' % (
+        members,
+        row_members(key_version.row),
+        ascii_json(key_version.has_value),
+    )

@@ -79,7 +79,7 @@ class ReadRouter:
         history = self.history
 
         async def answer() -> Response:
-            if not exchange.fields.is_linearizable():  # such a read must keep its view
+            if not exchange.fields.is_linearizable():  # a linearizable read must keep its view
                 await self.delayed.wait_for_step(exchange)
             return await history.versions(exchange)
 
@@ -108,7 +108,8 @@ class ReadRouter:
     ) -> None:
         """Answer when the headers allow it. `check` raises if the request is invalid."""
         fields = exchange.fields
-        version, wait = fields.min_version(), fields.wait()
+        version = fields.min_version()
+        wait = fields.wait()
         if wait is not None and exchange.route is not Route.KEY:
             raise RequestError("bad_request", "KV-Wait is for one key; for many keys, use ?watch")
         if wait is not None:
@@ -131,7 +132,8 @@ class ReadRouter:
             if version is not None and not has_version:
                 await self._wait_for_version(version)
             if wait is not None:
-                await self._wait_for_change(exchange, *wait, done)
+                seconds, known = wait
+                await self._wait_for_change(exchange, seconds, known, done)
             if is_linearizable:
                 await self._wait_for_leader(exchange)
             return await answer()
@@ -154,10 +156,10 @@ class ReadRouter:
             )
 
     async def _is_lost(self, version: Version) -> bool:
-        """Return whether the cluster goes on without a version that a read has waited for.
+        """Return whether the version that a read has waited for can never arrive.
 
         An unknown epoch or term may be one that this node is about to reach. Only a node that has
-        all that its leader has can rule this out.
+        caught up with its leader can rule this out.
         """
         if not _is_foreign(self.view.open(), version):
             return False
@@ -239,7 +241,7 @@ class KeyWaits:
         # For each key, the events of its reads, and the version that each client has.
         self._waits: dict[RowKey, dict[trio.Event, Version | None]] = {}
         self._title_checks: dict[trio.Event, Callable[[], bool]] = {}
-        self._titles_checked_at = b""  # the system rows of the last check
+        self._titles_checked_at = b""  # the state of the system rows at the last check
         self._idle = trio.lowlevel.ParkingLot()
         self._checked_at = (0, 0)  # the commit and the second of the last check
 
@@ -285,7 +287,7 @@ class KeyWaits:
             try:
                 self._check()
             except StoreError:  # each read finds the error again, and reports it
-                for done in [one for waits in self._waits.values() for one in waits]:
+                for done in [wait for waits in self._waits.values() for wait in waits]:
                     done.set()
             finally:
                 self._view.close()

@@ -126,16 +126,18 @@ class Watcher:
         self.authorization = authorization
         self.token = token
         self.segment = segment
-        self.moved_at = VERSION_ZERO  # the store's position when its title last changed hands
+        # The position of the store when the title last moved to another namespace.
+        self.moved_at = VERSION_ZERO
         self.encode = encode
-        self.holder = NO_TOKEN  # whose place it has; `Watchers.start` sets it
+        self.holder = NO_TOKEN  # whose share it uses; `Watchers.start` sets it
         self.unsent: list[bytes] = []
         self.heartbeat_at = monotonic()  # when the last heartbeat was sent
         self.read_at = (0, 0)  # the commit and the second at which `watch` has last read the store
 
     def start(self, sender: ResponseSender, on_closed: Callable[[], None]) -> None:
         """Begin to send events. `on_closed` is called when no more will follow."""
-        self._sender, self._on_closed = sender, on_closed
+        self._sender = sender
+        self._on_closed = on_closed
         self._watchers.add(self)
 
     @property
@@ -198,7 +200,8 @@ class Watchers:
         self._lag_s = lag_s
         self._places = places
         self._all: dict[Watcher, None] = {}
-        self._alone: dict[Watcher, None] = {}  # those that are not live, the next to serve first
+        # The watchers that read the log by themselves, in the order in which they are served.
+        self._alone: dict[Watcher, None] = {}
         self._live = LiveWatchers(self._add_alone)
         self._idle = trio.lowlevel.ParkingLot()
         self._checked_at = (b"", 0)  # the system rows and the second of the last check of tokens
@@ -211,7 +214,8 @@ class Watchers:
 
         Raises RequestError and StoreError.
         """
-        fields, authorization = exchange.fields, exchange.authorization or b""
+        fields = exchange.fields
+        authorization = exchange.authorization or b""
         fields.require_local("a watch")
         self._view.token(authorization)
         namespace, query = prefix_query(self._view, exchange, _PARAMETERS)
@@ -231,7 +235,7 @@ class Watchers:
     def start(
         self, exchange: Exchange, watch: Watch, encode: Encoder, kind: type[Watcher]
     ) -> bytes:
-        """Return the head of the response to a request that may have this watch."""
+        """Create a watcher, and return the head of its response. The caller has authorized it."""
         authorization = exchange.authorization or b""
         token = self._view.token(authorization)
         # Many clients read a body without chunks only in full buffers. HTTP/1.0 has no chunks.
@@ -288,7 +292,8 @@ class Watchers:
         while True:
             if not self._all:
                 await self._idle.park()
-            used_s, has_more = thread_time(), False
+            used_s = thread_time()
+            has_more = False
             try:
                 has_more = await self._serve_all()
             except Exception as error:  # noqa: BLE001  this may end the watches, but not the gateway
@@ -326,7 +331,8 @@ class Watchers:
 
     def _open(self) -> tuple[View, float]:
         """Return a view and the time. End the watchers that may no longer read from this view."""
-        view, now_s = self._view.open(), self._view.replica.now()
+        view = self._view.open()
+        now_s = self._view.replica.now()
         if self._checked_at != (view.system_generation, int(now_s)):
             self._checked_at = (view.system_generation, int(now_s))
             for watcher in list(self._all):
@@ -344,7 +350,8 @@ class Watchers:
 
     def _check_again(self, view: View, watcher: Watcher) -> None:
         """Let a watcher follow its title, and end it if its token does not permit that."""
-        checker, watch = self._token_checker, watcher.watch
+        checker = self._token_checker
+        watch = watcher.watch
         try:
             checker.token(view, watcher.authorization)
             # `watch` has checked the prefixes of the token, which never change.
@@ -424,7 +431,7 @@ class Watchers:
         self._heartbeats_at = now + WATCH_HEARTBEAT_SECONDS / 20
         data = b'{"lag_seconds":%d}' % int(self._lag_s())
         due_before = now - WATCH_HEARTBEAT_SECONDS
-        for watcher in [one for one in self._all if one.heartbeat_at <= due_before]:
+        for watcher in [watcher for watcher in self._all if watcher.heartbeat_at <= due_before]:
             if watcher.is_reading and not watcher.watch.is_paused:
                 watcher.heartbeat_at = now
                 is_live = watcher in self._live
@@ -462,7 +469,8 @@ class LiveWatchers:
         position = watcher.watch.position
         assert position is not None, "the watcher has read all existing keys"
         if position.expired_upto > expiries_upto(now_s):
-            return False  # no other watcher could reach the position of a clock that is ahead
+            # Its position comes from a clock that is ahead, so no other watcher could reach it.
+            return False
         if self._reader is None:
             self._reader = ChangeReader(position, self._is_watched, self._leave_waiting)
         elif self._reader.position != position:
@@ -498,7 +506,7 @@ class LiveWatchers:
         for group in reader.read(txn, now_s):
             self._add_events(group)
         if reader.progress is StopReason.LOST:  # each of them will start over
-            for watcher in [one for group in self._by_prefix.values() for one in group]:
+            for watcher in [watcher for group in self._by_prefix.values() for watcher in group]:
                 self.let_go(watcher)
         return reader.progress is StopReason.MORE
 
@@ -551,13 +559,16 @@ def _encode_group(events: Sequence[Event], position: str, *, has_values: bool) -
     """
     *first, last = events
     parts = [
-        b"event: %b\ndata: %b\n\n" % (one.kind.encode(), _data(one, has_values, b',"more":true'))
-        for one in first
+        b"event: %b\ndata: %b\n\n"
+        % (event.kind.encode(), _data(event, has_values, b',"more":true'))
+        for event in first
     ]
     return b"".join([*parts, _with_id(last.kind, _data(last, has_values, b""), position)])
 
 
-_ENCODERS: Final = {one: partial(_encode_group, has_values=one) for one in (False, True)}
+_ENCODERS: Final = {
+    has_values: partial(_encode_group, has_values=has_values) for has_values in (False, True)
+}
 
 
 def _with_id(name: str, data: bytes, position: str) -> bytes:

@@ -62,7 +62,8 @@ class WriteHandler:
 
     def put(self, exchange: Exchange) -> Put:
         """Return the operation of PUT of a key."""
-        (namespace, key), value = row_key(self.view, exchange, WRITE), exchange.value()
+        namespace, key = row_key(self.view, exchange, WRITE)
+        value = exchange.value()
         fields = exchange.fields
         if fields.values.get(b"content-type", b"")[:10].lower() == b"multipart/":
             raise RequestError(
@@ -97,8 +98,12 @@ class WriteHandler:
         if exchange.body_bytes > ATOMIC_BODY_BYTES_MAX:
             raise _too_large(f"the body is {exchange.body_bytes} bytes")
         operations = _atomic_operations(namespace, exchange.value())
-        self.view.require_keys(exchange.authorization, (one.key for one in operations))
-        exchange.counters = [one.key for one in operations if type(one) is Put and one.is_increment]
+        self.view.require_keys(exchange.authorization, (operation.key for operation in operations))
+        exchange.counters = [
+            operation.key
+            for operation in operations
+            if type(operation) is Put and operation.is_increment
+        ]
         if exchange.counters:  # the response reveals their values
             self.view.authorize(exchange.authorization, exchange.namespace, READ, exchange.counters)
         return operations
@@ -232,7 +237,8 @@ def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
             raise RequestError(
                 "bad_request", f"unknown field {name[:40]!r}; the fields are {', '.join(known)}"
             )
-    key, (condition, version) = _key(item.get("key")), _item_condition(item)
+    key = _key(item.get("key"))
+    condition, version = _item_condition(item)
     if item["op"] == "delete":
         return Delete(namespace, key, condition, version, is_atomic=True)
     expires_in = _seconds(item, "expires_in", TTL_SECONDS_MIN, EXPIRES_IN_MAX)
@@ -267,7 +273,8 @@ def _key(text: object) -> bytes:
 
 
 def _item_condition(item: dict[str, Any]) -> tuple[Condition, Version | None]:
-    text, exists = item.get("if_version"), item.get("if_exists")
+    text = item.get("if_version")
+    exists = item.get("if_exists")
     if text is not None:
         version = parse_version(text.encode(errors="replace")) if isinstance(text, str) else None
         if version is None or exists is not None:

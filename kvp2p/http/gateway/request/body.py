@@ -58,7 +58,7 @@ class RequestQueue(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class BodyRules:
-    """What the bodies of all connections share."""
+    """The rules and the memory for the bodies of all connections."""
 
     view: CurrentView
     memory: BodyMemory
@@ -69,13 +69,16 @@ class BodyRules:
         if exchange.method == b"PUT" and exchange.key:
             bytes_max = INLINE_VALUE_BYTES_MAX
         elif exchange.route in EVALUATIONS:
-            bytes_max, permission = FLAG_CONTEXT_BYTES_MAX, Permission.EVALUATE
+            bytes_max = FLAG_CONTEXT_BYTES_MAX
+            permission = Permission.EVALUATE
         elif exchange.method == b"POST" and exchange.route is Route.NAMESPACE:
             bytes_max = ATOMIC_BODY_BYTES_MAX
         elif exchange.route is Route.BINDING_BULK:
-            bytes_max, permission = BULK_GET_BODY_BYTES_MAX, Permission.READ
+            bytes_max = BULK_GET_BODY_BYTES_MAX
+            permission = Permission.READ
         elif exchange.route is Route.URL_TOKEN:
-            bytes_max, permission = URL_TOKEN_BODY_BYTES_MAX, Permission.READ
+            bytes_max = URL_TOKEN_BODY_BYTES_MAX
+            permission = Permission.READ
         else:
             return 0
         if exchange.authorization is None:
@@ -94,7 +97,9 @@ class BodyRules:
         exchange.holder = self.holder(exchange)
         if not self.memory.reserve(size, exchange.holder):
             return False
-        exchange.body, exchange.body_bytes, exchange.value_bytes = body, size, size
+        exchange.body = body
+        exchange.body_bytes = size
+        exchange.value_bytes = size
         return True
 
     def holder(self, exchange: Exchange) -> Holder:
@@ -118,7 +123,8 @@ class RequestBody:
 
     def begin(self, fields: HeaderFields) -> None:
         """Prepare for the body that the head announces. Raises RequestError."""
-        exchange, length = self.exchange, fields.content_length
+        exchange = self.exchange
+        length = fields.content_length
         if length > HTTP_DISCARDED_BODY_BYTES_MAX:
             self._require_readable(length, is_all=True)
         self._kept_bytes_max = self._rules.kept_bytes_max(exchange)
@@ -190,14 +196,15 @@ class RequestBody:
         return b""
 
     def _start_upload(self, part: bytes) -> None:
-        exchange, early = self.exchange, self._content
+        exchange = self.exchange
+        early = self._content
         self.drop()
         if exchange.is_key_write:  # no other request needs a large body
             self._queue.add_large(exchange)
             assert exchange.upload is not None, "`add_large` sets it"
-            for one in (early, part):
-                if one:
-                    exchange.upload.feed(bytes(one))
+            for piece in (early, part):
+                if piece:
+                    exchange.upload.feed(bytes(piece))
 
     def finish(self) -> None:
         """Store the complete body in its exchange, and pass this on."""

@@ -120,7 +120,8 @@ class HeaderFields:
                 values[name] += b", " + value.strip()
             else:
                 raise RequestError("malformed_request", f"the header {name.decode()} is repeated")
-        self.lines, self.values = lines, values
+        self.lines = lines
+        self.values = values
         self.authorization = values.get(b"authorization", b"")
         self.namespace = values.get(b"x-kv-namespace")
         self.content_length = int(values.get(b"content-length", b"0").lstrip(b"0") or b"0")
@@ -165,7 +166,7 @@ class HeaderFields:
 
     def unsupported_lines(self) -> list[bytes]:
         """Return the header lines that `require_understood` checks in all protocols."""
-        return [b"%b:%b" % one for one in self.values.items() if one[0] in _UNSUPPORTED]
+        return [b"%b:%b" % header for header in self.values.items() if header[0] in _UNSUPPORTED]
 
     def min_version(self) -> Version | None:
         """Return KV-Min-Version, or None. Raises RequestError `bad_version`."""
@@ -234,7 +235,7 @@ class HeaderFields:
         text = self.values.get(b"if-none-match")
         if text is None:
             return False
-        return text.strip() == b"*" or any(one[1] == version for one in _ENTITY_TAG.finditer(text))
+        return text.strip() == b"*" or any(tag[1] == version for tag in _ENTITY_TAG.finditer(text))
 
     def reject_conditions(self, names: tuple[bytes, ...], why: str) -> None:
         """Raise RequestError if the request has one of these headers.

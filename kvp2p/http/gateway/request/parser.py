@@ -34,7 +34,7 @@ from kvp2p.http.gateway.request.headers import KNOWN_STARTS, HeaderFields
 from kvp2p.http.gateway.request.routes import Resolver
 
 _LINES_MAX: Final = HTTP_HEADERS_MAX + 3  # with the request line, the empty line and the end
-# The chunks and their headers that one call reads. They take less time than a slow request.
+# How many chunks and chunk headers one call reads. They take less time than a slow request.
 _STEPS_MAX: Final = 100
 _TEXT: Final = rb"[\t\x20-\x7e\x80-\xff]"
 # The header of a chunk, with the CRLF before it.
@@ -70,7 +70,9 @@ class RequestParser:
             self.has_new_head = False
         else:
             self.has_new_head = True
-        at, size, steps = 0, len(data), 0
+        at = 0
+        size = len(data)
+        steps = 0
         try:
             while at < size and not self.is_over:
                 if steps > _STEPS_MAX or (
@@ -80,14 +82,16 @@ class RequestParser:
                 if self.body is None:
                     at = self._read_head(data, at)
                 else:
-                    at, steps = self._read_body(self.body, data, at), steps + 1
+                    at = self._read_body(self.body, data, at)
+                    steps += 1
         except RequestError as error:
             self.reject(error)
         return b""
 
     def reject(self, error: RequestError) -> None:
         """Answer the request that is arriving with an error, and end the connection."""
-        body, self.is_over = self.body, True
+        body = self.body
+        self.is_over = True
         self.close()
         unknown = Exchange(b"", Route.NONE, HeaderFields([]))
         self._queue.reject(unknown if body is None else body.exchange, error)
@@ -110,7 +114,8 @@ class RequestParser:
             return len(data)
         if (known_lines := known_lines_of(lines)) != self._fields.lines:
             self._fields = _fields_of(*known_lines)
-        fields, words = self._fields, lines[0].split()
+        fields = self._fields
+        words = lines[0].split()
         is_kept_alive = (
             len(words) == 3 and words[2] == b"HTTP/1.1" and fields.keeps_alive
         ) or _check_version(words, fields)
@@ -168,7 +173,8 @@ class RequestParser:
         return len(data)
 
     def _end_body(self, body: RequestBody) -> None:
-        self.body, self.is_over = None, body.exchange.closes
+        self.body = None
+        self.is_over = body.exchange.closes
         body.finish()
 
 
@@ -188,7 +194,7 @@ def check_head(head: bytes) -> list[bytes]:
 
 def known_lines_of(lines: list[bytes]) -> list[bytes]:
     """Return the lines that begin like a known header, except workerd's copy of the URL."""
-    return [one for one in lines if one[:4] in KNOWN_STARTS and one[:8] != b"CF-KV-FL"]
+    return [line for line in lines if line[:4] in KNOWN_STARTS and line[:8] != b"CF-KV-FL"]
 
 
 @lru_cache(256)  # guess. Requests with bodies often differ only in their Content-Length

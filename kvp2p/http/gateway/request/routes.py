@@ -25,7 +25,9 @@ Resolver = Callable[[bytes, bytes, HeaderFields], Exchange]
 _ABSOLUTE: Final = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
 _SLASH: Final = ord("/")
 # Reading a member of an enum takes 0.1 µs.
-_KEY, _BINDING_KEY, _FLAG = Route.KEY, Route.BINDING_KEY, Route.FLAG
+_KEY = Route.KEY
+_BINDING_KEY = Route.BINDING_KEY
+_FLAG = Route.FLAG
 _FIXED: Final = {
     b"/healthz": Route.HEALTH,
     b"/readyz": Route.READINESS,
@@ -137,7 +139,7 @@ def _read_native_query(exchange: Exchange, query: bytes, routes: dict[bytes, Rou
     """Set the query of a request, the route that it selects, and the URL token in it."""
     parts = query.split(b"&")
     if exchange.method not in {b"PUT", b"DELETE"}:  # `?deleted=false` must not delete a namespace
-        parts = [one for one in parts if one.lower() not in _SWITCHED_OFF]
+        parts = [part for part in parts if part.lower() not in _SWITCHED_OFF]
     names = {part.partition(b"=")[0] for part in parts}
     exchange.route = next((routes[name] for name in routes if name in names), exchange.route)
     exchange.query = b"&".join(parts) if parts else None

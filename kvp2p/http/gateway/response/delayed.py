@@ -40,7 +40,7 @@ class WaitingPlaces(Shares):
         self.size = size
 
     def require_one(self, holder: Holder) -> None:
-        """Raise RequestError `overloaded` if a holder has its share."""
+        """Raise RequestError `overloaded` if a holder has used up its share."""
         self.require(holder, self.size, "watches and waiting reads")
 
 
@@ -67,9 +67,11 @@ class DelayedResponses:
     def timed(self, work: Callable[[T], R], argument: T) -> R:
         """Do the work of a costly request, and count its processor time for `must_wait`.
 
-        The time that passes meanwhile pays nothing, even if other processes get most of it.
+        The duration of the call never counts as time for other requests, even if other processes
+        used most of it.
         """
-        owed_s, used_s = max(0.0, self._paid_at - monotonic()), thread_time()
+        owed_s = max(0.0, self._paid_at - monotonic())
+        used_s = thread_time()
         try:
             return work(argument)
         finally:
@@ -100,7 +102,8 @@ class DelayedResponses:
 
     def require_half_free(self, exchange: Exchange, what: str) -> None:
         """Raise RequestError `overloaded` if a token uses half of its share of the places."""
-        places, holder = self._places, self._view.holder(exchange.authorization)
+        places = self._places
+        holder = self._view.holder(exchange.authorization)
         if not places.allows(holder, places.size, (held := places.held_by(holder)) + 2):
             message = f"this token has {held} {what} at this gateway, which is its share"
             raise RequestError("overloaded", f"{message}; retry later, or use another node")

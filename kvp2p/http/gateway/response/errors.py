@@ -86,7 +86,8 @@ def outcome_response_for(
     exchange: Exchange, outcome: Outcome, operation: Operation | None = None
 ) -> bytes:
     """Return the response to a write that has ended. Only a new namespace needs `operation`."""
-    route, version = exchange.route, outcome.version
+    route = exchange.route
+    version = outcome.version
     if outcome.ending is not Ending.ACKED:
         error = failure_of(outcome)
         if error.code == "precondition_failed":

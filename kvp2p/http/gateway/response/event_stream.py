@@ -4,7 +4,7 @@ Decides: which refusals are sent as an event.
 Keeps true:
 * Each block of the stream has a name and JSON. Some clients report every block as an event, also a
   comment or a lone `retry`.
-* An EventSource gets no error status for a condition that passes. It would never connect again.
+* An EventSource gets no error status for a temporary problem, because it would never connect again.
 Source: WHATWG, *HTML Standard*, section 9.2, "Server-sent events".
 """
 
@@ -27,7 +27,7 @@ _HEAD: Final = (
     b"%bContent-Type: text/event-stream; charset=utf-8\r\nCache-Control: no-store\r\n"
     b"X-Accel-Buffering: no\r\n%b\r\n"
 )
-# Accept is no known header, because each GET has it, and only these refusals need it.
+# Accept is not among the known headers: each GET has it, but only these refusals need it.
 _ACCEPTS_EVENTS: Final = re.compile(rb"\r\naccept:[^\r]*text/event-stream", re.IGNORECASE)
 _RETRY_AFTER: Final = re.compile(rb"\r\nRetry-After: (\d+)")
 
@@ -50,7 +50,7 @@ def end_event(error: RequestError) -> bytes:
 
 
 def for_event_source(exchange: Exchange, response: bytes) -> bytes:
-    """Return a response, or a stream that has only `end` if an EventSource must try again."""
+    """Return the response. If an EventSource must retry, return a stream with only `end`."""
     if exchange.route not in EVENT_STREAMS or exchange.method != b"GET":
         return response
     head, _, body = response.partition(b"\r\n\r\n")

@@ -23,8 +23,10 @@ _LENGTH: Final = b"\r\nContent-Length: %d\r\n"
 
 def requested_range(exchange: Exchange, row: bytes) -> range | None:
     """Return the offsets of the requested bytes that the value has, or None for the whole value."""
-    values, size = exchange.fields.values, row_value_bytes(row)
-    found, tag = _RANGE.fullmatch(values[b"range"]), b'"%b"' % hexlify(row_version(row))
+    values = exchange.fields.values
+    size = row_value_bytes(row)
+    found = _RANGE.fullmatch(values[b"range"])
+    tag = b'"%b"' % hexlify(row_version(row))
     is_native_get = exchange.method == b"GET" and exchange.route in {Route.KEY, Route.VERSION}
     if not (found and size and is_native_get and values.get(b"if-range", tag) == tag):
         return None
@@ -68,7 +70,8 @@ class RangeSource:
     """Cuts a range out of a source that has the chunks of `chunks_in`."""
 
     def __init__(self, source: Source, span: range | None, chunks: ChunkList) -> None:
-        self._source, self._chunks = source, chunks
+        self._source = source
+        self._chunks = chunks
         self._rest = span or range(chunks.value_bytes)
 
     def next_chunk(self) -> bytes:

@@ -85,4 +85,6 @@ class Freshness:
         leader = None if row is None else decode_leader(row[row_value_at(row) :])
         if leader == transaction.identity.node:
             return None
-        return next((one.data_url for one in transaction.members if one.node == leader), None)
+        return next(
+            (member.data_url for member in transaction.members if member.node == leader), None
+        )

@@ -58,7 +58,8 @@ from kvp2p.runtime.url_paths import decode_key, require_key
 
 _DEFAULT_CACHE_TTL_S: Final = 60  # the default of Cloudflare
 CACHE_STALE: Final = b"CF-Cache-Status: STALE\r\n"
-_METADATA, _EXPIRY = b"CF-KV-Metadata: %b\r\n", b"CF-Expiration: %d\r\n"
+_METADATA = b"CF-KV-Metadata: %b\r\n"
+_EXPIRY = b"CF-Expiration: %d\r\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +81,7 @@ class BindingHandler:
         return namespace, key
 
     def put(self, exchange: Exchange) -> Put:
-        """The order of the checks is Miniflare's: key, TTL or expiration, metadata, value."""
+        """Return the operation. Check in Miniflare's order: key, expiry, metadata, value."""
         namespace, key = self._row_key(exchange, WRITE)
         expires_at, expires_in = expiry_of(read_query(exchange.query), self.view.replica.now)
         metadata = metadata_of_field(exchange.fields.values.get(b"cf-kv-metadata"))
@@ -91,7 +92,8 @@ class BindingHandler:
 
     def get(self, exchange: Exchange) -> Response | None:
         ttl = cache_ttl_of(read_query(exchange.query))
-        status, at = self._cache_status(exchange, ttl), self._row_key(exchange, READ)
+        status = self._cache_status(exchange, ttl)
+        at = self._row_key(exchange, READ)
         if ttl is None or not self._must_ask_leader(exchange, status):
             # The status stays the same until the node lags.
             is_stable = is_encoded(exchange.query) and status is CACHE_HIT
@@ -108,16 +110,19 @@ class BindingHandler:
             return self.values.get(exchange, at, _format(CACHE_STALE, lambda: True))
         if answer.status == 404:
             return text_response(404, "Not Found", CACHE_MISS)
-        headers, lines = answer.headers, CACHE_MISS
+        headers = answer.headers
+        lines = CACHE_MISS
         if metadata := headers.get(b"cf-kv-metadata"):
             lines += _METADATA % metadata
         if expires_at := headers.get(b"cf-expiration"):
             lines += _EXPIRY % int(expires_at)
-        version, value = headers[b"kv-version"], answer.body
+        version = headers[b"kv-version"]
+        value = answer.body
         return VALUE % (HEADS[200], DEFAULT_LINES, len(value), version, version, lines, value)
 
     def keys(self, exchange: Exchange) -> Response:
-        status, query = self._cache_status(exchange, None), read_query(exchange.query)
+        status = self._cache_status(exchange, None)
+        query = read_query(exchange.query)
         namespace = self.view.authorize(
             exchange.authorization, exchange.namespace, READ, KEYS_LATER
         )

@@ -1,5 +1,7 @@
-"""Measures the archive against SeaweedFS: what a loss of all machines loses, what the archive costs
-clients and its owner, and how long a restore takes.
+"""Measures the archive, with SeaweedFS as its object store.
+
+The figures are the writes that are missing after all machines are lost, the slowdown for clients,
+the price of the requests, and the time of a restore.
 """
 
 from __future__ import annotations
@@ -103,7 +105,8 @@ def _measure_loss(effort: Effort) -> Row:
     for _ in range(effort.repetitions):
         effort.show("archive: losing all machines")
         with cluster(3) as running:
-            url, state = next(_prefixes), read_state(running.directory)
+            url = next(_prefixes)
+            state = read_state(running.directory)
             start_archive(running.directory, url)
             namespace = Namespace.create(status_of(running), "bench").address.namespace
             acked = _write_steadily(running, namespace, WRITES_PER_S, random.uniform(2.0, 3.0))
@@ -139,7 +142,9 @@ def _writes_beside(running: Cluster, namespace: str, keys: int, seconds: float) 
 def _measure_clients(effort: Effort, keys: int, seconds: float) -> Iterator[Row]:
     with cluster(3) as off, cluster(3) as on:
         start_archive(on.directory, next(_prefixes))
-        namespaces = {one: Namespace.create(status_of(one), "bench") for one in (off, on)}
+        namespaces = {
+            measured: Namespace.create(status_of(measured), "bench") for measured in (off, on)
+        }
         for namespace in namespaces.values():
             namespace.fill(keys)
 
@@ -157,7 +162,7 @@ def _measure_clients(effort: Effort, keys: int, seconds: float) -> Iterator[Row]
         ):
             effort.show(f"archive: {what}, with and without")
             runs = [
-                [getattr(run(one, reads=field == "p99_ms"), field) for one in (off, on)]
+                [getattr(run(measured, reads=field == "p99_ms"), field) for measured in (off, on)]
                 for _ in range(effort.repetitions)
             ]
             cells = {
@@ -171,7 +176,8 @@ def _measure_clients(effort: Effort, keys: int, seconds: float) -> Iterator[Row]
 def _measure_restore(effort: Effort, keys: int) -> Row:
     with cluster(1) as running:
         effort.show(f"archive: writing {keys} keys")
-        directory, url = running.directory, next(_prefixes)
+        directory = running.directory
+        url = next(_prefixes)
         Namespace.create(status_of(running), "bench").fill(keys)
         start_archive(directory, url)
         runs = []
@@ -191,7 +197,8 @@ def _measure_restore(effort: Effort, keys: int) -> Row:
 
 def _timed(command: list[str]) -> tuple[float, float]:
     """Run a command. Return its seconds, and the most anonymous memory that it had, in MB."""
-    began, peak_mb = time.monotonic(), 0.0
+    began = time.monotonic()
+    peak_mb = 0.0
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         while process.poll() is None:
             with suppress(OSError):
@@ -226,4 +233,4 @@ def _measure_requests(effort: Effort, seconds: float) -> Iterator[Row]:
             requests = (count() - before) / seconds * MONTH_S + lists
             cells = {"requests": requests, "dollars": requests * DOLLARS_PER_REQUEST}
             what = f"a month at {per_s} writes a second"
-            yield Row(what, {name: Spread.of([one]) for name, one in cells.items()})
+            yield Row(what, {name: Spread.of([value]) for name, value in cells.items()})

@@ -1,4 +1,4 @@
-"""Measures how fast an empty node that joins receives all data.
+"""Measures how fast an empty member that joins receives all data.
 
 The speed is compared with the speed of a plain websocket on this machine, measured in the same run.
 """

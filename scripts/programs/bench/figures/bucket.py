@@ -136,8 +136,8 @@ def _for_each_key(
             meanwhile()
         finally:
             list(waiting)  # after Ctrl-C, the clients end
-    for one in clients:
-        one.result()
+    for future in clients:
+        future.result()
 
 
 def _write(size: int, client: ValueClient, number: int) -> None:
@@ -158,7 +158,8 @@ def _cells(columns: Sequence[str], runs: Iterable[Sequence[float]]) -> dict[str,
 
 def _measure_capacity(effort: Effort) -> Part:
     members, keys, cache_mb = effort.pick(1, 3), effort.pick(30, 20_000), effort.pick(3, 500)
-    rows, written = [], 0
+    rows = []
+    written = 0
     with _cluster_with_bucket(members, cache_mb * MB) as running:
         namespace = _namespace(running, "bench")
         for count in (keys // 10, keys):
@@ -174,7 +175,7 @@ def _measure_capacity(effort: Effort) -> Part:
             began = time.monotonic()
             run(range(count), partial(_check, MB))
             speeds["get_mb_per_s"], written = count / (time.monotonic() - began), count
-            cells = {name: Spread.of([one]) for name, one in {**peaks, **speeds}.items()}
+            cells = {name: Spread.of([value]) for name, value in {**peaks, **speeds}.items()}
             budgets = (at_most(cache_mb, "cache_mb"), at_most(NODE_MB_MAX, "node_mb"))
             rows.append(Row(f"{count} MB, read back equal", cells, budgets))
         rows.append(_measure_new_member(effort, running, keys))
@@ -200,12 +201,13 @@ def _sample(running: Cluster, peaks: dict[str, float]) -> None:
             now["node_mb"] = anonymous_mb(pids["node"])
             now["gateway_mb"] = anonymous_mb(pids["gateways"][0])
             now["bucket_mb"] = anonymous_mb(pids.get("bucket", 0))
-        peaks |= {name: max(one, peaks.get(name, 0)) for name, one in now.items()}
+        peaks |= {name: max(used, peaks.get(name, 0)) for name, used in now.items()}
 
 
 def _measure_new_member(effort: Effort, with_bucket: Cluster, keys: int) -> Row:
     effort.show("bucket: new members")
-    runs, members = [], len(with_bucket.nodes)
+    runs = []
+    members = len(with_bucket.nodes)
     with cluster(members) as local:
         _namespace(local, "bench", "local").fill(keys)
         for number in range(members + 1, members + 1 + effort.repetitions):
@@ -216,7 +218,8 @@ def _measure_new_member(effort: Effort, with_bucket: Cluster, keys: int) -> Row:
 
 
 def _join(running: Cluster, name: str) -> tuple[float, float]:
-    began, directory = time.monotonic(), running.directory
+    began = time.monotonic()
+    directory = running.directory
     join = partial(add_node, directory)
     copy_s = measure_arrival(join, directory / name, "snapshot_started", has_all)
     ready_s = time.monotonic() - began
@@ -228,16 +231,20 @@ def _join(running: Cluster, name: str) -> tuple[float, float]:
 
 
 def _measure_hits(effort: Effort) -> Part:
-    rows, megabytes = [], effort.pick(2, 200)
+    rows = []
+    megabytes = effort.pick(2, 200)
     with _cluster_with_bucket(1) as running:
         for size in SIZES:
             effort.show(f"bucket: hits of {size // 1024} KiB")
             keys = megabytes * MB // size
-            both = [_namespace(running, f"{one}-{size}", one) for one in ("bucket", "local")]
+            both = [
+                _namespace(running, f"{storage}-{size}", storage) for storage in ("bucket", "local")
+            ]
             for namespace, act in itertools.product(both, (_write, _check)):
                 _for_each_key(running, namespace, range(keys), partial(act, size))
             _for_each_key(running, both[0], range(keys), _require_hit)
-            loads, runs = [one.load(WORKER_GET, keys) for one in both], []
+            loads = [namespace.load(WORKER_GET, keys) for namespace in both]
+            runs = []
             for _ in range(effort.repetitions):
                 hit, local = (load.measure(READERS, effort.seconds) for load in loads)
                 ratios = hit.per_s / local.per_s, local.server_us / hit.server_us
@@ -262,13 +269,15 @@ def _require_hit(client: ValueClient, number: int) -> None:
 def _measure_misses(effort: Effort) -> Part:
     from obstore.store import from_url
 
-    rows, cache_mb = [], effort.pick(30, 50)
+    rows = []
+    cache_mb = effort.pick(30, 50)
     counts = dict.fromkeys(SIZES, effort.pick(3, 200)) | {VALUE_BYTES_MAX: effort.pick(1, 8)}
     alone = from_url(next(_prefixes), client_options={"allow_http": True})
     with _cluster_with_bucket(1, cache_mb * MB) as running:
         for size, count in counts.items():
             effort.show(f"bucket: misses of {size // 1024} KiB")
-            runs, numbers = [], list(range(count * effort.repetitions))
+            runs = []
+            numbers = list(range(count * effort.repetitions))
             with closing(ValueClient(_namespace(running, f"bench-{size}").address)) as client:
                 for number in numbers:
                     client.put(number, value := value_of(number, size))
@@ -285,7 +294,7 @@ def _measure_misses(effort: Effort) -> Part:
                         if is_hit or value != bytes(stored):
                             raise CannotMeasure(f"the key {number} is a hit, or has another value")
                     miss_ms, alone_ms = (
-                        1e3 * statistics.median(one) for one in zip(*times, strict=True)
+                        1e3 * statistics.median(seconds) for seconds in zip(*times, strict=True)
                     )
                     runs.append((miss_ms / (1.5 * alone_ms + 3), miss_ms, alone_ms))
             cells = _cells(("share_of_goal", "miss_ms", "obstore_ms"), runs)
@@ -304,7 +313,8 @@ def _measure_misses(effort: Effort) -> Part:
 def lru_hits(trace: Iterable[int], sizes: Sequence[int], bytes_max: int) -> list[bool]:
     """Return for each read whether an LRU cache has the value. Only the values take room."""
     cached: OrderedDict[int, None] = OrderedDict()
-    hits, used = [], 0
+    hits = []
+    used = 0
     for number in trace:
         hits.append(number in cached)
         used += 0 if hits[-1] else sizes[number]
@@ -319,10 +329,12 @@ def _measure_hit_ratio(effort: Effort) -> Part:
     keys = effort.pick(60, 3_000)
     reads = 4 * keys  # before the scan, and after it
     sizes = [random.randint(*SIZES[:2]) for _ in range(keys)]
-    cache_bytes, runs = sum(sizes) // 10, []
+    cache_bytes = sum(sizes) // 10
+    runs = []
     weights = [1 / rank**0.99 for rank in range(1, keys + 1)]
     with _cluster_with_bucket(1, cache_bytes) as running:
-        namespace, node = _namespace(running, "bench"), running.leader
+        namespace = _namespace(running, "bench")
+        node = running.leader
         _for_each_key(running, namespace, range(keys), lambda c, n: _write(sizes[n], c, n))
         for repetition in range(effort.repetitions):
             effort.show(f"bucket: hit ratio, {repetition + 1} of {effort.repetitions}")
@@ -335,8 +347,8 @@ def _measure_hit_ratio(effort: Effort) -> Part:
             with closing(ValueClient(namespace.address)) as client:
                 hits = [client.get(number)[1] for number in trace]
             ours, lru = (
-                100 * statistics.fmean(one[:reads] + one[-reads:])
-                for one in (hits, lru_hits(trace, sizes, cache_bytes))
+                100 * statistics.fmean(outcomes[:reads] + outcomes[-reads:])
+                for outcomes in (hits, lru_hits(trace, sizes, cache_bytes))
             )
             runs.append((ours - lru, ours, lru))
     cells = _cells(("points_above_lru", "hit_percent", "lru_percent"), runs)
@@ -385,7 +397,8 @@ def _measure_keys(effort: Effort) -> Part:
 
 def _measure_sweep(running: Cluster) -> dict[str, Spread]:
     restart_node(running.directory, running.leader.name)
-    began, peaks = time.monotonic(), dict[str, float]()
+    began = time.monotonic()
+    peaks = dict[str, float]()
     with Replica(running.leader.directory) as replica:
         while time.monotonic() < began + _SWEEP_SECONDS_MAX:
             with replica.store.read() as txn:
@@ -405,7 +418,8 @@ def _random_key() -> bytes:
 
 
 def _fill_store(store: LmdbStore, namespace: NamespaceId, keys: int) -> None:
-    now_ms, per_transaction = time.time_ns() // 1_000_000, max(KEYS_PER_WRITE, keys // 100)
+    now_ms = time.time_ns() // 1_000_000
+    per_transaction = max(KEYS_PER_WRITE, keys // 100)
     for _ in range(keys // per_transaction):
         with store.write() as txn:
             for _ in range(per_transaction // KEYS_PER_WRITE):
@@ -420,7 +434,8 @@ def _fill_store(store: LmdbStore, namespace: NamespaceId, keys: int) -> None:
                 outcome = write_alone(txn, puts, clock_ms=now_ms)
                 assert outcome.ending is Ending.ACKED, outcome
     with store.write() as txn:  # without its progress, the next sweep is due at once
-        bucket, row = bucket_of(txn), txn.row(SYSTEM_NAMESPACE, BUCKET_KEY)
+        bucket = bucket_of(txn)
+        row = txn.row(SYSTEM_NAMESPACE, BUCKET_KEY)
         assert bucket is not None, "it was set"
         reset = bucket_put(replace(bucket, progress=BucketProgress()), row_version(row or b""))
         assert write_alone(txn, [reset], clock_ms=now_ms).ending is Ending.ACKED

@@ -32,8 +32,8 @@ def measure_speed(effort: Effort, checkout: Path | None) -> list[Row]:
     rates: dict[str, list[list[float]]] = {"new": [], "replaced": []}
     with ExitStack() as stack:
         sides = [
-            Namespace.create(stack.enter_context(cluster_of(one, 1)), "bench")
-            for one in ([ROOT, checkout] if checkout else [ROOT])
+            Namespace.create(stack.enter_context(cluster_of(root, 1)), "bench")
+            for root in ([ROOT, checkout] if checkout else [ROOT])
         ]
         for first in range(0, len(numbers), size):
             body = bulk_body(numbers[first : first + size])
@@ -71,7 +71,7 @@ def measure_reads_beside(
                 writing = pool.submit(_seconds_for, written, body)
                 beside = read(client, writing.done)
                 without_ms, beside_ms = (
-                    percentile(sorted(one), 99) * 1e3 for one in (alone, beside)
+                    percentile(sorted(latencies), 99) * 1e3 for latencies in (alone, beside)
                 )
                 runs.append((without_ms, beside_ms, beside_ms / without_ms, writing.result()))
         columns = ("p99_without_ms", "p99_beside_ms", "p99_to_that_without", "bulk_s")
@@ -95,9 +95,11 @@ def read_paced(client: LoadClient, is_done: Callable[[], bool]) -> list[float]:
     this client does not count.
     """
     durations: list[float] = []
-    due, waited = time.perf_counter(), 0.0
+    due = time.perf_counter()
+    waited = 0.0
     while not durations or not is_done():
         time.sleep(max(0.0, due - time.perf_counter()))
         durations.append(waited + client.run(math.inf, 1)[0])
-        due, waited = due + PACE_SECONDS, max(0.0, durations[-1] - PACE_SECONDS)
+        due = due + PACE_SECONDS
+        waited = max(0.0, durations[-1] - PACE_SECONDS)
     return durations

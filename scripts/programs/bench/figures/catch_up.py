@@ -1,4 +1,4 @@
-"""Measures how fast a node that was down fetches the entries that it has missed.
+"""Measures how fast a member that was down fetches the entries that it has missed.
 
 It gets them from the log of another member.
 """
@@ -47,7 +47,7 @@ def measure(effort: Effort, entries: int = 0) -> Figure:
         "its log) until its store has the last write."
     )
     cells = {
-        "entries_per_s": Spread.of([entries / one for one in seconds]),
+        "entries_per_s": Spread.of([entries / duration for duration in seconds]),
         "seconds": Spread.of(seconds),
     }
     row = Row(f"{entries} entries missed", cells)

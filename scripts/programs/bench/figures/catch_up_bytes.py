@@ -129,8 +129,8 @@ def measure(
     cut_s = cut_s or effort.pick(6, 30)
     with cluster(nodes, has_faults=True, settings=settings) as running:
         found = run_async(_measure, running, rate, cut_s, after_s, effort)
-    cells = [one.cells() for one in found]
-    spreads = {name: Spread.of([one[name] for one in cells]) for name in cells[0]}
+    cells = [cost.cells() for cost in found]
+    spreads = {name: Spread.of([run_cells[name] for run_cells in cells]) for name in cells[0]}
     method = (
         f"{nodes} nodes, one gateway each; {rate} writes/s to new keys of {len(VALUE)} B, through "
         f"nodes that neither lead nor are cut off. The last node is cut off for {cut_s:g} s. "
@@ -142,7 +142,7 @@ def measure(
         Row(
             what,
             {name: spreads[name] for name in names},
-            tuple(one for one in BUDGETS if one.column in names),
+            tuple(budget for budget in BUDGETS if budget.column in names),
         )
         for what, names in (("bytes", BYTES_COLUMNS), ("the node that was cut off", NODE_COLUMNS))
     ]
@@ -186,7 +186,7 @@ class _Cuts:
         self._cut_off = state.nodes[-1]
         self._reader = clients[self._cut_off.name]
         others = (self._leader.name, self._cut_off.name)
-        self._writers = [one for name, one in clients.items() if name not in others]
+        self._writers = [client for name, client in clients.items() if name not in others]
         # For each key, the version of its write and the time of the acknowledgement.
         self._acked: dict[str, tuple[str, float]] = {}
 
@@ -214,7 +214,8 @@ class _Cuts:
         await trio.to_thread.run_sync(partition, self._directory, [self._cut_off.name])
         await self.write(prefix, cut_s)  # to its end, even if the machine stalls
         had = (await self._status(self._cut_off))["position"]
-        received, snapshots = await self._received(), self._count_snapshots()
+        received = await self._received()
+        snapshots = self._count_snapshots()
         wanted = (await self._status(self._leader))["position"]
         async with trio.open_nursery() as nursery:
             if after_s:
@@ -224,7 +225,7 @@ class _Cuts:
             caught_up_s = await self._wait_until_covered(wanted, healed_at)
         equal_s = await self._wait_until_equal()
         await trio.sleep(LATE_SECONDS)
-        missed = {key: one for key, one in self._acked.items() if one[0] > had}
+        missed = {key: write for key, write in self._acked.items() if write[0] > had}
         at_heal = sum(version <= wanted for version, _ in missed.values())
         if at_heal < EXERCISED_SHARE_MIN * self._rate * cut_s:
             raise CannotMeasure(f"the node missed only {at_heal} entries while it was cut off")
@@ -292,8 +293,8 @@ class _Cuts:
             some = keys[at : at + READ_KEYS]
             found = await self._reader.get_many(self._namespace, some)
             lost += sum(
-                one is None or (one.version, one.value) != (self._acked[key][0], VALUE)
-                for key, one in zip(some, found, strict=True)
+                read is None or (read.version, read.value) != (self._acked[key][0], VALUE)
+                for key, read in zip(some, found, strict=True)
             )
         return lost
 

@@ -119,7 +119,8 @@ def measure(effort: Effort, edges: int = EDGES) -> Figure:
 async def _measure_fan_out(
     running: Cluster, writer: Executor, edges: int, writes: int, effort: Effort
 ) -> list[FanOut]:
-    member, names = running.leader, [f"bare-{number}" for number in range(edges)]
+    member = running.leader
+    names = [f"bare-{number}" for number in range(edges)]
     mesh_url = f"wss://127.0.0.1:{read_state(running.directory).node(member.name).mesh_port}"
     async with node_client(member) as node:
         for at in range(0, edges, 100):
@@ -143,14 +144,14 @@ async def _measure_fan_out(
             puts = await write(f"shared/{number}")
             arrivals = crowd.arrivals
             await _until(
-                lambda: all(arrivals.get(one.key.encode(), (0,))[0] == edges for one in puts),
+                lambda: all(arrivals.get(put.key.encode(), (0,))[0] == edges for put in puts),
                 "not each edge has got each write once",
             )
             deltas = crowd.deltas - before[2]
             found = FanOut(
-                [(one.ended - one.began) * 1e3 for one in puts],
-                [(one.ended - one.began) * 1e3 for one in alone],
-                [(arrivals[one.key.encode()][1] - one.began) * 1e3 for one in puts],
+                [(put.ended - put.began) * 1e3 for put in puts],
+                [(put.ended - put.began) * 1e3 for put in alone],
+                [(arrivals[put.key.encode()][1] - put.began) * 1e3 for put in puts],
                 (cpu_seconds([publisher]) - before[0]) * 1e6 / deltas,
                 (time.process_time() - before[1]) * 1e6 / deltas,
                 proportional_anonymous_mb(publisher),
@@ -171,10 +172,10 @@ async def _link_all(crowd: BareEdges, names: Sequence[str]) -> None:
     for at in range(0, len(names), _DIALS_AT_ONCE):
         for name in names[at : at + _DIALS_AT_ONCE]:
             crowd.dial(name)
-        await _until(lambda: all(one.head or one.ending for one in linked), "edges got no link")
-    for one in linked:
-        if one.ending:
-            raise CannotMeasure(f"the link of {one.name} has ended: {one.ending}")
+        await _until(lambda: all(edge.head or edge.ending for edge in linked), "edges got no link")
+    for edge in linked:
+        if edge.ending:
+            raise CannotMeasure(f"the link of {edge.name} has ended: {edge.ending}")
 
 
 async def _until(condition: Callable[[], bool], failure: str) -> None:
@@ -195,14 +196,16 @@ async def _until_idle(process_id: int) -> None:
 
 def _put_all(url: str, token: str, prefix: str, writes: int) -> list[TimedPut]:
     """Send the writes. This runs in a process of its own, so the edges do not delay its clock."""
-    puts, headers = [], {"Authorization": f"Bearer {token}"}
+    puts = []
+    headers = {"Authorization": f"Bearer {token}"}
     with closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=WAIT_SECONDS)) as member:
         member.connect()
         start = time.monotonic()
         for number in range(writes):
             # Even intervals would keep each write away from the deltas of the one before it.
             time.sleep(max(0, start + (number + random.random()) / WRITES_PER_S - time.monotonic()))
-            key, began = f"{prefix}/{number}", time.monotonic()
+            key = f"{prefix}/{number}"
+            began = time.monotonic()
             member.request("PUT", f"/v1/{NAMESPACE}/{key}", b"v" * VALUE_BYTES, headers)
             response = member.getresponse()
             body = response.read()
@@ -213,21 +216,21 @@ def _put_all(url: str, token: str, prefix: str, writes: int) -> list[TimedPut]:
 
 
 def _fan_out_rows(runs: Sequence[FanOut], edges: int) -> tuple[Row, ...]:
-    ratios = [statistics.median(one.put_ms) / statistics.median(one.put_alone_ms) for one in runs]
+    ratios = [statistics.median(run.put_ms) / statistics.median(run.put_alone_ms) for run in runs]
     costs = {
-        name: Spread.of([getattr(one, name) for one in runs])
+        name: Spread.of([getattr(run, name) for run in runs])
         for name in ("publisher_us", "edges_us", "publisher_mb")
     }
     return (
         Row(
             f"until the last of {edges} edges has a write",
-            quantiles_ms([one.last_edge_ms for one in runs]),
+            quantiles_ms([run.last_edge_ms for run in runs]),
             (at_most(LAST_EDGE_MS_MAX, "p99_ms"),),
         ),
-        Row("PUT without edges", quantiles_ms([one.put_alone_ms for one in runs])),
+        Row("PUT without edges", quantiles_ms([run.put_alone_ms for run in runs])),
         Row(
             "PUT with edges",
-            {**quantiles_ms([one.put_ms for one in runs]), "p50_ratio": Spread.of(ratios)},
+            {**quantiles_ms([run.put_ms for run in runs]), "p50_ratio": Spread.of(ratios)},
             (at_most(PUT_RATIO_MAX, "p50_ratio"),),
         ),
         Row("what these edges cost", costs),
@@ -245,19 +248,30 @@ def _pids(directory: Path) -> dict[str, Any]:
 async def _measure_real_edge(
     running: Cluster, url: str, directory: Path, keys: int, effort: Effort
 ) -> tuple[Row, ...]:
-    pids, member = _pids(directory), running.leader
+    pids = _pids(directory)
+    member = running.leader
     processes = [*filter(None, (pids["supervisor"], pids["node"], pids["api"], *pids["gateways"]))]
     targets = ((member.data_url, member.gateway_processes), (url, tuple(pids["gateways"])))
     at_member: list[Reads] = []
     at_edge: list[Reads] = []
-    memory, reading = [], (running.token, keys, effort.seconds / TURNS)
+    memory = []
+    turn_s = effort.seconds / TURNS
     for number in range(effort.repetitions):
         effort.show(f"edges: reads, repetition {number + 1} of {effort.repetitions}")
-        turns = [[await _read(at, ids, *reading) for at, ids in targets] for _ in range(TURNS)]
+        turns = [
+            [
+                await _read(url, gateways, token=running.token, keys=keys, seconds=turn_s)
+                for url, gateways in targets
+            ]
+            for _ in range(TURNS)
+        ]
         for found, own in zip((at_member, at_edge), zip(*turns, strict=True), strict=True):
             found.append(Reads(*map(statistics.median, zip(*own, strict=True))))
         memory.append([sum(map(of, processes)) for of in (proportional_anonymous_mb, anonymous_mb)])
-    ratios = [one.gateway_us / two.gateway_us for one, two in zip(at_member, at_edge, strict=True)]
+    ratios = [
+        member_run.gateway_us / edge_run.gateway_us
+        for member_run, edge_run in zip(at_member, at_edge, strict=True)
+    ]
     once, in_each = map(Spread.of, zip(*memory, strict=True))
     return (
         Row("GET at the member", _read_cells(at_member)),

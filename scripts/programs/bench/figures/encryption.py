@@ -31,9 +31,10 @@ def measure(effort: Effort) -> Figure:
         _encrypt(encrypted)
         pair = plain, encrypted
         namespaces = [
-            fill(one.leader.data_url, one.token, KEYS, b"v" * VALUE_BYTES) for one in pair
+            fill(running.leader.data_url, running.token, KEYS, b"v" * VALUE_BYTES)
+            for running in pair
         ]
-        replicas = [stack.enter_context(Replica(one.leader.directory)) for one in pair]
+        replicas = [stack.enter_context(Replica(running.leader.directory)) for running in pair]
         opened = list(zip(replicas, namespaces, strict=True))
         effort.show("Replica.get and Replica.list")
         gets = [replica_getter(replica, namespace, KEYS) for replica, namespace in opened]
@@ -45,7 +46,7 @@ def measure(effort: Effort) -> Figure:
                 for _ in range(effort.repetitions)
             ]
             rows.append(_compare(what, runs))
-        served = [Namespace.create(status_of(one), "http") for one in pair]
+        served = [Namespace.create(status_of(running), "http") for running in pair]
         for namespace in served:
             namespace.fill(KEYS)
         for kind, template, connections in CASES:
@@ -55,8 +56,19 @@ def measure(effort: Effort) -> Figure:
                 for _ in range(effort.repetitions)
             ]
             name = f"{kind} × {connections}"
-            rows.append(_compare(name, [(one.per_s, two.per_s) for one, two in measured]))
-            rates = [(1e6 / one.server_us, 1e6 / two.server_us) for one, two in measured]
+            rows.append(
+                _compare(
+                    name,
+                    [
+                        (plain_run.per_s, encrypted_run.per_s)
+                        for plain_run, encrypted_run in measured
+                    ],
+                )
+            )
+            rates = [
+                (1e6 / plain_run.server_us, 1e6 / encrypted_run.server_us)
+                for plain_run, encrypted_run in measured
+            ]
             rows.append(_compare(f"{name}, per processor", rates))
     method = (
         f"two nodes, one of them encrypted, each with {KEYS} keys of {VALUE_BYTES} B and one"

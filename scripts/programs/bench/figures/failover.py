@@ -78,7 +78,8 @@ class Writers:
 
 def measure(effort: Effort, times: int | None = None) -> Figure:
     """Measure 30 kills, 30 moves and 3 restarts of all nodes."""
-    times, rounds = times or effort.pick(3, 30), effort.pick(1, 3)
+    times = times or effort.pick(3, 30)
+    rounds = effort.pick(1, 3)
     with cluster(NODES) as running:
         rows = run_async(_measure, running.directory, times, rounds, effort)
     method = (
@@ -140,7 +141,8 @@ def move_to_next(directory: Path) -> None:
 
     On a busy machine, another voter may be faster than the next node. That is a move, too.
     """
-    names, leader = [node.name for node in read_state(directory).nodes], _leader(directory)
+    names = [node.name for node in read_state(directory).nodes]
+    leader = _leader(directory)
     try:
         move_leader(directory, names[(names.index(leader) + 1) % len(names)])
     except CannotError:

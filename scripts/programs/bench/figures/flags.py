@@ -83,7 +83,9 @@ def example_page() -> Iterator[str]:
 def measure(effort: Effort) -> Figure:
     changes = effort.pick(20, 100)
     with example_page() as origin, cluster(1, settings={"http.cors_origins": [origin]}) as running:
-        plain, flags = (Namespace.create(status_of(running), one) for one in ("plain", "features"))
+        plain, flags = (
+            Namespace.create(status_of(running), title) for title in ("plain", "features")
+        )
         plain.fill(KEYS)
         host, _, namespace, token = flags.address
         ask(host, "PUT", f"/admin/v1/namespaces/{namespace}/flags", b'{"has_flags":true}', token)
@@ -98,7 +100,9 @@ def measure(effort: Effort) -> Figure:
         effort.show("flags: changes")
         times_ms = list(_change_times_ms(origin, host, token, changes * effort.repetitions))
     gets, evaluations = map(cells_of, zip(*pairs, strict=True))
-    evaluations["to_get"] = Spread.of([two.per_s / one.per_s for one, two in pairs])
+    evaluations["to_get"] = Spread.of(
+        [flag_run.per_s / get_run.per_s for get_run, flag_run in pairs]
+    )
     runs = [times_ms[at : at + changes] for at in range(0, len(times_ms), changes)]
     rows = (
         Row("GET", gets),
@@ -120,7 +124,8 @@ def _put(host: str, token: str, flag: bytes) -> None:
 
 
 def _evaluations(host: str, token: str) -> list[bytes]:
-    random, requests = Random(1), []
+    random = Random(1)
+    requests = []
     for _ in range(50_000):
         user = random.randbytes(random.randint(4, 16)).hex()
         context = {"targetingKey": user, "email": f"{user}@mail.example", "plan": "free"}
@@ -135,7 +140,8 @@ def _change_times_ms(origin: str, host: str, token: str, changes: int) -> Iterat
 
     _put(host, token, b"false")
     with chromium() as browser:
-        page, random = browser.new_page(), Random(1)
+        page = browser.new_page()
+        random = Random(1)
         page.goto(f"{origin}/#url=http://{host}&token={token}&user=ada")
         page.get_by_text("old checkout").wait_for()
         for number in range(changes):

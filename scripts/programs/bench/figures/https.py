@@ -114,7 +114,8 @@ def _measure_connections(running: Cluster, effort: Effort) -> tuple[Row, ...]:
     for number in range(effort.repetitions):
         effort.show(f"https: connections {number + 1} of {effort.repetitions}")
         for name, connect in cases.items():
-            began, count = cpu_seconds(running.leader.gateway_processes), 0
+            began = cpu_seconds(running.leader.gateway_processes)
+            count = 0
             ends_at = time.monotonic() + effort.seconds
             while time.monotonic() < ends_at:
                 connect()

@@ -75,9 +75,11 @@ def _cells(runs: list[list[Transfer]]) -> dict[str, Spread]:
     return {
         "mb_per_s": Spread.of(
             [
-                sum(one.value_bytes for one in run) / 1e6 / max(one.seconds for one in run)
+                sum(transfer.value_bytes for transfer in run)
+                / 1e6
+                / max(transfer.seconds for transfer in run)
                 for run in runs
             ]
         ),
-        "refused": Spread.of([sum(one.refused for one in run) for run in runs]),
+        "refused": Spread.of([sum(transfer.refused for transfer in run) for run in runs]),
     }

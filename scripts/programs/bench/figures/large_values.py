@@ -58,12 +58,10 @@ PHASE_SECONDS_MIN = 3.0
 WARM_SECONDS = 0.5
 STORED_SECONDS_MAX = 10.0
 VALUE_BYTES = 26_214_400
-WRITE, STORED, AGE, GAP = (
-    "small write, sent → acknowledged",
-    "small write, sent → stored at every node",
-    "digest, age at its arrival",
-    "digest, since the one before",
-)
+WRITE = "small write, sent → acknowledged"
+STORED = "small write, sent → stored at every node"
+AGE = "digest, age at its arrival"
+GAP = "digest, since the one before"
 
 
 @dataclass(slots=True)
@@ -139,7 +137,7 @@ async def _measure(running: Cluster, effort: Effort, value_bytes: int, seconds: 
                 found.beside.append(await _run_phase(running, writers, marks, seconds))
                 puts = await transfers.wait(process)
             found.rates.setdefault("PUT, beside small writes", []).extend(
-                one.mb_per_s for one in puts
+                transfer.mb_per_s for transfer in puts
             )
             await _wait_until_everywhere(clients, namespace, puts[-1])
         effort.show("large: throughput of single values")
@@ -158,14 +156,18 @@ async def _measure(running: Cluster, effort: Effort, value_bytes: int, seconds: 
 async def _run_phase(
     running: Cluster, writers: Writers, marks: MarkRecorder, seconds: float
 ) -> Phase:
-    processes = [one for node in running.nodes for one in node.processes]
+    processes = [process for node in running.nodes for process in node.processes]
     await marks.start()
-    began_ns, busy, used = time.monotonic_ns(), busy_seconds(), cpu_seconds(processes)
+    began_ns = time.monotonic_ns()
+    busy = busy_seconds()
+    used = cpu_seconds(processes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(marks.run)
         load = await writers.run(RATE_PER_S, seconds)
         nursery.cancel_scope.cancel()
-    ended_ns, busy, used = time.monotonic_ns(), busy_seconds() - busy, cpu_seconds(processes) - used
+    ended_ns = time.monotonic_ns()
+    busy = busy_seconds() - busy
+    used = cpu_seconds(processes) - used
     digests = [mark for found in marks.found.values() for mark in found if mark[0] == "digest"]
     samples = {
         WRITE: load.latencies_ms,
@@ -196,13 +198,13 @@ async def _wait_until_everywhere(
 
     Return the seconds since the acknowledgement of the value.
     """
-    for one in clients:
+    for client in clients:
         status = 503
         while status == 503:  # the node waited for the value, but not long enough; ask it again
-            status = (await one.reader.head(namespace, put.key, min_version=put.version)).status
+            status = (await client.reader.head(namespace, put.key, min_version=put.version)).status
         if status != 200:
             raise CannotMeasure(
-                f"{one.node.name} answered {status} for a large value that was written"
+                f"{client.node.name} answered {status} for a large value that was written"
             )
     return (time.monotonic_ns() - put.ended_ns) / MS / 1_000
 

@@ -1,7 +1,7 @@
 """Measures the goals for reads and writes, against the servers that people would use instead.
 
 The servers of a comparison run at the same time, and get their loads in turn. So a change of the
-machine's speed concerns all of them. Each ratio compares two measurements of the same repetition.
+machine's speed affects all of them. Each ratio compares two measurements of the same repetition.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class _Bench(NamedTuple):
             cells, goals = _to_others(runs[name], runs, others, GETS_TO_ETCD_MIN)
             pairs = zip(runs[name], runs[cheapest], strict=True)
             cells["time_to_cheapest"] = Spread.of(
-                [one.server_us / two.server_us for one, two in pairs]
+                [run.server_us / base_run.server_us for run, base_run in pairs]
             )
             goals += (at_most(TIME_TO_CHEAPEST_MAX, "time_to_cheapest"),)
             self.ratios.append(
@@ -138,7 +138,8 @@ class _Bench(NamedTuple):
 
 def measure(effort: Effort, checkout: Path | None = None) -> Figure:
     """Measure the figure. The speed of bulk writes is compared with that of `checkout`."""
-    keys, seconds = effort.pick(2_000, templates.KEYS), effort.seconds * SHARE_OF_SECONDS
+    keys = effort.pick(2_000, templates.KEYS)
+    seconds = effort.seconds * SHARE_OF_SECONDS
     bench = _Bench(effort, keys, seconds, [], [])
     missing = [program for program in servers.STARTERS if not shutil.which(program)]
     with tempfile.TemporaryDirectory(prefix="kvp2p-bench-") as name:
@@ -200,7 +201,7 @@ def _method(keys: int, seconds: float) -> str:
 
 
 def _ratio(runs: Sequence[Measured], others: Sequence[Measured]) -> Spread:
-    return Spread.of([one.per_s / other.per_s for one, other in zip(runs, others, strict=True)])
+    return Spread.of([run.per_s / other.per_s for run, other in zip(runs, others, strict=True)])
 
 
 def _to_others(

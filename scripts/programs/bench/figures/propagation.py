@@ -94,7 +94,7 @@ class Writers:
         probe_every: int = 0,
     ) -> None:
         self._clients = clients
-        self._through = [one for one in clients if one.node.name in through]
+        self._through = [client for client in clients if client.node.name in through]
         self._namespace = namespace
         self._probe_every = probe_every
         self._number = 0
@@ -105,14 +105,14 @@ class Writers:
         async with trio.open_nursery() as nursery:
 
             async def write(number: int) -> str:
-                one = self._through[number % len(self._through)]
+                client = self._through[number % len(self._through)]
                 self._number += 1
                 key = f"key/{self._number % KEYS}"
                 sent_ns = time.monotonic_ns()
-                outcome = await one.writer.put(self._namespace, key, VALUE)
+                outcome = await client.writer.put(self._namespace, key, VALUE)
                 acked_ns = time.monotonic_ns()
                 if isinstance(outcome, Acked):
-                    trace = Trace(one.node.name, outcome.version, sent_ns, acked_ns, {})
+                    trace = Trace(client.node.name, outcome.version, sent_ns, acked_ns, {})
                     load.traces.append(trace)
                     load.latencies_ms.append((acked_ns - sent_ns) / MS)
                     if self._probe_every and number % self._probe_every == 0:
@@ -133,19 +133,19 @@ class Writers:
     async def _probe(self, load: Load, trace: Trace, key: str) -> None:
         seen_ns: dict[str, int] = {}
 
-        async def look(one: NodeClients) -> None:
+        async def look(client: NodeClients) -> None:
             while True:
                 try:
-                    await one.reader.get(self._namespace, key, min_version=trace.version)
+                    await client.reader.get(self._namespace, key, min_version=trace.version)
                     break
                 except Unavailable as error:
                     if error.code != "not_caught_up":  # then the node did not wait long enough
                         raise
-            seen_ns[one.node.name] = time.monotonic_ns()
+            seen_ns[client.node.name] = time.monotonic_ns()
 
         async with trio.open_nursery() as nursery:
-            for one in self._clients:
-                nursery.start_soon(look, one)
+            for client in self._clients:
+                nursery.start_soon(look, client)
         load.round_trip_ms.append((seen_ns.pop(trace.via) - trace.acked_ns) / MS)
         load.visible_ms.append((max(seen_ns.values()) - trace.acked_ns) / MS)
         trace.seen_ns.update(seen_ns)
@@ -194,7 +194,7 @@ async def connect_all(stack: AsyncExitStack, running: Cluster) -> tuple[list[Nod
             for _ in range(2)
         ]
         clients.append(NodeClients(node, *pair))
-    namespace = await create_namespace(NAMESPACE, [one.reader for one in clients])
+    namespace = await create_namespace(NAMESPACE, [client.reader for client in clients])
     return clients, namespace
 
 

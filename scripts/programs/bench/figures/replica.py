@@ -56,7 +56,9 @@ def replica_getter(replica: Replica, namespace: str, keys: int) -> Callable[[], 
 
 
 def _plain_getter(replica: Replica, namespace: str, keys: int) -> Callable[[], None]:
-    begin, rows, prefix = replica.begin, replica.tables[ROWS], bytes.fromhex(namespace)
+    begin = replica.begin
+    rows = replica.tables[ROWS]
+    prefix = bytes.fromhex(namespace)
     names = [prefix + f"key/{number}".encode() for number in range(keys)]
 
     def get_all() -> None:
@@ -70,7 +72,8 @@ def _plain_getter(replica: Replica, namespace: str, keys: int) -> Callable[[], N
 
 def rate_of(read_all: Callable[[], None], keys: int, seconds: float) -> float:
     """Call `read_all`, which reads `keys` keys, for `seconds`. Return the reads per second."""
-    rounds, began = 0, time.perf_counter()
+    rounds = 0
+    began = time.perf_counter()
     while (elapsed := time.perf_counter() - began) < seconds or not rounds:
         read_all()
         rounds += 1

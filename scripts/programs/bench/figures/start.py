@@ -61,7 +61,9 @@ def _fill_store(node: Node, namespace: NamespaceId, keys: int) -> None:
         for first in range(0, keys, KEYS_PER_WRITE * WRITES_PER_TRANSACTION):
             with store.write() as txn:
                 firsts = range(first, keys, KEYS_PER_WRITE)[:WRITES_PER_TRANSACTION]
-                for numbers in (range(one, min(keys, one + KEYS_PER_WRITE)) for one in firsts):
+                for numbers in (
+                    range(start, min(keys, start + KEYS_PER_WRITE)) for start in firsts
+                ):
                     puts = [Put(namespace, b"key/%09d" % number, VALUE) for number in numbers]
                     outcome = write_alone(txn, puts, clock_ms=1)
                     assert outcome.ending is Ending.ACKED, outcome

@@ -112,7 +112,10 @@ def _time_row(case: Case, runs: Sequence[Measured]) -> Row:
 
 
 def _cost_row(case: Case, runs: Sequence[Measured], alone: Sequence[Measured]) -> Row:
-    shares = [one.gateway_share - two.gateway_share for one, two in zip(runs, alone, strict=True)]
+    shares = [
+        run.gateway_share - run_alone.gateway_share
+        for run, run_alone in zip(runs, alone, strict=True)
+    ]
     cells = {
         "gateway_µs_per_s": Spread.of([share * 1e6 / case.watchers for share in shares]),
         "memory_kb": _memory_kb(runs, alone, case.watchers),
@@ -123,4 +126,6 @@ def _cost_row(case: Case, runs: Sequence[Measured], alone: Sequence[Measured]) -
 def _memory_kb(runs: Sequence[Measured], without: Sequence[Measured], watchers: int) -> Spread:
     """Return the memory for each of the watchers that `runs` has more than `without`."""
     pairs = zip(runs, without, strict=True)
-    return Spread.of([(one.gateway_mb - two.gateway_mb) * 1e3 / watchers for one, two in pairs])
+    return Spread.of(
+        [(run.gateway_mb - run_alone.gateway_mb) * 1e3 / watchers for run, run_alone in pairs]
+    )

@@ -56,7 +56,7 @@ class LoadClient:
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # for 1 000 connections
         opened = [_Connection(port, conversation, number) for number in range(connections)]
-        self._by_descriptor = {one.socket.fileno(): one for one in opened}
+        self._by_descriptor = {connection.socket.fileno(): connection for connection in opened}
         self._poll = select.epoll()
         for descriptor in self._by_descriptor:
             self._poll.register(descriptor, select.EPOLLIN)
@@ -73,11 +73,9 @@ class LoadClient:
         Stop before that when `count_max` requests have their responses. Raises WrongResponseError.
         """
         durations: list[float] = []
-        clock, by_descriptor, is_complete = (
-            time.perf_counter,
-            self._by_descriptor,
-            self._is_complete,
-        )
+        clock = time.perf_counter
+        by_descriptor = self._by_descriptor
+        is_complete = self._is_complete
         now = clock()
         ends = now + seconds
         ended = list(by_descriptor.values())
@@ -90,7 +88,7 @@ class LoadClient:
                     connection.send(next(connection.requests))
             ready = self._poll.poll(ANSWER_SECONDS_MAX) if open_requests else []
             if open_requests and not ready:
-                parts = [one.received for one in by_descriptor.values() if one.received]
+                parts = [client.received for client in by_descriptor.values() if client.received]
                 raise WrongResponseError(f"there was no response, only {parts[:1]!r:.300}")
             ended = []
             for descriptor, _ in ready:
@@ -147,7 +145,8 @@ class Load(NamedTuple):
         """Send requests on new connections. The first request of each is not measured."""
         with self.client(connections) as client:
             client.run(ANSWER_SECONDS_MAX, 1)
-            before, own_before = cpu_seconds(self.processes), time.process_time()
+            before = cpu_seconds(self.processes)
+            own_before = time.process_time()
             began = time.perf_counter()
             durations = client.run(seconds, count_max)
             took_s, own_s = time.perf_counter() - began, time.process_time() - own_before

@@ -91,7 +91,11 @@ class Namespace(NamedTuple):
         body = json.dumps({"title": title}).encode()
         made = json.loads(ask(api_host, "POST", _NAMESPACES % account, body, token))
         pids = [node["pids"] for node in status["nodes"]]
-        processes = [pid for one in pids for pid in (one["node"], one["api"], *one["gateways"])]
+        processes = [
+            pid
+            for node_pids in pids
+            for pid in (node_pids["node"], node_pids["api"], *node_pids["gateways"])
+        ]
         return cls(Address(host, account, made["result"]["id"], token), api_host, processes)
 
     def write_bulk(self, body: bytes) -> None:

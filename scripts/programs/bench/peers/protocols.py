@@ -94,9 +94,11 @@ def etcd_json(kind: str, numbers: Iterator[int]) -> Conversation:
 
     def request(key: bytes, value: bytes) -> bytes:
         if kind == "GET":
-            path, body = b"range", b'{"key":"%b","serializable":true}' % b64encode(key)
+            path = b"range"
+            body = b'{"key":"%b","serializable":true}' % b64encode(key)
         else:
-            path, body = b"put", b'{"key":"%b","value":"%b"}' % (b64encode(key), b64encode(value))
+            path = b"put"
+            body = b'{"key":"%b","value":"%b"}' % (b64encode(key), b64encode(value))
         return post % (path, len(body), body)
 
     # The response for a missing key has the status 200 too, and about 120 bytes.
@@ -182,7 +184,10 @@ def _nats_acknowledged(data: bytes) -> bool:
 
 # --- gRPC (etcd): HTTP/2 of RFC 9113, with headers that RFC 7541 calls "literal, never indexed"
 
-_DATA, _HEADERS, _SETTINGS, _WINDOW_UPDATE = 0, 1, 4, 8
+_DATA = 0
+_HEADERS = 1
+_SETTINGS = 4
+_WINDOW_UPDATE = 8
 _END_STREAM, _END_HEADERS = 1, 4
 ETCD_TXN_PUTS = 40  # they fit into one frame of 16 KiB
 _WINDOW_BYTES = 2**31 - 1  # the server never has to wait for the client

@@ -302,8 +302,8 @@ def test_clocks_a_day_ahead_are_reported_by_all_nodes_and_later_stamps_stay_abov
 def test_leader_ignores_the_wrong_clock_of_one_peer() -> None:
     cluster = Cluster()
     nodes = [cluster.add(name, leads=name == "a") for name in "abcd"]
-    for one, other in ("ab", "ac", "ad"):
-        cluster.link(one, other)
+    for first, other in ("ab", "ac", "ad"):
+        cluster.link(first, other)
     nodes[3].wall_offset_ms = 24 * HOUR_MS
     cluster.pass_ms(5_000)
     assert "clock_skewed" not in nodes[0].notices

@@ -335,7 +335,7 @@ def test_clock_of_a_deposed_leader_continues_without_a_step() -> None:
     assert clock.read(now) == shown, "a late reading does not set it back"
 
 
-# --- in a replica machine
+# --- in a member machine
 
 
 def believed(node: Node) -> int:

@@ -35,7 +35,9 @@ def end(upto: int, *, trimmed: bool = False) -> PullEnd:
 
 def pulls(node: Node, *peers: str) -> list[tuple[str, int]]:
     """Return the pulls that the node has sent to these peers: the peer and the stamp of each."""
-    return [(peer, version_stamp(one.after)) for peer in peers for one in node.sent_to(peer, Pull)]
+    return [
+        (peer, version_stamp(pull.after)) for peer in peers for pull in node.sent_to(peer, Pull)
+    ]
 
 
 # --- gaps

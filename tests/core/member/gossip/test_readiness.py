@@ -1,6 +1,4 @@
-"""Readiness after a removal or a change of the epoch. `tests/core/member/test_machine.py` has the
-usual start.
-"""
+"""Readiness after a removal or a change of the epoch. `test_machine.py` has the usual start."""
 
 from __future__ import annotations
 
@@ -60,4 +58,4 @@ def test_leader_lags_while_no_majority_answers_it() -> None:
     cluster.pass_ms(20_000)
     assert a.machine.shared.leads, "it cannot know of its successor"
     assert 19_000 < a.machine.readiness.lag_ms() < 21_000
-    assert [one.machine.readiness.lag_ms() for one in others] == [0, 0]
+    assert [other.machine.readiness.lag_ms() for other in others] == [0, 0]

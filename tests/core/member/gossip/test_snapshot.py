@@ -329,6 +329,8 @@ def test_tail_is_applied_all_at_once_after_a_snapshot_has_removed_a_key() -> Non
     apply(store, AppendBatch((purge,), may_use_reserve=False))
     a.hold_disk()
     a.start()
-    assert ApplyBatch((*entries, purge), may_use_reserve=True) in [one.batch for one in a.disk]
+    assert ApplyBatch((*entries, purge), may_use_reserve=True) in [
+        persist.batch for persist in a.disk
+    ]
     a.release_disk()
     assert (a.position, keys_in(store)) == (version(4), [])

@@ -16,9 +16,9 @@ from tests.core.harness import SETTINGS, Cluster, Node, chunks_in, staged_in
 def released(node: Node) -> list[int]:
     """For each waiting batch that releases chunks, return how many it releases."""
     return [
-        len(one.batch.release)
-        for one in node.disk
-        if isinstance(one.batch, ChunkBatch) and one.batch.release
+        len(persist.batch.release)
+        for persist in node.disk
+        if isinstance(persist.batch, ChunkBatch) and persist.batch.release
     ]
 
 

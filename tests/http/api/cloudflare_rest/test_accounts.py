@@ -25,7 +25,7 @@ async def test_lists_of_accounts_end_with_an_empty_page(short_tmp_path: Path) ->
     async with serving_rest(short_tmp_path) as rest:
         for path in ("accounts", "memberships"):
             envelope = await rest.envelope("GET", f"{V4}/{path}?page=1")
-            assert [one.get("account", one)["id"] for one in envelope["result"]] == [
+            assert [entry.get("account", entry)["id"] for entry in envelope["result"]] == [
                 rest.account.hex()
             ]
             assert envelope["result_info"]["total_count"] == 1

@@ -2,6 +2,7 @@
 
 import json
 import time
+from collections import Counter
 from functools import partial
 from itertools import islice, product
 from pathlib import Path
@@ -13,11 +14,7 @@ import trio
 from kvp2p.core.data.operations import Ending, Outcome, Put, refused, unknown
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
-from kvp2p.http.api.cloudflare_rest.bulk import (
-    _put_of,
-    checked_operations,
-    split_array,
-)
+from kvp2p.http.api.cloudflare_rest.bulk import _put_of, checked_operations, split_array
 from kvp2p.http.api.cloudflare_rest.call import BulkBodyMemory
 from kvp2p.http.error_statuses import unknown_outcome_text
 from kvp2p.http.uploads import LargeWriteQueue
@@ -406,10 +403,10 @@ async def test_items_that_are_parsed_in_runs_equal_those_that_are_parsed_alone()
     usual = [b'{"key":"%d","value":"%d"}' % (number % 9, number) for number in range(12)]
     for unusual, at, comma in product(UNUSUAL_ITEMS, range(13), (b",", b" ,\n ")):
         items = [*usual[:at], unusual, *usual[at:]]
-        expected = {one.key: one for one in (PARSE_PUT(json.loads(item)) for item in items)}
+        expected = {put.key: put for put in (PARSE_PUT(json.loads(item)) for item in items)}
         for reserve in (lambda _: None, no_memory):
             body = bytearray(b" [%b] " % comma.join(items))
-            assert sorted((await checked_operations(body, PARSE_PUT, reserve))[1]) == sorted(
+            assert Counter((await checked_operations(body, PARSE_PUT, reserve))[1]) == Counter(
                 expected.values()
             )
 

@@ -90,7 +90,7 @@ async def test_list_of_namespaces_ends_with_an_empty_page(short_tmp_path: Path) 
         listed = await rest.envelope(
             "GET", f"{rest.namespaces}?per_page=1000&order=title&direction=desc"
         )
-        assert [one["title"] for one in listed["result"]] == [TITLE, "c", "b", "a"]
+        assert [namespace["title"] for namespace in listed["result"]] == [TITLE, "c", "b", "a"]
         info = {"page": 1, "per_page": 1_000, "count": 4, "total_count": 4, "total_pages": 1}
         assert listed["result_info"] == info
         titles = []
@@ -98,7 +98,7 @@ async def test_list_of_namespaces_ends_with_an_empty_page(short_tmp_path: Path) 
             found = await rest.result(
                 "GET", f"{rest.namespaces}?page={page}&per_page=3&order=title"
             )
-            titles.append([one["title"] for one in found])
+            titles.append([namespace["title"] for namespace in found])
         assert titles == [["a", "b", "c"], [TITLE], []]
         for query in (
             "per_page=-1",

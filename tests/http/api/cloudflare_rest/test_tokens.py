@@ -47,7 +47,7 @@ async def test_permission_groups_permit_reading_writing_or_administration(
         rest.put(b"k", b"v")
         whole = ACCOUNT_RESOURCE + rest.account.hex()
         groups = await rest.result("GET", f"{USER_TOKENS}/permission_groups")
-        assert {one["id"] for one in groups} == {
+        assert {group["id"] for group in groups} == {
             READ_GROUP,
             WRITE_GROUP,
             ADMIN_GROUP,
@@ -72,7 +72,8 @@ async def test_token_for_one_namespace_sees_no_other_namespace(short_tmp_path: P
         rest.writer.write(CreateNamespace(OTHER, rest.account, "other"))
         headers = await bearer(rest, policy(WRITE_GROUP, NAMESPACE_RESOURCE + NAMESPACE.hex()))
         assert [
-            one["id"] for one in await rest.result("GET", rest.namespaces, headers=headers)
+            namespace["id"]
+            for namespace in await rest.result("GET", rest.namespaces, headers=headers)
         ] == [NAMESPACE.hex()]
         assert (await rest.refusal("GET", f"{rest.namespaces}/{OTHER.hex()}", headers=headers))[
             0
@@ -123,19 +124,19 @@ async def test_last_admin_token_of_the_cluster_cannot_be_deleted(short_tmp_path:
 @pytest.mark.slow
 async def test_policies_that_a_token_cannot_express_are_rejected(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
-        whole, one = ACCOUNT_RESOURCE + rest.account.hex(), NAMESPACE_RESOURCE + NAMESPACE.hex()
+        whole, single = ACCOUNT_RESOURCE + rest.account.hex(), NAMESPACE_RESOURCE + NAMESPACE.hex()
         good = policy(READ_GROUP, whole)
         rejected: list[dict[str, Any]] = [
             {"policies": []},
             {"policies": [5]},
             {"policies": [policy(READ_GROUP)]},
-            {"policies": [policy(READ_GROUP, whole, one)]},
+            {"policies": [policy(READ_GROUP, whole, single)]},
             {"policies": [policy(READ_GROUP, ACCOUNT_RESOURCE + "0" * 32)]},
             {"policies": [policy("0" * 32, whole)]},
             {"policies": [policy(READ_GROUP, whole, effect="deny")]},
             {"policies": [policy(READ_GROUP, whole, permission_groups=[])]},
             {"policies": [policy(READ_GROUP, whole, resources={whole: {"x": "*"}})]},
-            {"policies": [good, policy(WRITE_GROUP, one)]},
+            {"policies": [good, policy(WRITE_GROUP, single)]},
             {"policies": [good], "condition": {"request_ip": {"in": ["127.0.0.1/8"]}}},
             {"policies": [good], "condition": {"request_ip": {"on": ["127.0.0.1"]}}},
             {"policies": [good], "condition": {"request_ip": {"in": "127.0.0.1"}}},

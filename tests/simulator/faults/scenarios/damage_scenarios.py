@@ -78,7 +78,8 @@ def _damage_and_wait(nemesis: Nemesis, control: Control, host: Host, random: Ran
 def damage_rows(host: Host, random: Random, *, changes_totals: bool) -> None:
     """Damage one row in each way, and add a row."""
     with host.disk.store.write() as txn:
-        seed, totals = state_hash_seed(txn), txn.totals(SYSTEM_NAMESPACE)
+        seed = state_hash_seed(txn)
+        totals = txn.totals(SYSTEM_NAMESPACE)
         assert totals is not None, "the store has system rows"
         state_hash = totals.state_hash
         stored = {key: row for key in FRAGILE_KEYS if (row := txn.row(SYSTEM_NAMESPACE, key))}
@@ -94,8 +95,16 @@ def damage_rows(host: Host, random: Random, *, changes_totals: bool) -> None:
                 txn.tables.put(ROWS, SYSTEM_NAMESPACE + key, row)
                 state_hash += row_state_hash(SYSTEM_NAMESPACE, key, row, seed)
         if changes_totals:
-            counts = (totals.rows, totals.live, totals.live_bytes, totals.deleted_bytes)
-            txn.set_totals(SYSTEM_NAMESPACE, NamespaceTotals(state_hash & STATE_HASH_MASK, *counts))
+            txn.set_totals(
+                SYSTEM_NAMESPACE,
+                NamespaceTotals(
+                    state_hash=state_hash & STATE_HASH_MASK,
+                    rows=totals.rows,
+                    live=totals.live,
+                    live_bytes=totals.live_bytes,
+                    deleted_bytes=totals.deleted_bytes,
+                ),
+            )
     host.note(f"damage: {len(rows)} rows{' and the totals' if changes_totals else ''}")
 
 
@@ -106,7 +115,8 @@ def scrub(host: Host) -> None:
 
 
 def _disturb(nemesis: Nemesis, control: Control, host: Host, random: Random) -> Steps:
-    cluster, others = nemesis.cluster, _others(nemesis, host)
+    cluster = nemesis.cluster
+    others = _others(nemesis, host)
     if random.random() < 0.5:
         scrub(host)
     for key in random.sample(FRAGILE_KEYS, 2):
@@ -126,7 +136,7 @@ def _disturb(nemesis: Nemesis, control: Control, host: Host, random: Random) -> 
 
 
 def _others(nemesis: Nemesis, host: Host) -> list[Host]:
-    return [one for one in nemesis.cluster.hosts if one is not host]
+    return [other for other in nemesis.cluster.hosts if other is not host]
 
 
 def _has_damage(host: Host) -> bool:

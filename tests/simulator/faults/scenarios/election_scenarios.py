@@ -119,7 +119,8 @@ def leaders_take_turns(nemesis: Nemesis, random: Random) -> Steps:
     So entries of earlier terms reach a majority without being committed (figure 8 of *Raft*).
     """
     cluster = nemesis.cluster
-    leader, sync_s = cluster.running_leader(), cluster.plan.sync_ms / 1_000
+    leader = cluster.running_leader()
+    sync_s = cluster.plan.sync_ms / 1_000
     with Control(nemesis) as control:
         for _ in range(5):
             others = [host for host in cluster.hosts if host is not leader]
@@ -127,7 +128,7 @@ def leaders_take_turns(nemesis: Nemesis, random: Random) -> Steps:
             terms = {host: _term_led(host) for host in others}
 
             def elected(terms: dict[Host, int] = terms) -> Host | None:
-                return next((one for one, term in terms.items() if _term_led(one) > term), None)
+                return next((host for host, term in terms.items() if _term_led(host) > term), None)
 
             yield either(control.wait(8.0), lambda: elected() is not None)
             leader = elected()

@@ -60,7 +60,8 @@ class _Running:
         self._nemesis = nemesis
         self._name = name
         self._steps = steps
-        self._is_over, nemesis.is_in_scenario = False, True
+        self._is_over = False
+        nemesis.is_in_scenario = True
         self._condition: Condition = lambda: True
         nemesis.repair_after(SCENARIO_S_MAX, self._end)
         self._poll()
@@ -78,7 +79,8 @@ class _Running:
 
     def _end(self) -> None:
         if not self._is_over:
-            self._is_over, self._nemesis.is_in_scenario = True, False
+            self._is_over = True
+            self._nemesis.is_in_scenario = False
             self._steps.close()
 
 
@@ -112,13 +114,18 @@ class Control:
 
         Messages that the node `mute` sends reach only nodes of the last group.
         """
-        together = {(one.node, other.node) for hosts in groups for one in hosts for other in hosts}
+        together = {
+            (sender.node, receiver.node)
+            for hosts in groups
+            for sender in hosts
+            for receiver in hosts
+        }
         nodes = [host.node for host in self._nemesis.cluster.hosts]
         cut = [
-            (one, other)
-            for one in nodes
-            for other in nodes
-            if one != other and (one, other) not in together
+            (sender, receiver)
+            for sender in nodes
+            for receiver in nodes
+            if sender != receiver and (sender, receiver) not in together
         ]
         if mute is not None:
             cut += [

@@ -44,7 +44,7 @@ def adapt_plan(
     if name == "return_after_purge":  # short logs, so a node that was away must fetch a snapshot
         settings = replace(settings, log_positions_max=20)
         timeout_ms = 1_000.0
-    if name == "members_behind_relays":
+    if name == "members_without_leader_link":
         timeout_ms = 1_000.0
     if name == "rows_are_damaged":  # a Purge makes the parts that are on their way useless
         settings = replace(settings, purge_interval_ms=500, snapshot_timeout_ms=2_000)
@@ -85,7 +85,7 @@ def adapt_plan(
         workload = replace(workload, large_share=0.5)
     if name == "position_without_row":  # only the scenario deletes a key
         workload = replace(workload, delete_share=0.0, expiry_share=0.0)
-    if name == "members_behind_relays":  # relays stage the chunks of large values
+    if name == "members_without_leader_link":  # transit members stage the chunks of large values
         workload = replace(workload, chunked_share=0.2, think_ms=300.0)
     if name == "crash_during_bulk_write":
         workload = replace(workload, bulk_share=0.4)

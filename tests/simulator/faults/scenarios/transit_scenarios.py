@@ -1,7 +1,8 @@
-"""A scenario in which some members reach the leader only through relays.
+"""A scenario in which some members reach the leader only through transit members.
 
 Keeps true: C18. While the links are calm, such a member takes writes, and gets each entry within a
-few delays of the network. The scenario checks that before and after it disturbs the relays.
+few delays of the network. The scenario checks that before and after it disturbs the transit
+members.
 """
 
 from __future__ import annotations
@@ -31,25 +32,26 @@ PROBES: Final = 5  # at each member
 ARRIVAL_S_MAX: Final = 0.1
 
 
-def members_behind_relays(nemesis: Nemesis, random: Random) -> Steps:
-    """Three members reach only a follower or each other. Then their relays fail in several ways."""
+def members_without_leader_link(nemesis: Nemesis, random: Random) -> Steps:
+    """Three members reach only a follower or each other. Then their routes fail in several ways."""
     cluster = nemesis.cluster
     voters, (near, far, last) = cluster.hosts[:VOTERS], cluster.hosts[VOTERS:]
-    relay, other = random.sample([host for host in voters if host is not cluster.leader()], 2)
+    transit, other = random.sample([host for host in voters if host is not cluster.leader()], 2)
     # `last` is at the end of a chain, or has two routes.
     ends = random.choice(([(far, last)], [(far, last), (other, last)]))
     with Control(nemesis) as control:
-        control.connect_only(voters, (relay, near), (near, far), *ends)
+        control.connect_only(voters, (transit, near), (near, far), *ends)
         yield control.wait(CUT_S)
         yield from _check_service(nemesis, control)
         for _ in range(3):
             for neighbour in (cluster.leader() or other, near):
-                # Break a link of the relay when a write has passed it, but not yet the answer.
+                # Break a link of the transit member when a write has passed it, but not yet the
+                # answer.
                 cluster.write(near, _probe(nemesis))
                 yield control.wait((2 * cluster.plan.network.delay_ms + 3) / 1_000)
-                cluster.network.reset(relay.node, neighbour.node)
+                cluster.network.reset(transit.node, neighbour.node)
                 yield control.wait(0.8)
-        victim = random.choice((relay, near, cluster.leader() or other))
+        victim = random.choice((transit, near, cluster.leader() or other))
         nemesis.kill(victim, random)
         yield control.wait(3 * random.random())
         nemesis.restart(victim)
@@ -67,7 +69,7 @@ def _check_service(nemesis: Nemesis, control: Control) -> Steps:
             cluster.write(host, _probe(nemesis), on_outcome=outcomes.append)
             yield partial(bool, outcomes)
             if outcomes[0] is None or not _is_from_leader(outcomes[0]):
-                cluster.recorder.alarm(host, "C18", f"a relayed write ended as {outcomes[0]}")
+                cluster.recorder.alarm(host, "C18", f"a write in transit ended as {outcomes[0]}")
             yield control.wait(0.05)
             position = max(map(position_of, cluster.hosts))
             has_arrived = partial(_has, host, position)
@@ -84,7 +86,7 @@ def _is_from_leader(outcome: Outcome) -> bool:
 
 def _probe(nemesis: Nemesis) -> Put:
     value = b"probe at %d" % nemesis.cluster.schedule.now_ns
-    return Put(namespace_of(nemesis.cluster.hosts[0]), b"relayed", value)
+    return Put(namespace_of(nemesis.cluster.hosts[0]), b"transit", value)
 
 
 def _has(host: Host, position: Version) -> bool:

@@ -29,7 +29,7 @@ def crash_during_bulk_write(nemesis: Nemesis, random: Random) -> Steps:
     assert leader is not None, "a voter leads"
 
     def is_syncing_bulk_write() -> bool:
-        batches = [one.batch for one in leader.disk.waiting]
+        batches = [waiting.batch for waiting in leader.disk.waiting]
         return any(
             len(entry.rows) > 1
             for batch in batches

@@ -36,7 +36,8 @@ class MemoryBucket:
 
     def list(self, folder: str) -> FolderListing:
         self.requests["list"] += 1
-        folders, sizes = set(), {}
+        folders = set()
+        sizes = {}
         for name, content in self.objects.items():
             if name.startswith(folder):
                 first, slash, _ = name.removeprefix(folder).partition("/")

@@ -1,6 +1,6 @@
 """The archive as a feature of a run: an archiver at each member, a bucket, and restores.
 
-Decides: what a seed makes of the archive and of its faults, and when the archive is restored.
+Decides: the settings and faults of the archive for a seed, and when the archive is restored.
 Keeps true: it reports a violation of L unless the archive gets all writes after the faults, and
 then needs no more uploads. `restores.py` judges each restore.
 """
@@ -82,7 +82,8 @@ class Archive(Feature):
         self.cluster.for_each_host(self._add_archiver)
 
     def _add_archiver(self, host: Host) -> None:
-        plan, random = self.archive_plan, self.seeds.random(f"archiver {host.name}")
+        plan = self.archive_plan
+        random = self.seeds.random(f"archiver {host.name}")
         self.archivers[host] = self.stage.class_of(ArchiverHost)(
             host, self.bucket, self.weather, plan.settings, random
         )
@@ -188,7 +189,8 @@ class Archive(Feature):
         epoch = random.choice(sorted(self.checker.promises))
         if at_ms is None:
             version, progress = self.checker.promises[epoch]
-            first, last = progress.earliest_ms or version_ms(version), version_ms(version)
+            first = progress.earliest_ms or version_ms(version)
+            last = version_ms(version)
             edges = [first, NEWEST_MS, progress.gap_since_ms, *sum(progress.gaps, ())]
             # An idle cluster has few states, so the first seconds get more restores.
             end_ms = min(last, first + random.choice((5_000, 30_000, NEWEST_MS)))
@@ -205,12 +207,15 @@ class Archive(Feature):
 
     def _damage(self, objects: dict[str, bytes]) -> None:
         """Remove, truncate, change or swap an object."""
-        random, names = self._random, sorted(objects)
+        random = self._random
+        names = sorted(objects)
         if not names:
             return
         name, other = random.choice(names), random.choice(names)
         content = objects.pop(name)
         at = int(random.random() * len(content))
-        changed = content[:at] + bytes(one ^ 1 for one in content[at : at + 1]) + content[at + 1 :]
+        changed = (
+            content[:at] + bytes(byte ^ 1 for byte in content[at : at + 1]) + content[at + 1 :]
+        )
         for new in random.choice(((), (content[:at],), (changed,), (objects.get(other, b""),))):
             objects[name] = new

@@ -61,7 +61,8 @@ class ArchiverHost:
         host = self.host
         is_down = self.weather.keeps_down(host)
         if is_down or not host.is_alive or host.life != self._life:
-            self.machine, self._life = None, host.life
+            self.machine = None
+            self._life = host.life
         if host.is_alive and not host.is_paused and not is_down:
             self.machine = self.machine or ArchiveUploader(self.settings, bytes(32), self.random)
             self._handle(self.machine, UploaderTick())

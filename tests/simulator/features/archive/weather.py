@@ -1,4 +1,4 @@
-"""The faults of a bucket, and of the processes that use it.
+"""The *weather*: the changing faults of a bucket, and of the processes that use it.
 
 Decides: how long a request takes, how it fails, and when the weather changes.
 Keeps true: a fault counts only if it has hit a request or a process.
@@ -37,9 +37,12 @@ class BucketWeather:
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self.fired = Counter[str]()
         self.last_arrival_ns = 0  # of the requests so far
-        self._cluster, self._random = cluster, random
-        self._kind, self._victim = _CALM, cluster.hosts[0]
-        self._failures, self._slow_ms = list(_FAILURES), _DELAY_MS
+        self._cluster = cluster
+        self._random = random
+        self._kind = _CALM
+        self._victim = cluster.hosts[0]
+        self._failures = list(_FAILURES)
+        self._slow_ms = _DELAY_MS
         self._is_stopped = False
 
     def start(self, kinds: Sequence[str], workers: Callable[[], list[Host]]) -> None:
@@ -56,7 +59,8 @@ class BucketWeather:
 
     def stop(self) -> None:
         """End all faults. Late requests may still arrive."""
-        self._kind, self._is_stopped = _CALM, True
+        self._kind = _CALM
+        self._is_stopped = True
 
     def _hits(self, fault: str) -> bool:
         is_present = self._kind.endswith(fault)

@@ -83,10 +83,8 @@ class Bucket(Feature):
             with host.disk.store.read() as txn:
                 self.promises.on_applied(host, txn)
 
-        keeper_type, random = (
-            self.stage.class_of(KeeperHost),
-            self.seeds.random(f"keeper {host.name}"),
-        )
+        keeper_type = self.stage.class_of(KeeperHost)
+        random = self.seeds.random(f"keeper {host.name}")
         self.keepers.append(
             keeper_type(self.cluster, host, self.weather, self.promises, self._settings, random)
         )
@@ -120,7 +118,8 @@ class Bucket(Feature):
         return not self._operator.waiting and not any(keeper.waiting for keeper in self.keepers)
 
     def recover(self) -> None:
-        cluster, host = self.cluster, self.cluster.hosts[0]
+        cluster = self.cluster
+        host = self.cluster.hosts[0]
         cluster.schedule.run_until(self.weather.last_arrival_ns)
         # A leader whose clock was ahead has given later times to objects. These stay until then.
         clock_ms = cluster.estimated_clock_ms(cluster.leader() or host)
@@ -154,7 +153,8 @@ class Bucket(Feature):
 
     def _commands(self, txn: ReadTransaction, clock_ms: int) -> list[Operation] | None:
         """Return what an operator must do for a tidy bucket, or None if the keeper has work."""
-        bucket, named = self.promises.bucket, set()
+        bucket = self.promises.bucket
+        named = set()
         commands: list[Operation] = []
         is_moving = False
         for namespace in namespaces_in(txn):

@@ -1,1 +1,1 @@
-"""Copies of stores in a run: backups, their true content, and the times promised for them."""
+"""Runs with backups: which rows a copy of a store must have, and how long it can be restored."""

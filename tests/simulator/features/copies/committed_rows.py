@@ -2,7 +2,7 @@
 
 Keeps true: the expected state follows from the entries that leaders have written, whatever a store
 has received. An epoch begins with the rows of its first store.
-In and out: the batches that disks have stored, and a copy in; a key that is wrong in it out.
+In and out: the batches that disks have stored, and a copy in; a wrong key of the copy out.
 """
 
 from __future__ import annotations

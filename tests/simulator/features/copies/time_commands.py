@@ -1,9 +1,10 @@
-"""An operator who changes for how long copies can be restored.
+"""An operator who changes how long backups and the archive can be restored.
 
 Decides: which command is sent, when, and to which member. That member's store may be stale.
-Keeps true: the writes are those of the product. If it asks, the operator consents one time in
-three. Only such a write changes the bucket's `marker` or the archive's `key_place`. So a checker
-sees at which position a consent takes effect, whatever the outcome of its write was.
+Keeps true: the product's own code makes the writes. If a command asks for consent, the operator
+gives it one time in three. Only a write with consent changes the bucket's `marker` or the archive's
+`key_place`. So a checker sees at which position a consent takes effect, even if the outcome of the
+write is unknown.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ class TimeCommands:
         self.fired = Counter[str]()
         self.waiting = 0
         self.is_stopped = False
-        self._cluster, self._random = cluster, random
+        self._cluster = cluster
+        self._random = random
 
     def start(self, names: Sequence[str]) -> None:
         """Send the commands with these names, until `is_stopped`."""

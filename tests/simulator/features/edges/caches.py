@@ -44,7 +44,8 @@ class Cache:
         later: Callable[[float, Callable[[], None]], None],
     ) -> None:
         self.values: dict[bytes, list[bytes]] = {}  # by row
-        self._deliver, self._later = deliver, later
+        self._deliver = deliver
+        self._later = later
         self._fetches: dict[int, _Fetch] = {}
         self._numbers = count(1)
 
@@ -52,7 +53,7 @@ class Cache:
         """Call `reader` once, unless the process ends before."""
         if row in self.values:
             reader(self.values[row], "")
-        elif running := [one for one in self._fetches.values() if one.row == row]:
+        elif running := [fetch for fetch in self._fetches.values() if fetch.row == row]:
             running[0].readers.append(reader)
         else:
             number = next(self._numbers)
@@ -80,7 +81,8 @@ class Cache:
 
     def serve(self, effect: ServeFromCache, send: Callable[[Slice], None]) -> None:
         """Answer the request of a neighbour once."""
-        request, unsent = effect.request, [send]
+        request = effect.request
+        unsent = [send]
 
         def answer(chunks: list[bytes], failure: str) -> None:
             piece = slice_of(request, chunks[effect.index] if chunks and not failure else b"")

@@ -35,11 +35,13 @@ class State:
 
     def matching(self, patterns: Patterns) -> set[NamespaceId]:
         """Return the namespaces that some patterns name."""
-        titles = re.compile("|".join(re.escape(one).replace(r"\*", ".*") for one in patterns))
+        titles = re.compile(
+            "|".join(re.escape(pattern).replace(r"\*", ".*") for pattern in patterns)
+        )
         return {
-            one
-            for one, title in self.titles.items()
-            if one.hex() in patterns or titles.fullmatch(title)
+            namespace
+            for namespace, title in self.titles.items()
+            if namespace.hex() in patterns or titles.fullmatch(title)
         }
 
 
@@ -70,7 +72,8 @@ class CommittedLog:
                     written = None if row is None else (*row_key, row)
                     self._proposed.setdefault(position, (after, written, 0))
                     after = position
-            position, new = txn.position, []
+            position = txn.position
+            new = []
         while position not in self.states:
             new.append(position)
             position = self._proposed[position][0]
@@ -94,8 +97,15 @@ class CommittedLog:
     def _commit(self, position: Version, now_ns: int) -> None:
         after, written, purged_s = self._proposed[position]
         old = self.states[after]
-        kept = (dict(old.rows), dict(old.titles), dict(old.edges), max(old.purged_s, purged_s))
-        state = self.states[position] = State(after, written, *kept, now_ns)
+        state = self.states[position] = State(
+            after=after,
+            written=written,
+            rows=dict(old.rows),
+            titles=dict(old.titles),
+            edges=dict(old.edges),
+            purged_s=max(old.purged_s, purged_s),
+            committed_ns=now_ns,
+        )
         if written is not None:
             self.rows.add(written)
             namespace, key, row = written
@@ -106,9 +116,9 @@ class CommittedLog:
             granted = self.granted.setdefault(name, {})
             granted[edge.namespaces] = max(position, granted.get(edge.namespaces, position))
         for patterns in self.all_patterns:
-            for one in state.matching(patterns):
-                self.matched[patterns, one] = max(
-                    position, self.matched.get((patterns, one), position)
+            for matched in state.matching(patterns):
+                self.matched[patterns, matched] = max(
+                    position, self.matched.get((patterns, matched), position)
                 )
 
     def allowed_upto(self, name: str, namespace: NamespaceId) -> Version:

@@ -112,7 +112,9 @@ class _Process(Endpoint):
 
     def _begin_life(self) -> None:
         self.life += 1
-        self.is_alive, self._effects, self._alarm_ns = True, deque(), NEVER
+        self.is_alive = True
+        self._effects = deque()
+        self._alarm_ns = NEVER
         self.around.network.listeners[self.url] = self
 
     def _deliver(self, event: object) -> None:
@@ -125,7 +127,8 @@ class _Process(Endpoint):
             where = f"{self.name} at {type(event).__name__}"
             raise MachineFailed(f"{where}: {type(error).__name__}: {error}") from error
         self._set_alarm()
-        queue, is_nested = self._effects, bool(self._effects)
+        queue = self._effects
+        is_nested = bool(self._effects)
         queue += effects
         while queue and self.is_alive and not is_nested:
             if is_traced:
@@ -142,7 +145,8 @@ class _Process(Endpoint):
     def _ring(self, life: int, at_ns: int) -> None:
         if not self.is_alive or (life, at_ns) != (self.life, self._alarm_ns):
             return
-        now_ns, self._alarm_ns = self.schedule.now_ns, NEVER
+        now_ns = self.schedule.now_ns
+        self._alarm_ns = NEVER
         if self.wake_at_ns() > now_ns:
             self._set_alarm()
             return
@@ -180,7 +184,9 @@ class EdgeHost(_Process):
         random: Random,
     ) -> None:
         super().__init__(around, name, f"wss://{name}:8789", lan, place)
-        self.store, self.secret, self.random = store, secret, random
+        self.store = store
+        self.secret = secret
+        self.random = random
         self.oscillator = Oscillator()
         self.clock_offset_ms = 0
         self.is_full = self._has_met_damage = False
@@ -198,8 +204,15 @@ class EdgeHost(_Process):
         settings = self.around.cluster.plan.settings
         read_at_start(self.store, summarize_edge, self.random)
         self._has_met_damage = False
-        facts = (self.summary(), self.secret, self.url, settings, self.random, self.now())
-        self.machine = EdgeMachine(*facts, cached=self.cached)
+        self.machine = EdgeMachine(
+            summary=self.summary(),
+            secret=self.secret,
+            url=self.url,
+            settings=settings,
+            random=self.random,
+            now=self.now(),
+            cached=self.cached,
+        )
         self.cache = Cache(self.deliver, self.later)
         self.deliver(_WAKE)
 
@@ -212,8 +225,8 @@ class EdgeHost(_Process):
         """End the process. Some of its batches reach the disk. `others` may have tunnels here."""
         self.around.network.take_down(self, others, is_silent=is_silent)
         unsynced, self._unsynced = self._unsynced, []
-        for one in unsynced[: self.random.randint(0, len(unsynced))]:
-            self._store(one.batch)
+        for persist in unsynced[: self.random.randint(0, len(unsynced))]:
+            self._store(persist.batch)
         waiting, self._waiting = self._waiting, {}
         for reply in waiting.values():
             reply(None)
@@ -281,12 +294,12 @@ class EdgeHost(_Process):
 
     def _sync(self) -> None:
         group, self._unsynced = self._unsynced, []
-        results = [self._store(one.batch) for one in group]
+        results = [self._store(persist.batch) for persist in group]
         if self._has_met_damage:
             return  # the fault restarts the process
-        for one, result in zip(group, results, strict=True):
-            failure = PersistFailed(one.ticket, "the simulated disk is full")
-            self.deliver(failure if result is None else events.Stored(one.ticket, result))
+        for persist, result in zip(group, results, strict=True):
+            failure = PersistFailed(persist.ticket, "the simulated disk is full")
+            self.deliver(failure if result is None else events.Stored(persist.ticket, result))
 
     def _store(self, batch: EdgeBatch) -> EdgeResult | None:
         if self._has_met_damage or (self.is_full and not batch.may_use_reserve):
@@ -312,7 +325,8 @@ class PublisherHost(_Process):
 
     def __init__(self, around: Surroundings, member: Host, place: Place, random: Random) -> None:
         super().__init__(around, f"{member.name}.publisher", member.url, "", place)
-        self.member, self.random = member, random
+        self.member = member
+        self.random = random
         self.store = member.disk.store
         self.handle, self.perform, self.wake_at_ns = self._handle, self._perform, self._wake_at_ns
         self._member_life = 0
@@ -341,7 +355,8 @@ class PublisherHost(_Process):
 
     def clock(self) -> MemberClock:
         """Return what the member knows of the cluster's clock, and of its own lag."""
-        machine, now = self.member.machine, self.member.now()
+        machine = self.member.machine
+        now = self.member.now()
         assert isinstance(machine, MemberMachine), "the member runs"
         machine.shared.now = now
         if not machine.shared.clock.is_known:
@@ -381,8 +396,15 @@ class PublisherHost(_Process):
             case events.Submit(edge="") if effect.operations:
                 self.around.cluster.write(member, *effect.operations)
             case events.Submit():
-                write = (effect.operations, effect.deadline_ns, effect.acknowledge)
-                member.request(lambda number: Write(number, *write), self._reply_to(effect.request))
+                member.request(
+                    lambda number: Write(
+                        request=number,
+                        operations=effect.operations,
+                        deadline_ns=effect.deadline_ns,
+                        acknowledge=effect.acknowledge,
+                    ),
+                    self._reply_to(effect.request),
+                )
             case StageChunk():
                 staged = replace(effect, upload=effect.upload + _UPLOADS_FROM)
                 member.request(

@@ -14,7 +14,11 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.data.row import Kind, encode_row
+from kvp2p.core.data.row import (
+    Kind,
+    encode_row,
+    row_version,
+)
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.messages import (
     Announce,
@@ -49,7 +53,9 @@ class Liar:
     """Makes an edge lie until `stop`."""
 
     def __init__(self, edge: EdgeHost, lie: Lie, loot: Loot, random: Random) -> None:
-        self.edge, self.loot, self.random = edge, loot, random
+        self.edge = edge
+        self.loot = loot
+        self.random = random
         self.late_ns = 0
         self._lie = lie
         edge.lie = self._on_message
@@ -66,8 +72,8 @@ class Liar:
 
     def _on_message(self, link: int, message: EdgeMessage) -> None:
         is_for_member = self._neighbour(link) is None
-        for one in [message] if is_for_member else self._lie(self, link, message):
-            self.send(link, one)
+        for lie in [message] if is_for_member else self._lie(self, link, message):
+            self.send(link, lie)
 
     def _tick(self) -> None:
         if self.edge.lie != self._on_message:
@@ -77,8 +83,8 @@ class Liar:
             known = self.edge.machine.state.links.get(link)
             may_get = self._neighbour(link) is not None or self._lie is graft_for_ever
             if known is not None and known.is_open and may_get:
-                for one in self._lie(self, link, None):
-                    self.send(link, one)
+                for lie in self._lie(self, link, None):
+                    self.send(link, lie)
 
     def send(self, link: int, message: EdgeMessage) -> None:
         """Send a message, unless the edge has stopped lying."""
@@ -107,7 +113,7 @@ def _forged(signed: bytes) -> bytes:
     """Return the body of a delta in which all values are invented."""
     delta = decode_signed(signed, Delta)
     writes = tuple(
-        (namespace, key, encode_row(Kind.VALUE, b"forged", None, 0, Version(row[12:32])), at)
+        (namespace, key, encode_row(Kind.VALUE, b"forged", None, 0, row_version(row)), at)
         for namespace, key, row, at in delta.writes
         if namespace != SYSTEM_NAMESPACE
     )
@@ -118,7 +124,8 @@ def forge(liar: Liar, link: int, message: EdgeMessage | None) -> list[EdgeMessag
     """Invent values. Keep the signature, or sign as itself, a removed member or another cluster."""
     if not isinstance(message, Push):
         return _honest(message)
-    state, body = liar.edge.machine.state, _forged(message.signed)
+    state = liar.edge.machine.state
+    body = _forged(message.signed)
     elsewhere = context(Purpose.DELTA, ClusterId(bytes(16)), state.stream)
     forgeries = (
         message.signed[:SIGNATURE_BYTES] + body,
@@ -150,7 +157,7 @@ def forge_slices(liar: Liar, _link: int, message: EdgeMessage | None) -> list[Ed
 def replay(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeMessage]:
     """Send old deltas and parts, also those of other streams, epochs and signing keys."""
     if isinstance(message, Part):
-        parts = [one for one in liar.loot.messages if isinstance(one, Part)]
+        parts = [stolen for stolen in liar.loot.messages if isinstance(stolen, Part)]
         return [liar.random.choice([*parts, message])]
     if message is None and liar.loot.messages:
         return [liar.random.choice(liar.loot.messages)]
@@ -169,7 +176,9 @@ def drop_some(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeM
     """Drop deltas from the middle, above all those with a revocation."""
     if not isinstance(message, Push):
         return _honest(message)
-    has_system_row = any(b"/" in one[1][:10] for one in decode_signed(message.signed, Delta).writes)
+    has_system_row = any(
+        b"/" in key[:10] for _, key, _, _ in decode_signed(message.signed, Delta).writes
+    )
     return [] if has_system_row or liar.random.random() < 0.3 else [message]
 
 
@@ -233,7 +242,18 @@ def pose(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeMessag
 LIES: Final[dict[str, Lie]] = {
     lie.__name__: lie
     for lie in (
-        *(forge, damage, replay, reorder, drop_some, withhold),
-        *(trickle, flood, graft_for_ever, boast, swap_runs, pose, forge_slices),
+        forge,
+        damage,
+        replay,
+        reorder,
+        drop_some,
+        withhold,
+        trickle,
+        flood,
+        graft_for_ever,
+        boast,
+        swap_runs,
+        pose,
+        forge_slices,
     )
 }

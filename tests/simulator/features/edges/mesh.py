@@ -46,14 +46,16 @@ class Mesh:
         edge_type: type[EdgeHost] = EdgeHost,
         publisher_type: type[PublisherHost] = PublisherHost,
     ) -> None:
-        self.cluster, self.seeds = cluster, seeds
+        self.cluster = cluster
+        self.seeds = seeds
         self.network = EdgeNetwork(cluster.schedule, seeds.random("network"))
         self.around = Surroundings(cluster, self.network)
         self.edges: list[EdgeHost] = []
         self.publishers: dict[Host, PublisherHost] = {}
         self.on_applied: Callable[[Host, Batch], None] = lambda _host, _batch: None
         self.signing = next_signing_row(cluster.cluster, CLUSTER_KEY, bytes(32), None)
-        self._edge_type, self._publisher_type = edge_type, publisher_type
+        self._edge_type = edge_type
+        self._publisher_type = publisher_type
         cluster.for_each_host(self._attach)
         self._follow_members()
 
@@ -69,7 +71,8 @@ class Mesh:
         self.cluster.schedule.after(_FOLLOW_MS * MS, self._follow_members)
 
     def _attach(self, host: Host) -> None:
-        place, random = self.place_of(host.name), self.seeds.random(f"publisher {host.name}")
+        place = self.place_of(host.name)
+        random = self.seeds.random(f"publisher {host.name}")
         publisher = self.publishers[host] = self._publisher_type(self.around, host, place, random)
 
         def on_applied(batch: Batch) -> None:
@@ -98,13 +101,23 @@ class Mesh:
         self, name: str, site: str | None, patterns: Sequence[str], *, is_writable: bool
     ) -> Put:
         """Add an edge that has joined, but not started. Return the write that admits it."""
-        random, lan = self.seeds.random(f"edge {name}"), site or name
+        random = self.seeds.random(f"edge {name}")
+        lan = site or name
         secret = random.randbytes(32)
         store = self.new_store(name)
         edge = self._edge_type(self.around, name, lan, self.place_of(lan), store, secret, random)
         self.edges.append(edge)
-        row = (PrivateKey(secret).public_key, tuple(patterns), site, edge.url if site else "")
-        return edge_put(name, EdgeRow(*row, is_writable), None)
+        return edge_put(
+            name,
+            EdgeRow(
+                public_key=PrivateKey(secret).public_key,
+                namespaces=tuple(patterns),
+                site=site,
+                url=edge.url if site else "",
+                is_writable=is_writable,
+            ),
+            None,
+        )
 
     def new_store(self, name: str) -> MemoryStore:
         """Return the store that an edge has after its join."""

@@ -3,7 +3,7 @@
 Decides: when a message arrives. The nodes of a LAN are close to each other. Between LANs, the delay
 grows with the distance on the map.
 Keeps true: the host's promises about links in `kvp2p/core/edges/events.py`. Every message passes
-through the real codec. A cut holds messages back, as TCP does. A dead link tells nobody.
+through the real codec. A cut holds messages back, as TCP does. A link can die silently.
 In and out: dials and messages in; `LinkOpened`, `Arrived` and `LinkEnded` out.
 """
 
@@ -43,7 +43,10 @@ class Endpoint:
     """A process with links. `lan` is "" for a member. `ends` has its open links by number."""
 
     def __init__(self, name: str, url: str, lan: str, place: Place) -> None:
-        self.name, self.url, self.lan, self.place = name, url, lan, place
+        self.name = name
+        self.url = url
+        self.lan = lan
+        self.place = place
         self.tls_key = sha256(url.encode()).digest()
         self.is_alive = False
         self.has_uplink = True  # False: it reaches only its LAN
@@ -110,7 +113,8 @@ class EdgeNetwork:
     def dial(self, node: Endpoint, dial: Dial) -> None:
         """Open a link. If nothing answers, the dial does not end."""
         end = node.ends[dial.link] = End(node, dial.link)
-        target, relay = self.listeners.get(dial.url), None
+        target = self.listeners.get(dial.url)
+        relay = None
         if dial.is_tunnel and target is not None and target.is_alive and target.lan == node.lan:
             relay, target = target, self.listeners.get(self._random.choice(self.member_urls))
         elif dial.is_tunnel:
@@ -130,7 +134,8 @@ class EdgeNetwork:
             return
         target.accepted += 1
         peer = target.ends[target.accepted] = End(target, target.accepted, link, end)
-        end.link, end.peer = link, peer
+        end.link = link
+        end.peer = peer
         self._carry(end, LinkOpened(end.number, target.tls_key))
         target.deliver(LinkOpened(peer.number, target.tls_key, end.node.lan))
 
@@ -184,16 +189,16 @@ class EdgeNetwork:
     def reset(self, end: End, reason: str = "reset") -> None:
         """End a link, and tell both ends."""
         if end.peer is not None:
-            for one in (end, end.peer):
-                self._carry(one, LinkEnded(one.number, reason))
+            for side in (end, end.peer):
+                self._carry(side, LinkEnded(side.number, reason))
 
     def take_down(self, node: Endpoint, others: Iterable[Endpoint], *, is_silent: bool) -> None:
         """End the links of a node, and those of `others` that it tunnels."""
         node.is_alive = False
         tunnels = [
             end
-            for one in others
-            for end in one.ends.values()
+            for other in others
+            for end in other.ends.values()
             if end.link and end.link.relay is node
         ]
         for end in (*node.ends.values(), *tunnels):
@@ -210,7 +215,7 @@ class EdgeNetwork:
     def heal(self, place: str) -> None:
         """End one cut of a place."""
         self._cuts.remove(place)
-        for link in [one for one in self._holding if not self._is_cut(one)]:
+        for link in [end for end in self._holding if not self._is_cut(end)]:
             del self._holding[link]
             held, link.held = link.held, []
             for end, event in held:

@@ -38,8 +38,10 @@ class ValueReaders:
 
     def __init__(self, inspector: Inspector, namespace: NamespaceId, random: Random) -> None:
         self.is_stopped = False
-        self._inspector, self._mesh = inspector, inspector.mesh
-        self._namespace, self._random = namespace, random
+        self._inspector = inspector
+        self._mesh = inspector.mesh
+        self._namespace = namespace
+        self._random = random
 
     def start(self) -> None:
         """Begin to act."""
@@ -60,7 +62,8 @@ class ValueReaders:
         cluster, random = self._mesh.cluster, self._random
         if not cluster.alive():
             return
-        host, key = random.choice(cluster.alive()), b"large %d" % random.randrange(_KEYS)
+        host = random.choice(cluster.alive())
+        key = b"large %d" % random.randrange(_KEYS)
         put = Put(self._namespace, key, random.randbytes(2_500), is_chunked=True)
         cluster.write(host, put)
 
@@ -99,7 +102,7 @@ class ValueReaders:
         for edge in edges:
             edge.cache.values.clear()
         for edge in edges:
-            found = [one for one in cached_rows(edge) if one[0][0] == self._namespace]
+            found = [cached for cached in cached_rows(edge) if cached[0][0] == self._namespace]
             for at, row in found[:3]:
                 name = f"{at[1]!r} at {edge.name}"
                 failures[name] = "it waits"

@@ -65,8 +65,21 @@ def position(stamp: int, key: str = KEY) -> StoredPosition:
 
 
 def state(node: str, *rows: StoredRow, log: tuple[StoredPosition, ...] = ()) -> StoreState:
-    of_all = (EPOCH, version(9), NEVER, NEVER, "ab" * 16, "ab" * 16, (NAMESPACE,), rows, log)
-    return StoreState(node, True, *of_all, clock_ms=1, leads=node == "n1")
+    return StoreState(
+        node=node,
+        bootstrapped=True,
+        epoch=EPOCH,
+        position=version(9),
+        gc_horizon=NEVER,
+        log_start=NEVER,
+        state_hash="ab" * 16,
+        recount="ab" * 16,
+        namespaces=(NAMESPACE,),
+        rows=rows,
+        log=log,
+        clock_ms=1,
+        leads=node == "n1",
+    )
 
 
 def was_read(content: str, stamp: int, node: str = "n1", disk: int = 0) -> Read:

@@ -204,7 +204,7 @@ HARMLESS: list[list[Record]] = [
     [*ONE_PUT, replace(purged(row(RED, 5)))],
     [*PUT_AND_DELETE, replace(state("n1", row("", 6)), tombstones=1)],
     # A deleted namespace has no keys any more.
-    [*PUT_AND_DROP, *(replace(one, namespaces=()) for one in (state("n1"), state("n2")))],
+    [*PUT_AND_DROP, *(replace(store, namespaces=()) for store in (state("n1"), state("n2")))],
     # A deleted key may still be shown by a node that is behind, or by a node with an older disk.
     [*PUT_AND_DELETE, was_read("", 6), was_read(RED, 5, node="n2"), *both(row("", 6))],
     [*PUT_AND_DELETE, was_read("", 6), was_read(RED, 5, disk=1), *both(row("", 6))],

@@ -94,18 +94,23 @@ def test_checker_reports_only_the_first_violations() -> None:
 
 def test_figures_contain_staleness_and_measurements() -> None:
     history: list[Record] = [
-        *(invoked(1, put(RED)), acked(1, 5), replace(was_read(RED, 5), at_ns=16)),
-        *(invoked(2, put(BLUE)), acked(2, 6)),
-        *(invoked(3, put(RED)), acked(3, 7), invoked(4, put(BLUE)), ended(4, "unknown")),
+        invoked(1, put(RED)),
+        acked(1, 5),
+        replace(was_read(RED, 5), at_ns=16),
+        invoked(2, put(BLUE)),
+        acked(2, 6),
+        invoked(3, put(RED)),
+        acked(3, 7),
+        invoked(4, put(BLUE)),
+        ended(4, "unknown"),
         # This read returned the first value, 2 ms after the second value was acknowledged.
         replace(was_read(RED, 5), at_ns=2_000_025),
         replace(was_read(RED, 7), at_ns=9_000_000),
-        *(
-            FaultEffect(1, "cut", "", ""),
-            FaultEffect(2, "cut", "", ""),
-            Measured(3, "", "entries", 4, 0),
-        ),
-        *(Measured(5, "", "entries", 3, 0), Listing(6, 5, 1, "n1", 0, "aa", "", (), is_whole=True)),
+        FaultEffect(1, "cut", "", ""),
+        FaultEffect(2, "cut", "", ""),
+        Measured(3, "", "entries", 4, 0),
+        Measured(5, "", "entries", 3, 0),
+        Listing(6, 5, 1, "n1", 0, "aa", "", (), is_whole=True),
     ]
     found = figures(history)
     assert found.endings == {"acked": 3, "unknown": 1}

@@ -43,7 +43,8 @@ from tests.simulator.tests.checkers.record_builders import (
 )
 
 GREEN, GREY = "c3" * 12, "c4" * 12
-OTHER, TWIN = "6b32", "bb" * 16
+OTHER = "6b32"
+TWIN = "bb" * 16
 TOKEN = Requested("put", SYSTEM, b"token/1".hex(), RED)
 AFTER_DEADLINE = 600_000_000  # the number of a write that is sent after 6 s
 
@@ -55,7 +56,7 @@ def only(condition: str | int, operation: Requested) -> Requested:
 
 
 def atomic(*operations: Requested) -> list[Requested]:
-    return [replace(one, is_atomic=True) for one in operations]
+    return [replace(operation, is_atomic=True) for operation in operations]
 
 
 def create(namespace: str, title: str = "shop") -> Requested:
@@ -104,7 +105,9 @@ def got(at: int, *keys: FoundKey) -> LinearizableRead:
 
 
 def titled(at: int, *namespaces: str) -> LinearizableRead:
-    return listed(at, *(FoundKey(one, content="shop") for one in namespaces), namespace=NAMESPACES)
+    return listed(
+        at, *(FoundKey(namespace, content="shop") for namespace in namespaces), namespace=NAMESPACES
+    )
 
 
 TWO_PUTS = [*ONE_PUT, *done(2, 6, put(BLUE))]
@@ -152,7 +155,8 @@ BAD: dict[str, tuple[str, list[Record]]] = {
     "a key has two owners, and one has only read its value": (
         "does not exist, but its last change was the put of write 1 (unknown",
         [
-            *(*unknown(1, only("absent", put(RED))), seen(2, RED, 5)),
+            *unknown(1, only("absent", put(RED))),
+            seen(2, RED, 5),
             *done(3, 6, only("absent", put(BLUE))),
         ],
     ),
@@ -192,7 +196,8 @@ BAD: dict[str, tuple[str, list[Record]]] = {
     "an unanswered write follows a write that was sent after its deadline": (
         "had passed its deadline",
         [
-            *(*unknown(1, put(RED), ending="lost"), *done(AFTER_DEADLINE, 5, put(BLUE))),
+            *unknown(1, put(RED), ending="lost"),
+            *done(AFTER_DEADLINE, 5, put(BLUE)),
             seen(AFTER_DEADLINE + 1, RED, 6),
         ],
     ),
@@ -205,8 +210,10 @@ BAD: dict[str, tuple[str, list[Record]]] = {
     "only the delete of an atomic write is applied": (
         "key 6b31 of aaaaaaaa does not exist",
         [
-            *(*ONE_PUT, *done(2, 6, put(BLUE, OTHER))),
-            *(*unknown(3, *atomic(delete(), put(GREEN, OTHER))), listed(4, found(BLUE, 6, OTHER))),
+            *ONE_PUT,
+            *done(2, 6, put(BLUE, OTHER)),
+            *unknown(3, *atomic(delete(), put(GREEN, OTHER))),
+            listed(4, found(BLUE, 6, OTHER)),
         ],
     ),
     "two writes have one version": ("same version", [*ONE_PUT, *done(2, 5, put(BLUE, OTHER))]),
@@ -215,7 +222,8 @@ BAD: dict[str, tuple[str, list[Record]]] = {
     "a watcher sees a delete that no client sent": (
         "no write can have",
         [
-            *(*ONE_PUT, WatchOpened(16, 1, "n1", NAMESPACE, "")),
+            *ONE_PUT,
+            WatchOpened(16, 1, "n1", NAMESPACE, ""),
             Watched(17, 1, (WatchEvent("delete", KEY, version(6)),)),
         ],
     ),
@@ -231,7 +239,8 @@ BAD: dict[str, tuple[str, list[Record]]] = {
     "a page mixes two states": (
         "a linearizable read",
         [
-            *(*ONE_PUT, *done(2, 6, *atomic(put(BLUE), put(BLUE, OTHER)))),
+            *ONE_PUT,
+            *done(2, 6, *atomic(put(BLUE), put(BLUE, OTHER))),
             replace(listed(3, found(RED, 5), found(BLUE, 6, OTHER)), began_ns=16),
         ],
     ),
@@ -259,7 +268,8 @@ BAD: dict[str, tuple[str, list[Record]]] = {
     "a revoked token returns": (
         "the delete of write 2",
         [
-            *(*done(1, 5, TOKEN), *done(2, 6, replace(TOKEN, kind="delete", content=""))),
+            *done(1, 5, TOKEN),
+            *done(2, 6, replace(TOKEN, kind="delete", content="")),
             listed(3, FoundKey(TOKEN.key), namespace=SYSTEM),
         ],
     ),
@@ -279,54 +289,74 @@ HARMLESS: dict[str, list[Record]] = {
         listed(3, found(BLUE, 6), found(GREEN, 6, OTHER)),
     ],
     "a bulk write is seen only in part": [
-        *(*UNKNOWN_BULK, seen(3, BLUE, 6), *done(4, 8, only("present", put(GREY, OTHER))))
+        *UNKNOWN_BULK,
+        seen(3, BLUE, 6),
+        *done(4, 8, only("present", put(GREY, OTHER))),
     ],
     "an unseen delete allows a create": [*UNKNOWN_DELETE, *done(3, 7, only("absent", put(BLUE)))],
     "an unseen delete is the last write": [*UNKNOWN_DELETE, got(3)],
     "an unseen put causes a 412, and is overwritten": [
-        *(*unknown(1, put(RED)), *refused(2, only("absent", put(BLUE)))),
-        *(*done(3, 7, put(GREEN)), got(4, found(GREEN, 7))),
+        *unknown(1, put(RED)),
+        *refused(2, only("absent", put(BLUE))),
+        *done(3, 7, put(GREEN)),
+        got(4, found(GREEN, 7)),
     ],
     "a tombstone fits two unknown deletes": [
-        *(*UNKNOWN_DELETE, *unknown(3, delete()), seen(4, "", 6), got(5))
+        *UNKNOWN_DELETE,
+        *unknown(3, delete()),
+        seen(4, "", 6),
+        got(5),
     ],
     "an unanswered write follows a write that was sent before its deadline": [
-        *(*unknown(1, put(RED), ending="lost"), *done(2, 5, put(BLUE)), got(3, found(RED, 6)))
+        *unknown(1, put(RED), ending="lost"),
+        *done(2, 5, put(BLUE)),
+        got(3, found(RED, 6)),
     ],
     "a value expires": [
-        *(*done(1, 5, replace(put(RED), expires_in_s=60)), seen(2, "", 5), got(3)),
+        *done(1, 5, replace(put(RED), expires_in_s=60)),
+        seen(2, "", 5),
+        got(3),
         *done(4, 6, only("absent", put(BLUE))),
     ],
     "a skipped event names a log position": [
-        *(
-            *done(1, 6, *atomic(put(RED), put(BLUE, OTHER))),
-            WatchOpened(16, 1, "n1", NAMESPACE, ""),
-        ),
+        *done(1, 6, *atomic(put(RED), put(BLUE, OTHER))),
+        WatchOpened(16, 1, "n1", NAMESPACE, ""),
         Watched(17, 1, (WatchEvent("skipped", KEY, version(5)),)),
     ],
     "a local read is stale": [*TWO_PUTS, seen(3, RED, 5)],
     "a linearizable read overlaps a write": [
-        *(*TWO_PUTS, replace(got(3, found(RED, 5)), began_ns=21))
+        *TWO_PUTS,
+        replace(got(3, found(RED, 5)), began_ns=21),
     ],
     "a page covers only its own keys": [
-        *(*ONE_PUT, *done(2, 6, put(BLUE, OTHER))),
+        *ONE_PUT,
+        *done(2, 6, put(BLUE, OTHER)),
         replace(listed(3, found(RED, 5)), last=KEY),
         replace(listed(4, found(BLUE, 6, OTHER)), first=KEY + "00"),
         replace(listed(5), prefix="6c"),
     ],
     "one of two conditions fails": [
-        *(*ONE_PUT, *refused(2, only("absent", put(BLUE, OTHER)), only("absent", put(BLUE))))
+        *ONE_PUT,
+        *refused(2, only("absent", put(BLUE, OTHER)), only("absent", put(BLUE))),
     ],
     "an unseen drop frees a title": [
-        *(*SHOP, *unknown(2, drop()), *done(3, 7, create(TWIN)), titled(4, TWIN))
+        *SHOP,
+        *unknown(2, drop()),
+        *done(3, 7, create(TWIN)),
+        titled(4, TWIN),
     ],
     "a rename frees a title": [
-        *(*SHOP, *done(2, 6, rename(NAMESPACE, "old")), *done(3, 7, create(TWIN))),
+        *SHOP,
+        *done(2, 6, rename(NAMESPACE, "old")),
+        *done(3, 7, create(TWIN)),
         *refused(4, rename(NAMESPACE, "shop"), code="title_taken"),
     ],
     "one of two creates without an id was applied": [
-        *(*unknown(1, create("")), *unknown(2, create("")), *existed(3, NAMESPACE, 5)),
-        *(*done(4, 6, put(RED)), titled(5, NAMESPACE)),
+        *unknown(1, create("")),
+        *unknown(2, create("")),
+        *existed(3, NAMESPACE, 5),
+        *done(4, 6, put(RED)),
+        titled(5, NAMESPACE),
     ],
     "nodes write system rows": [listed(1, FoundKey(b"leader".hex(), version(1)), namespace=SYSTEM)],
     "a forced leader does not know a write": [*SECOND_OWNER[:2], Forked(16), *SECOND_OWNER[2:]],
@@ -375,26 +405,27 @@ class Dictionary:
 
     def _write(self, number: int, began_ns: int, ended_ns: int) -> None:
         random = self._random
-        keys, is_atomic = random.choices(self.KEYS, k=random.randint(1, 2)), random.random() < 0.5
+        keys = random.choices(self.KEYS, k=random.randint(1, 2))
+        is_atomic = random.random() < 0.5
         operations = [self._operation(key, f"{number}.{at}") for at, key in enumerate(keys)]
         if is_atomic := is_atomic and len(set(keys)) == len(keys):
             operations = atomic(*operations)
         self.history.append(Invoked(began_ns, number, 0, "n1", tuple(operations)))
         end = Ended(ended_ns, number, "acked", "", (), visible=False, covered=False)
         ending = random.choice(("", "", "unknown", "lost"))
-        failed = [one for one in operations if not self._holds(one)]
+        failed = [operation for operation in operations if not self._holds(operation)]
         if failed:
             current = self._values.get(failed[0].key, FoundKey("")).version
             end = replace(end, ending="refused", code="precondition_failed", current=current)
         elif not ending or random.random() < 0.5:
             stamps = [10 * number + (0 if is_atomic else at) for at in range(len(keys))]
             end = replace(end, versions=tuple(map(version, stamps)))
-            for one, written in zip(operations, end.versions, strict=True):
-                self._rows.append((one.key, written, one.content))
-                self._expiring[one.key] = one.expires_in_s > 0
-                self._values[one.key] = FoundKey(one.key, written, one.content)
-                if not one.content:
-                    del self._values[one.key]
+            for operation, written in zip(operations, end.versions, strict=True):
+                self._rows.append((operation.key, written, operation.content))
+                self._expiring[operation.key] = operation.expires_in_s > 0
+                self._values[operation.key] = FoundKey(operation.key, written, operation.content)
+                if not operation.content:
+                    del self._values[operation.key]
         if ending:
             at_ns = began_ns if ending == "lost" else ended_ns
             end = replace(end, at_ns=at_ns, ending=ending, code="", versions=(), current="")
@@ -404,7 +435,7 @@ class Dictionary:
         random = self._random
         expiring = replace(put(content, key), expires_in_s=60)
         operation = random.choice((put(content, key), put(content, key), expiring, delete(key)))
-        versions = [written for one, written, _ in self._rows if one == key][-2:]
+        versions = [written for row_key, written, _ in self._rows if row_key == key][-2:]
         return only(random.choice(("", "", "absent", "present", *versions)), operation)
 
     def _holds(self, operation: Requested) -> bool:

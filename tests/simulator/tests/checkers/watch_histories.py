@@ -69,8 +69,12 @@ PUT_5, PUT_6, OTHER_6 = got(event("put", 5)), got(event("put", 6)), got(event("p
 TWO_PUTS: list[Record] = [*ONE_PUT, invoked(2, put(BLUE)), acked(2, 6)]
 TWO_KEYS: list[Record] = [*ONE_PUT, invoked(2, put(BLUE, OTHER)), acked(2, 6)]
 TWO_LEADERS: list[Record] = [
-    *(*ONE_PUT, invoked(2, put(BLUE, OTHER)), replace(acked(2), versions=(NEXT_TERM,))),
-    *(*START, got(WatchEvent("put", OTHER, NEXT_TERM)), PUT_5),
+    *ONE_PUT,
+    invoked(2, put(BLUE, OTHER)),
+    replace(acked(2), versions=(NEXT_TERM,)),
+    *START,
+    got(WatchEvent("put", OTHER, NEXT_TERM)),
+    PUT_5,
 ]
 ATOMIC: list[Record] = [
     invoked(1, replace(put(RED), is_atomic=True), replace(put(BLUE, OTHER), is_atomic=True)),
@@ -79,14 +83,17 @@ ATOMIC: list[Record] = [
 SKIPPED_5 = got(event("skipped", 5))
 ALL_HISTORY: list[Record] = [
     Expected((), 1, 0, keeps_history=True),
-    *(was_read(BLUE, 6), state("n1", row(BLUE, 6))),
+    was_read(BLUE, 6),
+    state("n1", row(BLUE, 6)),
 ]
 EXPIRED = event("expired", STAMP)
 EXPIRING_STATE = replace(
     state("n1", replace(row(RED, STAMP), expires_at_s=EXPIRES_MS // 1_000)), clock_ms=EXPIRES_MS
 )
 EXPECTS_WATCHING: list[Record] = [
-    *(*ONE_PUT, was_read(RED, 5), state("n1", row(RED, 5))),
+    *ONE_PUT,
+    was_read(RED, 5),
+    state("n1", row(RED, 5)),
     Expected((), 1, 1, changes_min=1),
 ]
 
@@ -166,8 +173,12 @@ HARMLESS: list[list[Record]] = [
     [*ATOMIC, *START, got(event("put", 6), event("put", 6, OTHER)), FINISHED],
     # A value expires, and the watcher gets that or may be about to.
     [
-        *(*ONE_EXPIRING, *START, got(event("put", STAMP)), got(EXPIRED, clock_ms=EXPIRES_MS)),
-        *(FINISHED, EXPIRING_STATE),
+        *ONE_EXPIRING,
+        *START,
+        got(event("put", STAMP)),
+        got(EXPIRED, clock_ms=EXPIRES_MS),
+        FINISHED,
+        EXPIRING_STATE,
     ],
     [*ONE_EXPIRING, *START, got(event("put", STAMP)), WatchFinished(200, 1, 500), EXPIRING_STATE],
 ]
