@@ -41,32 +41,35 @@ MAY_NOT_IMPORT = {
 
 # The core has no clock, no randomness, no I/O and no logging. So it must not import these modules.
 NOT_IN_CORE = {
-    *(
-        "asyncio",
-        "cbor2",
-        "concurrent",
-        "datetime",
-        "httptools",
-        "httpx",
-        "io",
-        "lmdb",
-        "logging",
-        "multiprocessing",
-    ),
-    *(
-        "os",
-        "pathlib",
-        "queue",
-        "random",
-        "secrets",
-        "select",
-        "selectors",
-        "signal",
-        "socket",
-        "ssl",
-        "structlog",
-    ),
-    *("subprocess", "sys", "tempfile", "threading", "time", "trio", "trio_websocket", "uuid"),
+    "asyncio",
+    "cbor2",
+    "concurrent",
+    "datetime",
+    "httptools",
+    "httpx",
+    "io",
+    "lmdb",
+    "logging",
+    "multiprocessing",
+    "os",
+    "pathlib",
+    "queue",
+    "random",
+    "secrets",
+    "select",
+    "selectors",
+    "signal",
+    "socket",
+    "ssl",
+    "structlog",
+    "subprocess",
+    "sys",
+    "tempfile",
+    "threading",
+    "time",
+    "trio",
+    "trio_websocket",
+    "uuid",
 }
 
 # How the names begin that conda-forge's builds of CPython 3.11 or 3.15 lack, by module. They were
@@ -102,17 +105,15 @@ PLACE = re.compile(
 # iterators. Other functions that must be async, but never wait, have the comment ASYNC_MARK in the
 # line of their `def`, followed by the name of what requires it.
 ASYNC_BY_PROTOCOL = {
-    *(
-        "__aenter__",
-        "__aexit__",
-        "__anext__",
-        "aclose",
-        "receive",
-        "receive_some",
-        "send",
-        "send_all",
-        "send_eof",
-    ),
+    "__aenter__",
+    "__aexit__",
+    "__anext__",
+    "aclose",
+    "receive",
+    "receive_some",
+    "send",
+    "send_all",
+    "send_eof",
     "wait_send_all_might_not_block",
 }
 ASYNC_MARK = "# async is required by "
@@ -168,7 +169,7 @@ def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
         return
     later = PACKAGES[PACKAGES.index(package) + 1 :]
     forbidden = [
-        f"kvp2p.{one}." for one in (*later, *MAY_NOT_IMPORT.get(f"{package}/{rest[0]}", ()))
+        f"kvp2p.{name}." for name in (*later, *MAY_NOT_IMPORT.get(f"{package}/{rest[0]}", ()))
     ]
     for line, name in imported_modules(path, text):
         library = name.partition(".")[0]
@@ -176,6 +177,13 @@ def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
         if f"{name}.".startswith((*forbidden, "scripts.", "tests.")) or (
             package == "core" and is_impure
         ):
+            yield f"{path}:{line}: this file may not import {name}"
+
+
+def script_that_imports_tests(path: str, text: str) -> Iterator[str]:
+    """Find imports of tests/ in scripts/. Tests import scripts, never the other way round."""
+    for line, name in imported_modules(path, text):
+        if path.startswith("scripts/") and name.partition(".")[0] == "tests":
             yield f"{path}:{line}: this file may not import {name}"
 
 
@@ -187,6 +195,23 @@ def name_that_some_builds_lack(path: str, text: str) -> Iterator[str]:
     for module, names in NOT_IN_EVERY_BUILD.items():
         for found in re.finditer(rf"{module}\.({names})\w*", used):
             yield f"{path}: some builds of CPython lack {found.group()}; use kvp2p/net/linux.py"
+
+
+def loop_variable_without_a_name(path: str, text: str) -> Iterator[str]:
+    """Find loop variables that are called `one`, and not after their thing."""
+    if re.search(r"for [\w, ()*]*\bone\b", text):  # most files need no walk of their tree
+        for node in ast.walk(parsed(text)):
+            if isinstance(node, ast.For | ast.AsyncFor | ast.comprehension):
+                for name in ast.walk(node.target):
+                    if isinstance(name, ast.Name) and name.id == "one":
+                        yield f"{path}:{name.lineno}: name the thing, as in `for row in rows`"
+
+
+def offset_outside_its_module(path: str, text: str) -> Iterator[str]:
+    """Find offsets of rows and versions outside the two modules that define these layouts."""
+    if path.startswith("kvp2p/") and path not in ("kvp2p/core/data/row.py", "kvp2p/core/ids.py"):
+        for found in re.finditer(r"\[(4:12|12:\w*|16:32|32:48)\]", text):
+            yield f"{path}:{line_of(text, found)}: use a name from row.py or ids.py"
 
 
 def file_too_long(path: str, text: str) -> Iterator[str]:
@@ -285,7 +310,10 @@ def line_too_long(path: str, text: str) -> Iterator[str]:
 
 PYTHON_RULES: list[Rule] = [
     import_outside_its_layer,
+    script_that_imports_tests,
     name_that_some_builds_lack,
+    loop_variable_without_a_name,
+    offset_outside_its_module,
     file_too_long,
     note_or_skipped_test,
     module_without_docstring,
@@ -341,16 +369,15 @@ def import_cycle(imports: dict[str, set[str]]) -> list[str]:
 def package_imports() -> dict[str, set[str]]:
     """Return the kvp2p modules that each module imports, also inside functions."""
     paths = {
-        path.removesuffix(".py").replace("/", "."): path
+        path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): path
         for path in project_files()
-        if path.startswith("kvp2p/") and path.endswith(".py") and not path.endswith("__init__.py")
+        if path.startswith("kvp2p/") and path.endswith(".py")
     }
     return {
         module: {
             found
             for _, name in imported_modules(path, (ROOT / path).read_text())
-            for found in (name, name.rpartition(".")[0])
-            if found in paths
+            if (found := name if name in paths else name.rpartition(".")[0]) in paths
         }
         for module, path in paths.items()
     }
@@ -443,8 +470,14 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_outside_its_layer, "kvp2p/cli/a.py", "from scripts import simulator\n", 1),
     (import_outside_its_layer, "kvp2p/limits.py", "", 1),
     (import_outside_its_layer, "kvp2p/utils/a.py", "", 1),
+    (script_that_imports_tests, "scripts/a.py", "from tests import simulator\n", 1),
+    (script_that_imports_tests, "tests/a.py", "import tests.chaos, scripts.programs\n", 0),
     (name_that_some_builds_lack, "a.py", "from os import P_PIDFD\nos.mem" + "fd_create('')\n", 2),
     (name_that_some_builds_lack, "a.py", "from kvp2p.net.linux import TCP_NOTSENT_LOWAT\n", 0),
+    (loop_variable_without_a_name, "a.py", "for one in [one for _, one in a]: pass\n", 2),
+    (loop_variable_without_a_name, "a.py", "for row in rows: pass  # for one in ten\n", 0),
+    (offset_outside_its_module, "kvp2p/store/a.py", "row[12:32], row[ROW_VERSION]\n", 1),
+    (offset_outside_its_module, "kvp2p/core/data/row.py", "row[12:32]\n", 0),
     (file_too_long, "kvp2p/a.py", "pass\n" * (FILE_LINES_MAX + 1), 1),
     (file_too_long, "kvp2p/a.py", "pass\n" * FILE_LINES_MAX, 0),
     (note_or_skipped_test, "kvp2p/a.py", "# TO" + "DO: more\nraise NotImplemented" + "Error\n", 2),

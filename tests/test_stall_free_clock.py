@@ -10,7 +10,8 @@ from tests.stall_free_clock import StallFreeClock, stall_free_clock
 
 def test_stall_counts_only_if_the_loop_wanted_to_sleep() -> None:
     clock = StallFreeClock()
-    began, computed_s = clock.current_time(), time.process_time()
+    began = clock.current_time()
+    computed_s = time.process_time()
     time.sleep(0.1)
     after_stall = clock.current_time()
     assert after_stall - began < 0.05 + time.process_time() - computed_s
@@ -20,7 +21,8 @@ def test_stall_counts_only_if_the_loop_wanted_to_sleep() -> None:
 
 def test_time_of_computing_counts_in_full() -> None:
     clock = StallFreeClock()
-    began, ends_at = clock.current_time(), time.thread_time() + 0.1
+    began = clock.current_time()
+    ends_at = time.thread_time() + 0.1
     while time.thread_time() < ends_at:
         pass
     assert clock.current_time() - began >= 0.099

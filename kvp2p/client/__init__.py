@@ -1,5 +1,5 @@
 """The results and errors of `kvp2p.Client` and `kvp2p.AsyncClient`, and the errors of
-`kvp2p.Replica`. See docs/clients.md.
+`kvp2p.Replica`. See docs/guides/use/clients.md.
 
 The two classes are in `client.py`. They are not imported here, because httpx takes long to load.
 """

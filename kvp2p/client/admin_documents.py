@@ -48,7 +48,7 @@ class LinkedMember(MemberInfo, kw_only=True):
 
 
 class PeerStatus(Struct, kw_only=True):
-    """A linked peer. `covered` is true if the node has all that this peer has shown."""
+    """A linked peer. `covered` is true if the node has all writes that this peer has reported."""
 
     node_id: str
     covered: bool
@@ -113,7 +113,7 @@ class ArchiveStatus(Struct, kw_only=True):
     """The archive of a cluster. Times are unix milliseconds, and 0 before the first snapshot.
 
     A restore can reach each time from `earliest_ms` to `latest_ms`, except between the two times of
-    each of the `gaps`. `age_ms` is the age of the oldest write that it would lack, or 0.
+    each of the `gaps`. `age_ms` is the age of the oldest write that is not uploaded yet, or 0.
     """
 
     url: str = ""
@@ -186,7 +186,7 @@ class CacheStatus(Struct, kw_only=True):
 
 
 class NodeStatus(Struct, kw_only=True):
-    """The state of one node: `/admin/v1/status`. A text that names a problem is "" without one."""
+    """The state of one node: `/admin/v1/status`. A field for a problem is "" if all is well."""
 
     name: str = ""
     node_id: str = ""
@@ -216,7 +216,7 @@ class NodeStatus(Struct, kw_only=True):
     copied_nodes: dict[str, str] = {}  # a description for each id that two processes use
     audit_log: str = ""
     problems: list[str] = []  # other things that the operator should correct
-    logged_problems: list[str] = []  # events that the log has had within the last hour
+    logged_problems: list[str] = []  # problems that were logged within the last hour
     # Clocks
     lag_ms: int | None = None
     skew_ms: int | None = None  # the leader's clock minus this node's
@@ -334,7 +334,10 @@ class EdgeTotals(Struct, kw_only=True):
 
 
 class EdgeList(Struct, kw_only=True):
-    """Some edges. Without a limit, there would be `matches`. The rest describes all edges."""
+    """The edges that match a query, up to a limit.
+
+    `matches` counts them without the limit. The totals describe all edges of the cluster.
+    """
 
     edges: list[EdgeInfo]
     matches: int
@@ -477,19 +480,30 @@ class AccessList(Struct, kw_only=True):
     grants: list[Grant]
 
 
-class JournalRow(Struct, kw_only=True):
-    """A row of the journal, and what a merge does with it."""
+class JournalValue(Struct, kw_only=True):
+    """The value of an exported row of the journal."""
 
-    id: str
-    time_ms: int
+    base64: str
+    metadata: str | None  # as JSON text
+    headers: dict[str, str]
+    expires_at: int | None
+
+
+class JournalRow(Struct, kw_only=True):
+    """A write that a member lost when it changed its epoch."""
+
     kind: str  # key, namespace or system
-    namespace_id: str | None
-    namespace: str | None  # the title
     key: str | None
-    deleted: bool
     version: str
-    result: str
-    reason: str
+    time_ms: int | None  # None for a delete whose time the lost epoch had forgotten
+    deleted: bool  # also if the value has expired
+    conflict: bool  # the surviving epoch has written the key since the fork, or may have
+    namespace_id: str | None = None
+    namespace: str | None = None  # the title
+    namespace_exists: bool = False  # the surviving epoch has the namespace
+    other_account: str | None = None  # the namespace's account, unless it is the cluster's own
+    value: JournalValue | None = None  # only in an export. If a put has none, `note` says why
+    note: str = ""
 
 
 class JournalStep(Struct, kw_only=True):

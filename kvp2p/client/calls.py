@@ -15,9 +15,11 @@ from typing import IO, Any, Literal, cast
 from urllib.parse import quote
 
 import msgspec
+from msgspec import UNSET
 
 from kvp2p.client import steps
 from kvp2p.client.admin_documents import EdgeList, EdgeSettings, Health, ListedMember, NodeStatus
+from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
 from kvp2p.client.documents import (
     AtomicIncrement,
     AtomicOperation,
@@ -92,7 +94,7 @@ class Calls:
     def get_many(
         self, namespace: str, keys: Iterable[str], *, linearizable: bool = False
     ) -> Plan[dict[str, KeyInfo]]:
-        """Return those of up to 100 keys that exist, each with its `value`, as of one moment.
+        """Read up to 100 keys as of one moment. Return the existing ones, each with its `value`.
 
         Each large value takes a request of its own. If one has changed by then, the call begins
         again, and after a few attempts raises Unavailable. `linearizable` works as in `get`.
@@ -118,10 +120,17 @@ class Calls:
         """Return a listed key with its value. For a large value, this may be a newer state."""
         if key.value is not None:
             return key
-        one = yield from self.find(namespace, key.name, min_version=key.version)
-        if one is None:
+        fetched = yield from self.find(namespace, key.name, min_version=key.version)
+        if fetched is None:
             return None
-        return KeyInfo(key.name, one.version, one.metadata, one.expires_at, one.headers, one.value)
+        return KeyInfo(
+            key.name,
+            fetched.version,
+            fetched.metadata,
+            fetched.expires_at,
+            fetched.headers,
+            fetched.value,
+        )
 
     def download(
         self,
@@ -151,7 +160,8 @@ class Calls:
                 return None
             raise
         head = _found(response)
-        done, total = 0, int(response.headers.get(b"content-length", 0))
+        done = 0
+        total = int(response.headers.get(b"content-length", 0))
         while part := (yield steps.Receive()):
             if isinstance(part, steps.ConnectionLost):
                 lost = f"the connection was lost after {done} of {total} bytes: {part.reason}"
@@ -220,7 +230,9 @@ class Calls:
         There may be 1 to 256 operations, with different keys and 192 KiB together. Raises
         ConditionFailed if one of the conditions is not met.
         """
-        body = json.dumps([operation_document(one) for one in operations]).encode("ascii")
+        body = json.dumps([operation_document(operation) for operation in operations]).encode(
+            "ascii"
+        )
         response = yield from self._write("POST", target_of(namespace), (), body)
         version = _version(response)
         version.values = json.loads(response.body).get("values", {})
@@ -273,8 +285,9 @@ class Calls:
         With a `delimiter` such as "/", keys that have it after `prefix` are grouped in `prefixes`.
         `values` adds all but large values. `linearizable` works as in `get`.
         """
-        query = {"prefix": prefix, "delimiter": delimiter, "limit": limit, "cursor": cursor}
-        target = target_of(namespace, **query, values=values)
+        target = target_of(
+            namespace, prefix=prefix, delimiter=delimiter, limit=limit, cursor=cursor, values=values
+        )
         return key_page(_document((yield from self._nodes.read(target, linearizable=linearizable))))
 
     def history(self, namespace: str, key: str) -> Series[PastVersion]:
@@ -331,8 +344,14 @@ class Calls:
         """
 
         def target_after(position: str | None) -> str:
-            flags = {"watch": True, "values": values, "skip_existing": skip_existing}
-            return target_of(namespace, **flags, prefix=prefix, after=position)
+            return target_of(
+                namespace,
+                watch=True,
+                values=values,
+                skip_existing=skip_existing,
+                prefix=prefix,
+                after=position,
+            )
 
         events = watch_events(self._nodes, target_after, after, on_break)
         if values and large_values:
@@ -365,16 +384,16 @@ class Calls:
         document = _document((yield from self._nodes.read("/v1", linearizable=linearizable)))
         return tuple(
             Namespace(
-                one["id"],
-                one["title"],
-                bucket_threshold=one.get("bucket_threshold", 0),
-                has_flags=one.get("has_flags", False),
+                fields["id"],
+                fields["title"],
+                bucket_threshold=fields.get("bucket_threshold", 0),
+                has_flags=fields.get("has_flags", False),
             )
-            for one in document["namespaces"]
+            for fields in document["namespaces"]
         )
 
     def namespace_id(self, namespace: str, *, linearizable: bool = False) -> Plan[str]:
-        """Return the id of a namespace. Calls with it stay there, even if its title moves.
+        """Return the id of a namespace. Unlike a title, an id never passes to another namespace.
 
         `linearizable` works as in `get`.
         """
@@ -413,7 +432,7 @@ class Calls:
         """Return the members that a node knows, ordered by name. This needs an admin token."""
         document = yield from self.admin("GET", "/members")
         members = _typed(document.get("members"), list[ListedMember])
-        return sorted(members, key=lambda one: (one.name, one.node_id))
+        return sorted(members, key=lambda member: (member.name, member.node_id))
 
     def edges(self, *, site: str | None = None) -> Plan[EdgeList]:
         """Return the edges with their last reports, ordered by name. This needs an admin token."""
@@ -434,9 +453,11 @@ class Calls:
         """
         if isinstance(namespaces, str):
             raise TypeError("namespaces must be a list of patterns, not one text")
-        patterns = None if namespaces is None else [*namespaces]
-        fields = {"namespaces": patterns, "writable": writable, "forget_after_s": forget_after_s}
-        changes = {field: value for field, value in fields.items() if value is not None}
+        changes = EdgeChangeRequest(
+            namespaces=UNSET if namespaces is None else tuple(namespaces),
+            writable=UNSET if writable is None else writable,
+            forget_after_s=UNSET if forget_after_s is None else forget_after_s,
+        )
         return _typed((yield from self.admin("PUT", _edge_path(name), changes)), EdgeSettings)
 
     def remove_edge(self, name: str) -> Plan[None]:
@@ -448,14 +469,14 @@ class Calls:
 
         `epoch` must be that of `edges()`. This needs an admin token.
         """
-        yield from self.admin("POST", "/rewind-edges", {"epoch": epoch})
+        yield from self.admin("POST", "/rewind-edges", EpochRequest(epoch))
 
     def adopt_edges(self, epoch: str) -> Plan[None]:
         """Let the edges of the original follow this cluster, which was restored from an archive.
 
         `epoch` must be that of `edges()`. This needs an admin token.
         """
-        yield from self.admin("POST", "/adopt-edges", {"epoch": epoch})
+        yield from self.admin("POST", "/adopt-edges", EpochRequest(epoch))
 
     def admin(self, method: str, path: str, document: object = None) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
@@ -464,7 +485,9 @@ class Calls:
         """
         if path.startswith("/leader/") and len(self._nodes.urls) > 1:
             raise ValueError(f"{path} concerns one node; use a client that has only this node")
-        body = b"" if document is None else json.dumps(document).encode("ascii")
+        body = (
+            b"" if document is None else json.dumps(msgspec.to_builtins(document)).encode("ascii")
+        )
         is_write = method != "GET"
         target = f"/admin/v1{path}"
         response = yield from self._nodes.ask(method, target, (), body, is_write=is_write)

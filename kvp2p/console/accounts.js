@@ -31,12 +31,15 @@ export function accountsPage(root, signal) {
 
   async function load() {
     const { accounts } = await admin("GET", "accounts", { signal });
-    accounts.sort((one, other) => one.name.localeCompare(other.name));
+    accounts.sort((first, second) => first.name.localeCompare(second.name));
     const columns = {
       Name: ({ id, name }) => [name, " ", id === session.token.account && badge("yours")],
       ID: ({ id }) => el("span.id", {}, id),
       ...Object.fromEntries(
-        Object.entries(QUOTAS).map(([name, [title]]) => [title, (one) => usedOfQuota(one, name)]),
+        Object.entries(QUOTAS).map(([name, [title]]) => [
+          title,
+          (account) => usedOfQuota(account, name),
+        ]),
       ),
       "": (account) => rowButton("Quota", account.name, () => changeQuota(account).then(refresh)),
     };
@@ -64,13 +67,13 @@ function usedOfQuota({ usage, quota }, name) {
 
 async function changeQuota({ id, name, quota }) {
   // The first account has no quota of tokens.
-  const names = Object.keys(QUOTAS).filter((one) => one !== "tokens" || quota.tokens !== null);
-  const box = (one) => input({ type: "number", name: one, min: 0, value: quota[one] ?? "" });
-  const valueIn = (form) => (one) => [one, form.get(one) === "" ? null : Number(form.get(one))];
+  const names = Object.keys(QUOTAS).filter((name) => name !== "tokens" || quota.tokens !== null);
+  const box = (name) => input({ type: "number", name: name, min: 0, value: quota[name] ?? "" });
+  const valueIn = (form) => (name) => [name, form.get(name) === "" ? null : Number(form.get(name))];
   const isChanged = await ask({
     title: `Quota of ${name}`,
     body: [
-      names.map((one) => field(QUOTAS[one][0], box(one), QUOTAS[one][1])),
+      names.map((name) => field(QUOTAS[name][0], box(name), QUOTAS[name][1])),
       note("An empty field restores the default, which is no limit for bytes and keys."),
     ],
     action: "Save",

@@ -31,8 +31,8 @@ function namespacesOfFlags(root, signal) {
 
   async function load() {
     const { namespaces } = await admin("GET", "self", { signal });
-    const marked = namespaces.filter((one) => one.has_flags);
-    marked.sort((one, other) => one.title.localeCompare(other.title));
+    const marked = namespaces.filter((namespace) => namespace.has_flags);
+    marked.sort((first, second) => first.title.localeCompare(second.title));
     const columns = {
       Namespace: ({ title }) => el("a", { href: `#/flags/${encodeURIComponent(title)}` }, title),
       "Base URL for providers": ({ title }) => el("span.id.breaks", {}, flagsUrl(title)),
@@ -48,7 +48,7 @@ function namespacesOfFlags(root, signal) {
       action: "Add",
       async submit(form) {
         const [title, { client }] = [form.get("title"), session];
-        const found = (await client.namespaces()).find((one) => one.title === title);
+        const found = (await client.namespaces()).find((namespace) => namespace.title === title);
         const { id } = found ?? (await client.createNamespace(title));
         await admin("PUT", `namespaces/${id}/flags`, { body: { has_flags: true } });
       },
@@ -84,9 +84,9 @@ function flagsOf(root, signal, namespace) {
     const { flags } = await evaluateFlags(namespace, parseExact(context.value), signal);
     const rows = new Map(flags.map((result) => [result.key, { result }]));
     for (const prefix of prefixes) {
-      for await (const one of client.list(namespace, { prefix, values: true, signal })) {
-        const flag = jsonProblem(one.value ?? "") ? null : parseExact(one.value);
-        Object.assign(rows.get(one.name) ?? {}, one, { flag });
+      for await (const key of client.list(namespace, { prefix, values: true, signal })) {
+        const flag = jsonProblem(key.value ?? "") ? null : parseExact(key.value);
+        Object.assign(rows.get(key.name) ?? {}, key, { flag });
       }
     }
     const columns = {
@@ -96,7 +96,7 @@ function flagsOf(root, signal, namespace) {
       Result: ({ result }) => resultOf(result),
       "": may.write && (({ name }) => rowButton("Edit", name, act(() => edit(name)))),
     };
-    const listed = [...rows.values()].filter((one) => one.name);
+    const listed = [...rows.values()].filter((row) => row.name);
     const hint = "A flag is a JSON value such as `false`, or a definition in flagd's format.";
     patch(list, listed.length ? table("Flags", listed, columns) : empty("No flags yet", hint));
   }

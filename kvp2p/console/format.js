@@ -29,7 +29,7 @@ export function latency(seconds) {
 // In whole units, as `kvp2p edge list` does: 0 ms, 90 s, 3 days.
 export function duration(ms) {
   const units = [["days", 86_400_000], ["h", 3_600_000], ["min", 60_000], ["s", 1_000]];
-  const [unit, length] = units.find(([, one]) => ms >= 2 * one) ?? ["ms", 1];
+  const [unit, length] = units.find(([, unitMs]) => ms >= 2 * unitMs) ?? ["ms", 1];
   return `${Math.floor(ms / length)} ${unit}`;
 }
 
@@ -42,7 +42,7 @@ export function dateTime(ms) {
 export function fromNow(ms) {
   const seconds = (ms - Date.now()) / 1000;
   const units = [["year", 31_536_000], ["day", 86_400], ["hour", 3_600], ["minute", 60]];
-  const [unit, length] = units.find(([, one]) => Math.abs(seconds) >= 1.5 * one) ?? ["second", 1];
+  const [unit, length] = units.find(([, span]) => Math.abs(seconds) >= 1.5 * span) ?? ["second", 1];
   return new Intl.RelativeTimeFormat("en").format(Math.round(seconds / length), unit);
 }
 
@@ -57,5 +57,7 @@ export function shown(name) {
 
 // Messages of nodes begin in lower case, and have no full stop. Names of nodes stay as they are.
 export function sentence(message) {
-  return message.replace(/^[a-z](?=[a-z]*[ ,])/, (one) => one.toUpperCase()).replace(/\.?$/, ".");
+  return message
+    .replace(/^[a-z](?=[a-z]*[ ,])/, (letter) => letter.toUpperCase())
+    .replace(/\.?$/, ".");
 }

@@ -33,9 +33,9 @@ export function signOut(reason = "") {
 // Return the prefixes whose lists together have all keys with `prefix` that the token may use.
 export function allowedPrefixes(prefix) {
   const own = session.token.prefixes ?? [];
-  if (own.length === 0 || own.some((one) => prefix.startsWith(one))) return [prefix];
-  const isNested = (one) => own.some((other) => other !== one && one.startsWith(other));
-  return [...new Set(own)].filter((one) => one.startsWith(prefix) && !isNested(one)).sort();
+  if (own.length === 0 || own.some((start) => prefix.startsWith(start))) return [prefix];
+  const isNested = (start) => own.some((other) => other !== start && start.startsWith(other));
+  return [...new Set(own)].filter((start) => start.startsWith(prefix) && !isNested(start)).sort();
 }
 
 // Sign out if an error says that the token was revoked or has expired.
@@ -46,8 +46,8 @@ export function noticeEndOfToken(error) {
 // Send a request below /admin/v1. With `at`, only the node with that id answers it, whichever node
 // a load balancer chooses.
 export function admin(method, path, { body, at, signal } = {}) {
-  const relay = at ? `nodes/${at}/` : "";
-  return request(method, `/admin/v1/${relay}${path}`, { body, signal, secret: session.secret });
+  const prefix = at ? `nodes/${at}/` : "";
+  return request(method, `/admin/v1/${prefix}${path}`, { body, signal, secret: session.secret });
 }
 
 export function flagsUrl(namespace, base = BASE) {

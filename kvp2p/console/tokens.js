@@ -56,8 +56,9 @@ export function tokensPage(root, signal) {
       Account: accounts.length > 1 && (({ account }) => clamped(names.get(account) ?? account)),
       Permissions: ({ permissions }) => permissions.join(", "),
       Namespaces: (token) => clamped(token.namespaces?.map(titleOf).join(", ") ?? "all"),
-      Prefixes: tokens.some((one) => one.prefixes) &&
-        (({ prefixes }) => clamped(prefixes?.map((one) => shown(one)).join(", ") ?? "all keys")),
+      Prefixes: tokens.some((token) => token.prefixes) &&
+        (({ prefixes }) =>
+          clamped(prefixes?.map((prefix) => shown(prefix)).join(", ") ?? "all keys")),
       Expires: expiry,
       Parent: ({ ancestors }) => parentOf(ancestors?.at(-1)),
       Limits: limits,
@@ -92,8 +93,11 @@ async function create(accounts, namespaces) {
   const own = session.token.account;
   const boxes = el("div.choices");
   const showNamespaces = (account) => {
-    const ofAccount = namespaces.filter((one) => (one.account ?? own) === account);
-    fill(boxes, ofAccount.map((one) => choice({ name: "in", value: one.id }, shown(one.title))));
+    const ofAccount = namespaces.filter((space) => (space.account ?? own) === account);
+    fill(
+      boxes,
+      ofAccount.map((space) => choice({ name: "in", value: space.id }, shown(space.title))),
+    );
   };
   const account = select(
     { name: "account", onchange: () => showNamespaces(account.value) },

@@ -51,7 +51,7 @@ export function table(label, rows, columns) {
       "table",
       { "aria-label": label },
       el("thead", {}, el("tr", {}, entries.map(title))),
-      el("tbody", {}, rows.map((row) => el("tr", {}, entries.map((one) => cell(row, one))))),
+      el("tbody", {}, rows.map((row) => el("tr", {}, entries.map((column) => cell(row, column))))),
     ),
   );
 }

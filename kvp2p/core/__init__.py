@@ -1,1 +1,1 @@
-"""The replica as a pure state machine: no I/O, clocks, threads or randomness. See DESIGN.md."""
+"""The protocols as pure state machines: no I/O, clocks, threads or randomness. See DESIGN.md."""

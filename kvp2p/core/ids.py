@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NewType, cast
 
-from kvp2p.core.limits import STAMP_OBSERVED_MAX
+from kvp2p.core.limits import STAMP_MAX, STAMP_OBSERVED_MAX
 
 NodeId = NewType("NodeId", bytes)  # 16 random bytes; `kvp2p init` generates them
 ClusterId = NewType("ClusterId", bytes)  # 16 random bytes
@@ -41,6 +41,7 @@ DISK_BYTES = 8
 EPOCH_BYTES = 4
 NONCE_BYTES = 4
 VERSION_BYTES = 20
+TOKEN_HASH_BYTES = 32
 _COUNTER_BITS = 16
 
 SYSTEM_NAMESPACE = NamespaceId(bytes(ID_BYTES))  # has the rows of namespaces, tokens and settings
@@ -52,6 +53,8 @@ VERSION_ZERO = Version(bytes(VERSION_BYTES))
 LAST_POSITION = Version(b"\xff" * VERSION_BYTES)  # beyond every version
 # Versions are made with this object, because int.to_bytes takes five times as long.
 _VERSION = struct.Struct(">IQ4s4s")
+_FIRST_STAMP = (1).to_bytes(8, "big")
+_LAST_STAMP = STAMP_MAX.to_bytes(8, "big")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +100,19 @@ def version_nonce(version: Version) -> bytes:
     return version[16:]
 
 
-def is_same_term(one: Version, other: Version) -> bool:
+def is_after_last_stamp(version: Version) -> bool:
+    """Return whether the stamp of a version is above STAMP_MAX."""
+    return version[4:12] > _LAST_STAMP
+
+
+def has_issuable_stamp(version: bytes) -> bool:
+    """Return whether the stamp of a version is from 1 to STAMP_MAX."""
+    return _FIRST_STAMP <= version[4:12] <= _LAST_STAMP
+
+
+def is_same_term(first: Version, other: Version) -> bool:
     """Return whether one leader has issued both versions, in one term."""
-    return one[:4] == other[:4] and one[12:] == other[12:]
+    return first[:4] == other[:4] and first[12:] == other[12:]
 
 
 def with_stamp(version: Version, stamp: int) -> Version:
@@ -117,6 +130,11 @@ def with_stamps(version: Version, stamps: Iterable[int]) -> list[Version]:
 def moved_version(version: Version, by: int) -> Version:
     """Return a version with its stamp changed by `by`, but not below 0."""
     return with_stamp(version, max(0, version_stamp(version) + by))
+
+
+def stamp_first(version: bytes) -> bytes:
+    """Return the bytes of a version with its term moved to the end, so that they sort by time."""
+    return version[4:] + version[:4]
 
 
 def stamp_wall_ms(stamp: Stamp) -> int:

@@ -41,6 +41,9 @@ QUOTA_MAX: Final = 2**53 - 1  # of bytes or keys; all JSON parsers read it exact
 # 50 000 deletes of short keys between two Purges.
 QUOTA_DELETED_BYTES_MIN: Final = 4 * 1024 * 1024
 TOKEN_NAME_CHARS_MAX: Final = 128  # guess
+# A token expires before this unix second. Up to here, clients that parse JSON numbers as
+# floating-point numbers read the exact value.
+TOKEN_EXPIRES_AT_MAX: Final = 1 << 40
 
 # --- Lists and bulk requests
 
@@ -48,7 +51,7 @@ LIST_KEYS_MAX: Final = 1_000  # keys on one page
 # Rows that are read for one page, including those that it does not list, such as tombstones. Each
 # takes 1.4 µs (measured), so a page takes 7 ms at most.
 LIST_ROWS_SCANNED_MAX: Final = 5_000
-# `?deleted` looks for the value of a key behind so many deletes in a row. Guess.
+# `?deleted` looks for the last value of a key past at most this many consecutive deletes. Guess.
 DELETES_SEARCHED_MAX: Final = 16
 # A page with values, or a GET of many keys, takes no more rows once it has this many bytes. Guess:
 # as much as the metadata of a full page.
@@ -111,10 +114,12 @@ FLAGS_BYTES_MAX: Final = 1024 * 1024
 FLAGS_SECONDS_MAX: Final = 1.0
 # The memory of a gateway's compiled flags. FLAGS_MAX flags like that of the example fit.
 FLAGS_CACHED_BYTES_MAX: Final = 32 * 1024 * 1024
-# An unused one is dropped after once or twice this time. A guess: providers poll more often.
+# An unused compiled flag is dropped after once or twice this time. A guess: providers poll more
+# often.
 FLAGS_CACHED_SECONDS: Final = 900.0
 # The leader checks so many bytes of flags in one group, as `checked_bytes` counts them. A full
-# write of usual flags fits. A small write always passes, so no client can block a switch.
+# write of usual flags fits. A small write always passes, so no client can keep others from changing
+# a flag.
 GROUP_FLAG_BYTES_MAX: Final = 512 * 1024
 SMALL_FLAG_WRITE_BYTES: Final = 1024
 
@@ -155,8 +160,8 @@ HTTP_BACKLOG_MAX: Final = 1_024  # connections that wait in the kernel to be acc
 # If many clients connect at once, a gateway accepts this many connections, and then serves the open
 # ones before it accepts more. Guess.
 HTTP_ACCEPTS_MAX: Final = 64
-# Of the connections over the limit, this many wait at a time, and so long, for their request: the
-# refusal depends on it. Guesses.
+# A connection over the limit is refused after its request, because the response depends on that.
+# These limit how many such connections wait, and for how long. Guesses.
 HTTP_REFUSED_WAITING_MAX: Final = 256
 HTTP_REFUSED_WAIT_SECONDS: Final = 1.0
 HTTP_HEAD_TIMEOUT_SECONDS: Final = 10.0  # for the whole head of a request
@@ -182,11 +187,12 @@ HTTP_READING_SECONDS: Final = 0.001
 # After a connection has parsed this many bytes of requests, it lets other connections run. This is
 # about a hundred small requests. Guess.
 HTTP_REQUESTS_BYTES_PER_SLICE: Final = 8 * 1024
-# Lists may take half of a gateway's time. When they are this far ahead of that, further ones wait
-# until other requests have run. Guess.
+# Lists may take half of a gateway's time. When they exceed that share by this much, further lists
+# wait until other requests have run. Guess.
 HTTP_LISTS_AHEAD_SECONDS_MAX: Final = 0.005
 # A request is slow if the gateway works on it for this long without a pause, which is the time of
-# about ten usual ones. The slow requests of a token may take the second time in one step. Guesses.
+# about ten usual ones. The slow requests of a token may take HTTP_SLOW_STEP_SECONDS in one step.
+# Guesses.
 HTTP_SLOW_REQUEST_SECONDS: Final = 0.0002
 HTTP_SLOW_STEP_SECONDS: Final = 0.002
 # Busy connections get time slices. One round, in which each has a slice, lasts this long. Guess:
@@ -234,7 +240,7 @@ HTTP_STREAM_NOT_SENT_BYTES: Final = 256 * 1024
 
 # --- The api process
 
-# One request lists or merges about this many rows of the journal, or values of this size. Guess.
+# One request lists or exports about this many rows of the journal, or values of this size. Guess.
 JOURNAL_STEP_ROWS_MAX: Final = 256
 JOURNAL_STEP_BYTES_MAX: Final = 8 * 1024 * 1024
 API_BACKLOG_MAX: Final = 4_096  # connections that wait in the kernel: those of eight gateways
@@ -284,16 +290,17 @@ MEMBERS_MAX: Final = 32
 ROSTER_ROWS_MAX: Final = 2 * MEMBERS_MAX
 ROSTER_BYTES_MAX: Final = 224 * 1024  # the whole roster must fit into one message
 MEMBER_NAME_CHARS_MAX: Final = 128  # guess
+HOST_CHARS_MAX: Final = 254  # the longest name in DNS (RFC 1035), with a final dot
 URL_CHARS_MAX: Final = 512  # guess: scheme, host name of 253 characters, port
 
 # --- Links between nodes
 
 # The links of a member: one to each other member, and one to a removed member that is leaving.
 PEERS_MAX: Final = MEMBERS_MAX
-# Relays between a member and the leader. Each can make a deadline up to 0.6 s earlier. Guess.
+# Transit members between a member and the leader. Each can cut a deadline by up to 0.6 s. Guess.
 TRANSIT_HOPS_MAX: Final = 6
-# Connections to the mesh port that have not finished their handshake. Members have as many
-# places again for themselves. Guess.
+# Connections to the mesh port that have not finished their handshake. The same number of further
+# places is reserved for members. Guess.
 UNAUTHENTICATED_LINKS_MAX: Final = 64
 # All names of a certificate authority. It must fit into one row together with its predecessor.
 AUTHORITY_NAMES_CHARS_MAX: Final = 1_024
@@ -325,14 +332,15 @@ QUESTIONS_MAX: Final = 1_024
 DOCUMENT_NAME_CHARS_MAX: Final = 80  # a word, and the name of an edge
 DOCUMENT_BYTES_MAX: Final = 128 * 1024  # compressed: a status with about 2 000 namespaces
 
-# --- Voters: the nodes that elect the leader and acknowledge its writes
+# --- Voters: the members that elect the leader and acknowledge its writes
 
 VOTERS_DEFAULT: Final = 3  # writes go on when one of them is lost
 VOTERS_MAX: Final = 9  # each write waits for a majority of them; guess
-# A voter that is gone for this long is replaced by another node. Guess: longer than a reboot,
+# A voter that is gone for this long is replaced by another member. Guess: longer than a reboot,
 # shorter than a night.
 REPLACE_VOTER_S: Final = 3_600
-REMOVED_MEMBERS_MAX: Final = 4_096  # removed members that a node knows; guess
+REPLACE_VOTER_S_MAX: Final = 365 * 86_400  # guess: a year is longer than any useful setting
+REMOVED_MEMBERS_MAX: Final = 4_096  # removed members that a member knows; guess
 ADMISSIONS_MAX: Final = MEMBERS_MAX + REMOVED_MEMBERS_MAX  # a removed member keeps its row
 # A leader that hands over continues to lead if no other node leads after this time. Guess.
 HANDOVER_MS_MAX: Final = 5_000
@@ -420,7 +428,7 @@ HELD_REPLIES_MAX: Final = 16_384  # held replies, and waiting reads with KV-Min-
 CODE_CHARS_MAX: Final = 64  # the longest error code has 21 characters
 EXPLANATION_CHARS_MAX: Final = 1_024  # guess: one to three sentences
 
-# --- Events of the replica
+# --- Events of the member machine
 
 INBOX_EVENTS_MAX: Final = 8_192
 # Events of one peer that may wait in the inbox. So if a peer floods this node, at most this many of
@@ -643,4 +651,4 @@ TUNNELS_MAX: Final = 128  # that one edge keeps open for others; each takes two 
 # Tunnels of one address that may still be in their handshake. The member sees only the relay's
 # address, so the relay must keep places there for its other diallers.
 NEW_TUNNELS_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
-TUNNEL_HOPS_MAX: Final = 8  # relays in a row. So a circle of relays ends. Guess.
+TUNNEL_HOPS_MAX: Final = 8  # relays in a row. This also ends a loop of relays. Guess.

@@ -25,7 +25,7 @@ class ErrorStatus:
     """
 
     status: int
-    meaning: str  # for docs/error-codes.md
+    meaning: str  # for docs/reference/error-codes.md
     retryable: bool = False
     applied: Applied = "no"
 

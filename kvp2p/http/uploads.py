@@ -20,6 +20,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
+from msgspec import structs
+
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put, Tokens, refused
 from kvp2p.core.data.row import ChunkId, ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.limits import (
@@ -155,14 +157,17 @@ class Upload:
 
         Call this before `begin`.
         """
-        self._large_writes, self._uploads_max = bucket_writes, uploads_max
+        self._large_writes = bucket_writes
+        self._uploads_max = uploads_max
 
     def begin(self) -> None:
         """Begin the upload at the node. From now on chunks can be sent."""
         if self._is_closed:
             return
         assert self._number is None, "an upload begins once"
-        uploads, uploads_max, holder = self._memory.uploads, self._uploads_max, self._holder
+        uploads = self._memory.uploads
+        uploads_max = self._uploads_max
+        holder = self._holder
         if holder is not None and not uploads.allows(holder, uploads_max):
             self.fail(refused("overloaded", uploads.why_not(holder, uploads_max, "large uploads")))
             return
@@ -268,7 +273,7 @@ class Upload:
             callback(outcome)
 
         self._node.submit_nowait(
-            (put._replace(value=value, is_chunked=True),),
+            (structs.replace(put, value=value, is_chunked=True),),
             WRITE_DEADLINE_MS,
             end,
             upload=self._number,
@@ -440,8 +445,8 @@ class LargeWriteQueue:
                 return
             del queue[on_start]
             if (holder := self._holders.pop(on_start, None)) is not None:
-                for one in [one for one in queue if self._holders.get(one) == holder]:
-                    queue[one] = queue.pop(one)
+                for waiter in [waiter for waiter in queue if self._holders.get(waiter) == holder]:
+                    queue[waiter] = queue.pop(waiter)
             on_start()
 
 

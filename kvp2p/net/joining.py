@@ -11,7 +11,7 @@
     or: secret, name, site, public key       --->      the cluster admits the edge
                                             <---       welcome: cluster, account, enrolment
 
-Decides: the text of a join token, and these messages. They are arrays in CBOR, on the mesh port.
+Decides: the text of a join token, and the order of these messages (`join_messages.py`).
 Keeps true:
 * No attacker on the network can pose as the cluster. The new machine sends the secret only after it
   has checked the fingerprint in the token.
@@ -26,7 +26,6 @@ from __future__ import annotations
 import base64
 import hashlib
 import random
-import re
 import ssl
 import time
 from collections.abc import Awaitable, Callable
@@ -36,7 +35,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import trio
 
-from kvp2p.core.data.edges import NAME_PATTERN, Enrolment
+from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.system_rows import decode_value
 from kvp2p.core.errors import (
     ConfigError,
@@ -45,33 +44,41 @@ from kvp2p.core.errors import (
     RemoteProtocolError,
     RequestError,
 )
-from kvp2p.core.ids import ID_BYTES, AccountId, ClusterId, NodeId
-from kvp2p.core.limits import EDGE_NAME_CHARS_MAX, HANDSHAKE_BYTES_MAX
-from kvp2p.core.wire.cbor import CborValue, blob, decode, encode, fixed, items, number, text
+from kvp2p.core.ids import AccountId, ClusterId, NodeId
+from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.edges.tunnels import RelayBusy, open_way
+from kvp2p.net.join_messages import (
+    ANSWER_BYTES_MAX,
+    JOIN_CODEC,
+    REASON_CHARS_MAX,
+    AskAuthority,
+    AuthorityAnswer,
+    EdgeWelcome,
+    JoinAsEdge,
+    JoinAsMember,
+    JoinLater,
+    JoinMessage,
+    JoinRefusal,
+    Welcome,
+)
 from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_outgoing
-from kvp2p.net.members.handshake import CHECKS, KEY_BYTES, PROTOCOL, WORD_CHARS_MAX, Refusal
+from kvp2p.net.members.handshake import CHECKS, PROTOCOL, Refusal
 from kvp2p.net.tls.contexts import joining_context
 from kvp2p.net.websocket_transport import Transport, upgrade_client
 
-SECRET_BYTES: Final = 32
 VERSION: Final = WIRE_VERSION  # a node of another version could join, but never open a link
-_ASK, _AUTHORITY, _JOIN, _WELCOME, _REFUSE, _JOIN_EDGE, _LATER = range(5, 12)
 _FINGERPRINT_BYTES: Final = 32
 _SECRET_MARK: Final = "kvj_"  # by this mark, the audit log and other tools find secrets
 _EDGE_MARK: Final = "edge"
-_EDGE_KEY_BYTES: Final = 32
-_PUBLIC_KEY_BYTES_MAX: Final = 256  # a key on the curve P-256 has 91
-_ANSWER_BYTES_MAX: Final = 65_536  # the authority with its predecessors has a few KB
-_MESSAGE_CHARS_MAX: Final = 400
 # The member answers when the leader has confirmed the write, or after its deadline of 5 s.
 JOIN_SECONDS: Final = 15.0
 EDGE_JOIN_SECONDS: Final = 120.0  # for all attempts of an edge, while hundreds join at once; guess
 _UNANSWERED_SECONDS: Final = 30.0  # it gives up earlier if no attempt reaches a member; guess
 _PAUSE_SECONDS_MAX: Final = 2.0  # between attempts; guess
 _AGAIN: Final = "Check the address, then try again; if the token was used already, create a new one"
+_ONLY_JOIN: Final = "a machine without a certificate can only join"
 _CLOSING_SECONDS: Final = 1.0  # how long a member waits for the end of the connection; guess
 _T = TypeVar("_T")
 
@@ -96,17 +103,8 @@ class JoinToken(NamedTuple):
         return "/".join([self.address, _base64(self.fingerprint), *kind, secret])
 
 
-class Welcome(NamedTuple):
-    """What a new member needs to know. `authority` is the value of the authority row."""
-
-    cluster: ClusterId
-    account: AccountId
-    cluster_key: bytes
-    authority: bytes
-
-
-class EdgeWelcome(NamedTuple):
-    """What a new edge needs to know. Nothing of it is secret."""
+class JoinedEdge(NamedTuple):
+    """An `EdgeWelcome` with its enrolment decoded."""
 
     cluster: ClusterId
     account: AccountId
@@ -155,7 +153,7 @@ def join_cluster(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
     return trio.run(_join, token, node, public_key)
 
 
-def join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> EdgeWelcome:
+def join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> JoinedEdge:
     """Join as an edge, directly or through the tunnel of the edge at `via` (HOST:PORT).
 
     Raises ConfigError if that is not possible.
@@ -170,7 +168,7 @@ async def _join(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
         raise ConfigError(f"cannot join through {token.address}: {error}. {_AGAIN}") from error
 
 
-async def _join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> EdgeWelcome:
+async def _join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> JoinedEdge:
     began = trio.current_time()
     seconds = 0.0  # a wrong address fails at once
     while True:
@@ -224,42 +222,31 @@ async def _converse(
     transport: Transport, token: JoinToken, node: NodeId, public_key: bytes
 ) -> Welcome:
     await _check_authority(transport, token)
-    await transport.send(encode([_JOIN, token.secret, node, public_key]))
-    cluster, account, key, row = _answer(await transport.receive(), _WELCOME, 4)
-    return Welcome(
-        ClusterId(fixed(cluster, ID_BYTES, "cluster id")),
-        AccountId(fixed(account, ID_BYTES, "account id")),
-        fixed(key, KEY_BYTES, "cluster key"),
-        blob(row, "authority row", _ANSWER_BYTES_MAX),
-    )
+    await _send(transport, JoinAsMember(token.secret, node, public_key))
+    return _answer(await transport.receive(), Welcome)
 
 
 async def _converse_as_edge(
     transport: Transport, token: JoinToken, edge: EdgeRequest
-) -> EdgeWelcome:
+) -> JoinedEdge:
     await _check_authority(transport, token)
-    name, site, public_key = edge
-    await transport.send(encode([_JOIN_EDGE, token.secret, name, site or "", public_key]))
-    cluster, account, value = _answer(await transport.receive(), _WELCOME, 3)
-    enrolment = decode_value(blob(value, "enrolment", _ANSWER_BYTES_MAX), Enrolment)
+    await _send(transport, JoinAsEdge(token.secret, edge.name, edge.site or "", edge.public_key))
+    welcome = _answer(await transport.receive(), EdgeWelcome)
+    enrolment = decode_value(welcome.enrolment, Enrolment)
     if enrolment is None:
         raise RemoteProtocolError("the enrolment is invalid")
-    return EdgeWelcome(
-        ClusterId(fixed(cluster, ID_BYTES, "cluster id")),
-        AccountId(fixed(account, ID_BYTES, "account id")),
-        enrolment,
-    )
+    return JoinedEdge(welcome.cluster, welcome.account, enrolment)
 
 
 async def _check_authority(transport: Transport, token: JoinToken) -> None:
     """Raise ConfigError unless the other end has a certificate from the token's authority."""
     from kvp2p.net.tls.authority import is_issued_by
 
-    await transport.send(encode([_ASK, PROTOCOL, VERSION]))
-    (authority,) = _answer(await transport.receive(), _AUTHORITY, 1)
+    await _send(transport, AskAuthority(PROTOCOL, VERSION))
+    authority = _answer(await transport.receive(), AuthorityAnswer)
     # Decode the text only once. Two decoders could find two different certificates in it, and an
     # attacker could let each check see the certificate that it expects.
-    certificate = _decoded(text(authority, "authority", _ANSWER_BYTES_MAX))
+    certificate = _decoded(authority.certificate)
     peer = transport.peer_certificate
     if hashlib.sha256(certificate).digest() != token.fingerprint:
         raise ConfigError(
@@ -282,19 +269,26 @@ def _decoded(certificate: str) -> bytes:
         raise RemoteProtocolError("the certificate of its authority is damaged") from error
 
 
-def _answer(data: bytes, expected: int, count: int) -> list[CborValue]:
-    """Return the fields of an answer. Raises ConfigError if it is a refusal."""
-    fields = items(decode(data, _ANSWER_BYTES_MAX), "answer", 8, 2)
-    if fields[0] in (_REFUSE, _LATER):
-        printable = "".join(filter(str.isprintable, text(fields[1], "refusal", _MESSAGE_CHARS_MAX)))
-        if expected == _AUTHORITY:  # a relay could have sent it
+async def _send(transport: Transport, message: JoinMessage) -> None:
+    await transport.send(JOIN_CODEC.encode(message))
+
+
+def _answer(data: bytes, expected: type[_T]) -> _T:
+    """Decode an answer. Raises ConfigError if it is a refusal."""
+    try:
+        answer = JOIN_CODEC.decode(data, ANSWER_BYTES_MAX)
+    except RemoteProtocolError as error:
+        raise RemoteProtocolError(f"{error}; use the same release of kvp2p") from error
+    if isinstance(answer, JoinRefusal | JoinLater):
+        printable = "".join(filter(str.isprintable, answer.reason))
+        if expected is AuthorityAnswer:  # a relay could have sent it
             raise ConfigError(f"the other end has not proved who it is, and says {printable!r}")
-        if fields[0] == _LATER:
+        if isinstance(answer, JoinLater):
             raise _LaterError(printable)
         raise ConfigError(f"the cluster refuses: {printable}")
-    if fields[0] != expected or len(fields) != count + 1:
+    if not isinstance(answer, expected):
         raise RemoteProtocolError("the answer has an unknown form; use the same release of kvp2p")
-    return fields[1:]
+    return answer
 
 
 async def serve_joining(
@@ -305,58 +299,47 @@ async def serve_joining(
     `time_limit` ends the connection. It is extended when a join request has arrived.
     """
     try:
-        _, protocol, version = _request(await transport.receive(), _ASK, 3)
-        text(protocol, "protocol", WORD_CHARS_MAX)
-        if protocol != PROTOCOL:
+        ask = _request(await transport.receive())
+        if not isinstance(ask, AskAuthority):
+            raise RemoteProtocolError(_ONLY_JOIN)
+        if ask.protocol != PROTOCOL:
             raise RemoteProtocolError("the join request has another protocol")
-        if (asked := number(version, "version")) != VERSION:
-            problem = f"the new machine has wire version {asked} instead of {VERSION}"
-            await transport.send(encode([_REFUSE, f"{problem}; {CHECKS[Refusal.OTHER_VERSION]}"]))
+        if ask.wire_version != VERSION:
+            problem = f"the new machine has wire version {ask.wire_version} instead of {VERSION}"
+            await _send(transport, JoinRefusal(f"{problem}; {CHECKS[Refusal.OTHER_VERSION]}"))
             raise RemoteProtocolError(problem)
-        await transport.send(encode([_AUTHORITY, security.authority_certificate]))
+        await _send(transport, AuthorityAnswer(security.authority_certificate))
         admit = _admission(await transport.receive(), security)
         time_limit.deadline = trio.current_time() + JOIN_SECONDS
         try:
             welcome = await admit(remote)
         except RequestError as error:
-            kind = _LATER if error.code == "unavailable" else _REFUSE
-            await transport.send(encode([kind, error.message[:_MESSAGE_CHARS_MAX]]))
+            kind = JoinLater if error.code == "unavailable" else JoinRefusal
+            await _send(transport, kind(error.message[:REASON_CHARS_MAX]))
         else:
-            await transport.send(encode([_WELCOME, *welcome]))
+            await _send(transport, welcome)
         with suppress(LinkClosed), trio.move_on_after(_CLOSING_SECONDS):
             await transport.receive()  # the new machine closes the connection
     except RemoteProtocolError as error:
         raise HandshakeRefused(Refusal.NO_CERTIFICATE, str(error)) from error
 
 
-def _admission(data: bytes, security: LinkSecurity) -> Callable[[str], Awaitable[list[bytes]]]:
+def _admission(data: bytes, security: LinkSecurity) -> Callable[[str], Awaitable[JoinMessage]]:
     """Check the request of a new member or edge. Return the call that admits it."""
-    if items(decode(data, HANDSHAKE_BYTES_MAX), "join message", 8, 1)[0] == _JOIN_EDGE:
-        _, secret, name, site, public_key = _request(data, _JOIN_EDGE, 5)
-        key = fixed(public_key, _EDGE_KEY_BYTES, "public key")
-        edge = EdgeRequest(_name(name), None if site == "" else _name(site), key)
-        return partial(security.admit_edge, fixed(secret, SECRET_BYTES, "secret"), edge)
-    _, secret, node, public_key = _request(data, _JOIN, 4)
-    return partial(
-        security.admit,
-        fixed(secret, SECRET_BYTES, "secret"),
-        NodeId(fixed(node, ID_BYTES, "node id")),
-        blob(public_key, "public key", _PUBLIC_KEY_BYTES_MAX, 1),
-    )
+    match _request(data):
+        case JoinAsMember(secret, node, public_key):
+            return partial(security.admit, secret, node, public_key)
+        case JoinAsEdge(secret, name, site, public_key):
+            return partial(security.admit_edge, secret, EdgeRequest(name, site or None, public_key))
+        case _:
+            raise RemoteProtocolError(_ONLY_JOIN)
 
 
-def _name(value: CborValue) -> str:
-    name = text(value, "name", EDGE_NAME_CHARS_MAX)
-    if not re.match(NAME_PATTERN, name):
-        raise RemoteProtocolError("the name of the edge or of its site is invalid")
-    return name
-
-
-def _request(data: bytes, expected: int, count: int) -> list[CborValue]:
-    fields = items(decode(data, HANDSHAKE_BYTES_MAX), "join message", 8, 1)
-    if fields[0] != expected or len(fields) != count:
-        raise RemoteProtocolError("a machine without a certificate can only join")
-    return fields
+def _request(data: bytes) -> JoinMessage:
+    try:
+        return JOIN_CODEC.decode(data, HANDSHAKE_BYTES_MAX)
+    except RemoteProtocolError as error:
+        raise RemoteProtocolError(f"{_ONLY_JOIN}: {error}") from error
 
 
 def _base64(data: bytes) -> str:

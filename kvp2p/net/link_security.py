@@ -23,6 +23,7 @@ import trio
 from kvp2p.core.errors import LinkClosed, TlsFailed
 from kvp2p.core.ids import NodeId
 from kvp2p.core.places import Places
+from kvp2p.net.join_messages import EdgeWelcome, Welcome
 from kvp2p.net.members.handshake import Refusal
 from kvp2p.net.tcp import PeerCertificate, TcpStream
 from kvp2p.net.tls.contexts import TLS_FIRST_BYTE
@@ -44,7 +45,7 @@ class EdgeRequest(NamedTuple):
 
 
 class LinkSecurity(Protocol):
-    """What the cluster has decided about certificates, as far as this node knows."""
+    """The certificates and admissions of the cluster, as far as this member knows them."""
 
     @property
     def server_context(self) -> ssl.SSLContext:
@@ -65,16 +66,14 @@ class LinkSecurity(Protocol):
         opened the connection.
         """
 
-    async def admit(
-        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
-    ) -> list[bytes]:
-        """Admit a new node that has the secret of a join token. Return what it needs to know.
+    async def admit(self, secret: bytes, node: NodeId, public_key: bytes, remote: str) -> Welcome:
+        """Admit a new member that has the secret of a join token. Return what it needs to know.
 
         `remote` is the address of the new machine, for logs. Raises RequestError if the cluster
         does not admit it.
         """
 
-    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> EdgeWelcome:
         """Admit a new edge, as `admit` does for a member."""
 
     @property
@@ -84,7 +83,10 @@ class LinkSecurity(Protocol):
 
 @contextmanager
 def place_in(places: Places[trio.CancelScope], address: str) -> Iterator[trio.CancelScope]:
-    """Hold a place for a block. The block is cancelled if it gets none, or when it loses it."""
+    """Occupy one of the limited places during a `with` block.
+
+    The block is cancelled if it gets no place, or when another connection takes its place.
+    """
     with trio.CancelScope() as scope:
         if (loser := places.take(scope, address, trio.current_time())) is not None:
             loser.cancel()
@@ -116,7 +118,8 @@ async def peek_hello(stream: trio.SocketStream) -> bytes:
 
     The caller limits the time.
     """
-    connection, wanted = stream.socket, 1
+    connection = stream.socket
+    wanted = 1
     try:
         while True:
             first = await connection.recv(_HELLO_BYTES_MAX, socket.MSG_PEEK)

@@ -45,7 +45,9 @@ RECEIVE_BYTES: Final = 64 * 1024
 # these tasks wait for 10 ms, and one write could be delayed in this way several times. Guess.
 YIELD_BYTES: Final = 8 * 1024
 CLOSE_GRACE_SECONDS: Final = 0.25  # time limit for the closing handshake; guess
-CODE_NORMAL, CODE_PROTOCOL_ERROR = 1000, 1002  # RFC 6455, section 7.4.1
+# RFC 6455, section 7.4.1
+CODE_NORMAL = 1000
+CODE_PROTOCOL_ERROR = 1002
 _REASON_CHARS_MAX: Final = 100  # RFC 6455: at most 123 bytes
 _CODE_TOO_BIG: Final = 1009
 # What the library raises when the connection has ended.
@@ -93,7 +95,9 @@ class Transport:
 
         If not, a part may be sent, and the next call must be `send` with the same payload.
         """
-        stream, websocket, lock = self._stream, self._websocket, self._lock.semaphore
+        stream = self._stream
+        websocket = self._websocket
+        lock = self._lock.semaphore
         if not (isinstance(stream, CountingStream) and lock.value and websocket.closed is None):
             return False
         if websocket._wsproto.state is not ConnectionState.OPEN:  # noqa: SLF001
@@ -103,12 +107,14 @@ class Transport:
         if sent == len(frame):
             return True
         lock.acquire_nowait()  # so that the library sends no frame of its own inside this one
-        self._unsent, self._is_sending = frame[sent:], True
+        self._unsent = frame[sent:]
+        self._is_sending = True
         return False
 
     async def send(self, payload: bytes) -> None:
         """Send one payload. Other tasks run only while the kernel has no room for its bytes."""
-        unsent, self._unsent, self._is_sending = self._unsent, None, True
+        unsent, self._unsent = self._unsent, None
+        self._is_sending = True
         try:
             if unsent is None:
                 await self._websocket.send_message(payload)
@@ -170,7 +176,9 @@ class Transport:
 
     async def close(self, code: int = CODE_NORMAL, reason: str = "") -> None:
         """Close the connection, if necessary without the closing handshake. Call this only once."""
-        ascii_reason = "".join(one for one in reason if one.isascii())[:_REASON_CHARS_MAX]
+        ascii_reason = "".join(character for character in reason if character.isascii())[
+            :_REASON_CHARS_MAX
+        ]
         try:
             # After an incomplete payload, the peer would read the closing handshake as the rest of
             # the payload.

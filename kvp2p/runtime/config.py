@@ -4,7 +4,7 @@ Decides: the names, defaults and limits of all settings, and the file names in a
 Keeps true: every setting is checked when it is read. An error names the file, the setting, its
 value and the limit.
 In and out: `load_config` returns a `NodeConfig`; `dump` writes it as TOML. The comments that
-begin with `#:` are the text of docs/settings.md.
+begin with `#:` are the text of docs/reference/settings.md.
 
 Each layer defines its own settings, and `NodeConfig` holds them all. So `core` and `net` do not
 import this module, and each component receives only its own settings.
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-import json
 import re
 import tomllib
 import types
@@ -31,6 +30,7 @@ from kvp2p.core.limits import (
     CLOCK_OFFSET_MS_MAX,
     EDGE_PATTERNS_MAX,
     HISTORY_BYTES_DEFAULT,
+    HOST_CHARS_MAX,
     HTTP_BODY_TIMEOUT_SECONDS,
     HTTP_CONNECTIONS_MAX,
     HTTP_HEAD_TIMEOUT_SECONDS,
@@ -44,6 +44,7 @@ from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tls.names import LOOPBACK_NAMES, is_covered, spelled
 from kvp2p.runtime.audit.settings import AuditSettings
 from kvp2p.runtime.tokens.token_limits import EXCLUDED, parse_range
+from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.store.encryption.master_key import check_setting as check_master_key
 
 # The files in a data directory. This directory is the working directory of all processes of a node.
@@ -149,7 +150,7 @@ class HttpSettings:
                 )
         _require_address_ranges("admin_addresses", self.admin_addresses)
         _require_address_ranges("trusted_proxies", self.trusted_proxies)
-        if self.trusted_proxies and all(one.startswith(EXCLUDED) for one in self.trusted_proxies):
+        if self.trusted_proxies and all(cidr.startswith(EXCLUDED) for cidr in self.trusted_proxies):
             raise ConfigError(
                 "trusted_proxies only excludes ranges, so all other clients could choose their "
                 "address; add the addresses of the proxies"
@@ -157,12 +158,12 @@ class HttpSettings:
 
 
 def _require_address_ranges(name: str, ranges: tuple[str, ...]) -> None:
-    for one in ranges:
+    for cidr in ranges:
         try:
-            parse_range(one.removeprefix(EXCLUDED))
+            parse_range(cidr.removeprefix(EXCLUDED))
         except ValueError as error:
             raise ConfigError(
-                f"{name} has the invalid range {one!r}; write 10.0.0.0/8 or 2001:db8::1"
+                f"{name} has the invalid range {cidr!r}; write 10.0.0.0/8 or 2001:db8::1"
             ) from error
 
 
@@ -255,8 +256,8 @@ class NodeConfig:
                 f"peers cannot connect to {name} {advertised!r}: {problem}; set advertise to an "
                 "address of this machine that they can reach, such as 10.0.0.1"
             )
-        for one in self.certificate_names:
-            _require_host("each of certificate_names", one)
+        for host in self.certificate_names:
+            _require_host("each of certificate_names", host)
         _require_range("gateways", self.gateways, 1, GATEWAYS_MAX)
         _require_one_of("log_level", self.log_level, LOG_LEVELS)
         _require_one_of("log_format", self.log_format, LOG_FORMATS)
@@ -274,7 +275,7 @@ class NodeConfig:
                 raise ConfigError(f"join has the invalid URL {url!r}: {error}") from error
         places: list[int | str] = [
             *ports.values(),
-            *(one.port or one.path for one in self.namespace_ports),
+            *(bound.port or bound.path for bound in self.namespace_ports),
         ]
         if len(set(places)) < len(places):
             raise ConfigError(
@@ -300,7 +301,7 @@ class NodeConfig:
         """The host names and addresses that this node wants in its certificate."""
         given = (self.advertise or self.host, self.host, *self.certificate_names)
         known = (*given, *LOOPBACK_NAMES)
-        return tuple(one for one in dict.fromkeys(known) if not dial_problem(one))
+        return tuple(name for name in dict.fromkeys(known) if not dial_problem(name))
 
     def names_missing_in(self, names: tuple[str, ...]) -> list[str]:
         """Return the names by which clients reach this node, but that a certificate lacks."""
@@ -332,8 +333,9 @@ class NodeConfig:
 
     @property
     def _scheme(self) -> str:
-        """`http` on this machine, if the node answers plain HTTP there. Otherwise `https`: nodes
-        also pass on tokens of clients to these addresses.
+        """The scheme of `data_url`: `http` only for a loopback address that allows plain HTTP.
+
+        Nodes send the tokens of clients to this URL, so all other addresses need `https`.
         """
         is_plain = self.http.plain_http != "never" and is_loopback(self.advertise or self.host)
         return "http" if is_plain else "https"
@@ -414,19 +416,31 @@ def dump(config: NodeConfig) -> str:
     return "\n".join(lines) + "\n"
 
 
-def toml_value(value: object) -> str:
+def toml_value(value: Any) -> str:
     """Return one value as TOML."""
-    match value:
-        case bool():
-            return "true" if value else "false"
-        case int() | float():
-            return repr(value)
-        case str():
-            # A JSON string is a TOML string, except that TOML also requires an escape for DEL.
-            return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-        case tuple() | list():
-            return "[" + ", ".join(toml_value(one) for one in value) + "]"
-    raise TypeError(f"{value!r} cannot be written as TOML")
+    import tomlkit  # a running node writes no TOML
+
+    return str(tomlkit.item(value).as_string())
+
+
+def edit_settings(path: Path, settings: Mapping[str, object]) -> None:
+    """Set some settings in `kvp2p.toml`, durably. Other settings and all comments stay.
+
+    The names are those of `put_setting`. Raises ConfigError if the file cannot be changed.
+    """
+    import tomlkit
+
+    try:
+        document = tomlkit.parse(path.read_text(encoding="utf-8"))
+        for name, value in settings.items():
+            put_setting(document, name, value, str(path))
+        with replace_atomically(path) as file:
+            file.write(document.as_string().encode())
+        sync_directory(path.resolve().parent)
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be written: {error.strerror}") from error
+    except ValueError as error:
+        raise ConfigError(f"{path} is not valid TOML: {error}") from error
 
 
 def _build(layer: type, table: object, where: str) -> Any:
@@ -444,7 +458,7 @@ def _checked(
 ) -> dict[str, Any]:
     """Return the values of a table, converted to the types that `layer` declares."""
     declared = get_type_hints(layer)
-    names = [one.name for one in dataclasses.fields(layer) if one.name not in hidden]
+    names = [setting.name for setting in dataclasses.fields(layer) if setting.name not in hidden]
     known = [*names, *_SECTIONS] if layer is NodeConfig else names
     for name in table:
         if name not in names:
@@ -464,7 +478,7 @@ def _of_type(value: object, declared: Any, what: str) -> object:
         if (
             get_origin(kind) is tuple
             and isinstance(value, list | tuple)
-            and all(type(one) is str for one in value)
+            and all(type(element) is str for element in value)
         ):
             return tuple(value)
     words = " or ".join(
@@ -483,11 +497,13 @@ _WORDS: Final[dict[object, str]] = {
 
 def _dump_fields(settings: Any, hidden: set[str]) -> list[str]:
     lines = []
-    for one in dataclasses.fields(settings):
-        if one.name not in hidden:
-            value = getattr(settings, one.name)
+    for setting in dataclasses.fields(settings):
+        if setting.name not in hidden:
+            value = getattr(settings, setting.name)
             lines.append(
-                f"# {one.name} is not set" if value is None else f"{one.name} = {toml_value(value)}"
+                f"# {setting.name} is not set"
+                if value is None
+                else f"{setting.name} = {toml_value(value)}"
             )
     return lines
 
@@ -512,7 +528,13 @@ def _require_one_of(name: str, value: str, allowed: tuple[str, ...]) -> None:
 
 
 def _require_host(name: str, value: str) -> None:
-    if not value or any(one.isspace() or one in "/@[]?#" for one in value) or value.count(":") == 1:
+    if len(value) > HOST_CHARS_MAX:  # the node's URLs must fit into its row of the roster
+        raise ConfigError(f"{name} has {len(value)} characters; the limit is {HOST_CHARS_MAX}")
+    if (
+        not value
+        or any(character.isspace() or character in "/@[]?#" for character in value)
+        or value.count(":") == 1
+    ):
         raise ConfigError(
             f"{name} must be an address or host name without scheme, port or brackets, "
             f"not {value!r}"

@@ -195,8 +195,9 @@ class StoreReadTransaction:
             yield NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:], row
 
     def _scan(self, prefix: bytes, first: bytes, *, after: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Scan the rows up to the next lost range that has full keys with the prefix."""
-        rows, least = scan_rows(self.tables, first, after=after), first + b"\0" * after
+        """Scan the rows up to the next lost range that overlaps the prefix."""
+        rows = scan_rows(self.tables, first, after=after)
+        least = first + b"\0" * after
         for lost in self._unreadable_ranges():
             start = max(least, lost.namespace + lost.start)
             if start.startswith(prefix) and start < lost.namespace + lost.end:
@@ -220,6 +221,10 @@ class StoreReadTransaction:
             layout.JOURNAL, after + b"\xff" * layout.HASH_BYTES, after=True
         ):
             yield layout.decode_keyed_row(raw)
+
+    @property
+    def journal_fork(self) -> Version:
+        return self._fact(meta.JOURNAL_FORK)
 
     @property
     def journal_size(self) -> int:

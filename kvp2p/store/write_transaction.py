@@ -20,7 +20,14 @@ from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
-from kvp2p.core.data.row import STATE_HASH_MASK, ChunkId, is_tombstone, row_version
+from kvp2p.core.data.row import (
+    ROW_EXPIRY,
+    ROW_VERSION,
+    STATE_HASH_MASK,
+    ChunkId,
+    is_tombstone,
+    row_version,
+)
 from kvp2p.core.ids import (
     ID_BYTES,
     SYSTEM_NAMESPACE,
@@ -167,7 +174,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         # Most rows have the same expiry as before, and are no tombstones.
         if (
             is_tombstone(row)
-            or row[4:12] != (NEVER if before is None else before[4:12])
+            or row[ROW_EXPIRY] != (NEVER if before is None else before[ROW_EXPIRY])
             or (before is not None and is_tombstone(before))
         ):
             self._index(full_key, before, row)
@@ -215,15 +222,15 @@ class StoreWriteTransaction(StoreReadTransaction):
         """Update the expiry index and the table of tombstones when `row` replaces `before`."""
         if before is not None and is_tombstone(before):
             self.tables.delete(
-                layout.TOMBSTONES, layout.tombstone_key(self.tables, before[12:32], full_key)
+                layout.TOMBSTONES, layout.tombstone_key(self.tables, before[ROW_VERSION], full_key)
             )
         if row is not None and is_tombstone(row):
-            version = row[12:32]  # all tombstones of an atomic write have the same one
+            version = row[ROW_VERSION]  # all tombstones of an atomic write have the same one
             is_taken = self.tables.get(layout.TOMBSTONES, version) not in (None, full_key)
             place = version + short_hash(full_key) if is_taken else version
             self.tables.put(layout.TOMBSTONES, place, full_key)
-        old = NEVER if before is None else before[4:12]
-        new = NEVER if row is None else row[4:12]
+        old = NEVER if before is None else before[ROW_EXPIRY]
+        new = NEVER if row is None else row[ROW_EXPIRY]
         if old == new:
             return
         if old != NEVER:
@@ -232,11 +239,15 @@ class StoreWriteTransaction(StoreReadTransaction):
             self.tables.put(layout.EXPIRY, new + short_hash(full_key), full_key)
 
     def index_row(self, namespace: NamespaceId, key: bytes, row: bytes) -> int:
-        full_key, tables = namespace + key, self.tables
+        full_key = namespace + key
+        tables = self.tables
         if is_tombstone(row):
-            table, place = layout.TOMBSTONES, layout.tombstone_key(tables, row[12:32], full_key)
-        elif row[4:12] != NEVER:
-            table, place = layout.EXPIRY, row[4:12] + short_hash(full_key)
+            table, place = (
+                layout.TOMBSTONES,
+                layout.tombstone_key(tables, row[ROW_VERSION], full_key),
+            )
+        elif row[ROW_EXPIRY] != NEVER:
+            table, place = layout.EXPIRY, row[ROW_EXPIRY] + short_hash(full_key)
         else:
             return 0
         if tables.get(table, place) == full_key:
@@ -246,13 +257,13 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def drop_stale_expiries(self, after: bytes, count_max: int) -> tuple[int, bytes | None]:
         def place_of(full_key: bytes, row: bytes) -> bytes:
-            return row[4:12] + short_hash(full_key)
+            return row[ROW_EXPIRY] + short_hash(full_key)
 
         return self._drop_stale(layout.EXPIRY, place_of, after, count_max)
 
     def drop_stale_tombstones(self, after: bytes, count_max: int) -> tuple[int, bytes | None]:
         def place_of(full_key: bytes, row: bytes) -> bytes:
-            place = layout.tombstone_key(self.tables, row[12:32], full_key)
+            place = layout.tombstone_key(self.tables, row[ROW_VERSION], full_key)
             return place if is_tombstone(row) else b""
 
         return self._drop_stale(layout.TOMBSTONES, place_of, after, count_max)
@@ -271,27 +282,48 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def keep_replaced(self, replacements: Sequence[Replacement]) -> None:
         if self._history_bytes_max:
-            self._set_history(history.add_replaced(*self._history(), replacements))
+            totals = history.add_replaced(
+                tables=self.tables,
+                chunks=ChunkRows(self),
+                totals=self.history_totals,
+                replacements=replacements,
+            )
+            self._set_history(totals)
         else:
             self.note_history_gap(max(row_version(new) for _, _, new in replacements))
 
     def keep_late(self, full_key: bytes, row: bytes) -> None:
         if self._history_bytes_max:
-            stored, stamp = self._row_at(full_key), self._stamp_now(row)
-            self._set_history(history.add_loose(*self._history(), full_key, stored, row, stamp))
+            stored = self._row_at(full_key)
+            stamp = self._stamp_now(row)
+            totals = history.add_loose(
+                tables=self.tables,
+                chunks=ChunkRows(self),
+                totals=self.history_totals,
+                full_key=full_key,
+                stored=stored,
+                row=row,
+                stamp=stamp,
+            )
+            self._set_history(totals)
 
     def keep_purged(self, full_key: bytes, row: bytes) -> None:
         if self._history_bytes_max:
             stamp = self._stamp_now(row)
-            self._set_history(history.add_purged(*self._history(), full_key, row, stamp))
+            totals = history.add_purged(
+                tables=self.tables,
+                chunks=ChunkRows(self),
+                totals=self.history_totals,
+                full_key=full_key,
+                row=row,
+                stamp=stamp,
+            )
+            self._set_history(totals)
         else:
             self.note_history_gap(row_version(row))
 
     def _stamp_now(self, row: bytes) -> Stamp:
         return version_stamp(max(self.position, self.uncovered, row_version(row)))
-
-    def _history(self) -> tuple[WritableTables, ChunkRows, history.HistoryTotals]:
-        return self.tables, ChunkRows(self), self.history_totals
 
     def note_history_gap(self, upto: Version) -> None:
         totals = self.history_totals
@@ -305,7 +337,14 @@ class StoreWriteTransaction(StoreReadTransaction):
         return self._drop_history(self._history_bytes_max, older_than, HISTORY_TRIM_ROWS_MAX)
 
     def _drop_history(self, bytes_max: int, older_than: Stamp, rows_max: int) -> bool:
-        totals, has_more = history.drop_oldest(*self._history(), bytes_max, older_than, rows_max)
+        totals, has_more = history.drop_oldest(
+            tables=self.tables,
+            chunks=ChunkRows(self),
+            totals=self.history_totals,
+            bytes_max=bytes_max,
+            older_than=older_than,
+            rows_max=rows_max,
+        )
         self._set_history(totals)
         return has_more
 
@@ -315,10 +354,8 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def _limit_history(self) -> None:
         """Drop about as much as was added. If the limit was lowered, trims drop the rest."""
-        bytes_max, kept = (
-            max(self._history_bytes_max, self._history_bytes_before),
-            self.history_bytes,
-        )
+        bytes_max = max(self._history_bytes_max, self._history_bytes_before)
+        kept = self.history_bytes
         if kept > bytes_max:
             spare = min(bytes_max // 1_000, _HISTORY_SPARE_BYTES)
             self._drop_history(bytes_max - spare, Stamp(0), rows_max=kept)
@@ -423,6 +460,9 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_purged(self, purged: Purged) -> None:
         self._set_fact(meta.PURGED, purged)
 
+    def set_journal_fork(self, version: Version) -> None:
+        self._set_fact(meta.JOURNAL_FORK, version)
+
     def set_rejoin_fork(self, position: Version) -> None:
         self._set_fact(meta.REJOIN_FORK, position)
 
@@ -478,7 +518,8 @@ class StoreWriteTransaction(StoreReadTransaction):
         return self._cache.state_hash
 
     def set_totals(self, namespace: NamespaceId, totals: NamespaceTotals | None) -> None:
-        cache, everything = self._cache, self._all_totals()
+        cache = self._cache
+        everything = self._all_totals()
         before = everything.get(namespace)
         difference = (totals.state_hash if totals else 0) - (before.state_hash if before else 0)
         cache.state_hash = (cache.state_hash + difference) & STATE_HASH_MASK

@@ -207,7 +207,7 @@ class OutcomeClient:
     async def write_atomically(
         self, namespace: str, operations: Sequence[Mapping[str, object]]
     ) -> WriteOutcome:
-        """Apply all operations or none. `docs/http-api.md` describes their fields."""
+        """Apply all operations or none. `docs/reference/http-api.md` describes their fields."""
         body = json.dumps(operations).encode("ascii")
         return written(await self._write(b"POST", self._namespace_path(namespace), (), body))
 

@@ -50,24 +50,24 @@ GAP_SECONDS_MIN = 1.0
 
 def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict[str, Any]:
     """Return all figures of a history."""
-    effects = Counter(one.kind for one in history if isinstance(one, FaultEffect))
-    measured = [one for one in history if isinstance(one, Measured)]
-    enabled = {kind for one in history if isinstance(one, Expected) for kind in one.faults}
-    ended = [one for one in history if isinstance(one, Ended)]
+    effects = Counter(record.kind for record in history if isinstance(record, FaultEffect))
+    measured = [record for record in history if isinstance(record, Measured)]
+    enabled = {kind for record in history if isinstance(record, Expected) for kind in record.faults}
+    ended = [record for record in history if isinstance(record, Ended)]
     return {
-        "seconds": round(max((one.at_ns for one in ended), default=0) / 1e9, 1),
-        "operations": sum(isinstance(one, OPERATIONS) for one in history),
-        "outcomes": dict(Counter(one.ending for one in ended)),
-        "reads": sum(isinstance(one, Read) for one in history),
-        "listings": sum(isinstance(one, Listing) for one in history),
-        "linearizable_reads": sum(isinstance(one, LinearizableRead) for one in history),
+        "seconds": round(max((record.at_ns for record in ended), default=0) / 1e9, 1),
+        "operations": sum(isinstance(record, OPERATIONS) for record in history),
+        "outcomes": dict(Counter(record.ending for record in ended)),
+        "reads": sum(isinstance(record, Read) for record in history),
+        "listings": sum(isinstance(record, Listing) for record in history),
+        "linearizable_reads": sum(isinstance(record, LinearizableRead) for record in history),
         "watching": dict(count_watching(history)),
         "faults": {kind: effects[kind] for kind in ALL_KINDS if kind in enabled},
         "without_effect": dict(
             Counter(
-                one.what.removeprefix(NO_EFFECT)
-                for one in measured
-                if one.what.startswith(NO_EFFECT)
+                record.what.removeprefix(NO_EFFECT)
+                for record in measured
+                if record.what.startswith(NO_EFFECT)
             )
         ),
         "not_made": [kind for kind in ALL_KINDS if kind not in enabled],
@@ -77,31 +77,41 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
             if kind in enabled
         },
         "without_leader_s": _spread(_seconds_without_leader(history)),
-        "windows_without_writes_s": _gaps([one for one in ended if one.ending == "acked"]),
+        "windows_without_writes_s": _gaps([record for record in ended if record.ending == "acked"]),
         "equal_after_s": next(iter(_seconds(measured, EQUAL_AFTER)), None),
-        "rows_compared": sum(len(one.rows) for one in history if isinstance(one, StoreState)),
+        "rows_compared": sum(
+            len(record.rows) for record in history if isinstance(record, StoreState)
+        ),
         "edges": _describe_edges(history, measured),
         "availability": _describe_availability(history),
-        "archive": {one.what: one.value for one in measured if one.what in ARCHIVE_FIGURES},
-        "bucket": {one.what: one.value for one in measured if one.what in BUCKET_FIGURES},
+        "archive": {
+            record.what: record.value for record in measured if record.what in ARCHIVE_FIGURES
+        },
+        "bucket": {
+            record.what: record.value for record in measured if record.what in BUCKET_FIGURES
+        },
         "violations": [str(violation) for violation in violations],
     }
 
 
 def _describe_edges(history: Sequence[Record], measured: Sequence[Measured]) -> dict[str, int]:
     """Return what clients did at the edges, and how many of their rows were compared."""
-    rows = {one.node: one.value for one in measured if one.what == EDGE_ROWS}
-    writes = {one.write for one in history if isinstance(one, Invoked) and one.node in rows}
+    rows = {record.node: record.value for record in measured if record.what == EDGE_ROWS}
+    writes = {
+        record.write for record in history if isinstance(record, Invoked) and record.node in rows
+    }
     counts = {
         "acked writes": sum(
-            isinstance(one, Ended) and one.ending == "acked" and one.write in writes
-            for one in history
+            isinstance(record, Ended) and record.ending == "acked" and record.write in writes
+            for record in history
         ),
         "reads": sum(
-            isinstance(one, Read | Listing | LinearizableRead) and one.node in rows
-            for one in history
+            isinstance(record, Read | Listing | LinearizableRead) and record.node in rows
+            for record in history
         ),
-        "watches": sum(isinstance(one, WatchOpened) and one.node in rows for one in history),
+        "watches": sum(
+            isinstance(record, WatchOpened) and record.node in rows for record in history
+        ),
         "rows compared": sum(rows.values()),
     }
     return counts if rows else {}
@@ -123,13 +133,13 @@ def _describe_availability(history: Sequence[Record]) -> dict[str, int]:
 
 def show_counts(journal: Journal) -> str:
     """Return the numbers of operations and faults so far, as text."""
-    operations = sum(journal.counts[one] for one in OPERATIONS)
+    operations = sum(journal.counts[kind] for kind in OPERATIONS)
     faults = journal.counts[FaultEffect]
     return f"{operations} operations, {faults} {'fault' if faults == 1 else 'faults'}"
 
 
 def _seconds(measured: Sequence[Measured], what: str) -> list[float]:
-    return [one.value / 1_000 for one in measured if one.what == what]
+    return [record.value / 1_000 for record in measured if record.what == what]
 
 
 def _seconds_without_leader(history: Sequence[Record]) -> list[float]:

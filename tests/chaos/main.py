@@ -1,11 +1,12 @@
 """Break a cluster of real processes while clients use it, and judge what the clients saw.
 
 Faults strike one after the other and at the same time: processes are killed and paused, links are
-cut, slowed and reset, disks fill up, bits flip, clocks are wrong, machines are lost for good, also
-that of the leader. Meanwhile the leadership moves, and members come and go. Clients also use a site
-of edges. These are killed, paused and cut off, and liars join them. Then everything is repaired.
-All nodes must become equal, and the checkers of the simulator judge the whole history (see
-kvp2p/docs/guarantees.md). DIR/history.jsonl keeps the history; --check judges it again.
+cut, slowed and reset, disks fill up, bits flip, clocks are wrong, machines are lost for good,
+including the leader's. Meanwhile the leadership moves, and members come and go. Clients also use a
+site of edges. These are killed, paused and cut off, and liars join them. Then everything is
+repaired. All nodes must become equal, and the checkers of the simulator judge the whole history
+(see kvp2p/docs/explanation/guarantees.md). DIR/history.jsonl keeps the history; --check judges it
+again.
 
 Commands run among the faults, each with its own check: counters, quotas, renames, undelete, undo,
 backups, new keys for a disk, and changes of the voters. Writes must go on while a majority of the
@@ -57,10 +58,10 @@ from tests.simulator.checkers import check
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command line. `preset` becomes a `Preset` with the values of the other options."""
-    presets = "\n".join(f"    {name:<17} {one.question}" for name, one in PRESETS.items())
+    presets = "\n".join(f"    {name:<17} {offered.question}" for name, offered in PRESETS.items())
     parser = make_parser("chaos", (__doc__ or "").format(presets=presets))
     parser.add_argument(
-        "--preset", choices=PRESETS, default="mixed", help="what to find out (default: mixed)"
+        "--preset", choices=PRESETS, default="mixed", help="the kind of run (default: mixed)"
     )
     parser.add_argument(
         "--minutes", type=float, metavar="M", help="how long faults strike (default with mixed: 10)"
@@ -78,10 +79,13 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--rate", type=float, metavar="R", help="writes per second, for a preset with a steady load"
     )
     parser.add_argument(
-        "--nodes", type=int, metavar="N", help="members of the cluster, 3 or more (default: 5)"
+        "--nodes", type=int, metavar="N", help="the number of members, 3 or more (default: 5)"
     )
     parser.add_argument(
-        "--edges", type=int, metavar="N", help="honest edges (default: 3 with mixed and bucket)"
+        "--edges",
+        type=int,
+        metavar="N",
+        help="the number of honest edges (default: 3 with mixed and bucket)",
     )
     parser.add_argument(
         "--check",
@@ -94,7 +98,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     if parsed.edges is not None:
         if parsed.edges < 0 or (parsed.edges and preset.writes_per_s):
             parser.error("--edges must be 0 or more, and needs the preset mixed or bucket")
-        kinds = {n: one for n, one in preset.kinds.items() if parsed.edges or n not in EDGE_KINDS}
+        kinds = {
+            n: weight for n, weight in preset.kinds.items() if parsed.edges or n not in EDGE_KINDS
+        }
         preset = replace(preset, edges=parsed.edges, kinds=kinds)
     parsed.has_rounds = parsed.preset == "mixed" and parsed.only is None
     if parsed.only is not None:

@@ -247,11 +247,11 @@ class Handler(BaseHTTPRequestHandler):
     def journal(self, action: list[str], fields: dict[str, str]) -> None:
         rows = self.node.journal
         if action == ["forget"]:
-            self.node.journal = [one for one in rows if one["version"] > fields["upto"]]
+            self.node.journal = [row for row in rows if row["version"] > fields["upto"]]
             self.answer(204)
             return
         after = self.path.partition("?after=")[2]
-        due = [one for one in rows if one["version"] > after]
+        due = [row for row in rows if row["version"] > after]
         step = {"rows": due[:1], "more": len(due) > 1, "journal_rows": len(rows), "epoch": "e"}
         upto, last = (due[0]["version"], due[-1]["version"]) if due else ("", "")
         self.answer(200, {**step, "upto": upto, "last": last})
@@ -287,8 +287,9 @@ class Handler(BaseHTTPRequestHandler):
         """Return all members. Those with the address of this node answer."""
         return {
             "members": [
-                one | ({"status": self.status()} if one["data_url"] == self.node.url else SILENT)
-                for one in sorted(self.node.members, key=lambda one: one["name"])
+                member
+                | ({"status": self.status()} if member["data_url"] == self.node.url else SILENT)
+                for member in sorted(self.node.members, key=lambda member: member["name"])
             ]
         }
 
@@ -303,10 +304,10 @@ class Handler(BaseHTTPRequestHandler):
                     "namespaces": None,
                     "expires_at": None,
                 }
-                given = {name: one for name, one in asked.items() if one is not None}
+                given = {name: value for name, value in asked.items() if value is not None}
                 self.answer(201, TOKEN_DEFAULTS | created | given)
             case "GET", ["tokens"]:
-                self.answer(200, {"tokens": [TOKEN_DEFAULTS | one for one in self.node.tokens]})
+                self.answer(200, {"tokens": [TOKEN_DEFAULTS | token for token in self.node.tokens]})
             case "DELETE", ["tokens", token_id]:
                 if self.node.refuses_to_revoke:
                     self.error(503, "no_leader")

@@ -9,7 +9,7 @@ import shutil
 import tempfile
 import time
 import tracemalloc
-from collections import Counter
+from base64 import b64decode
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -90,12 +90,12 @@ def bucketed() -> Iterator[Bucketed]:
         try:
             with made.node.client() as client:
                 assets = client.create_namespace("assets").id
-                storage = ("PUT", f"/namespaces/{assets}/storage", {"storage": "bucket"})
+                storage_path = f"/namespaces/{assets}/storage"
                 with pytest.raises(RequestFailed, match="the cluster has no bucket"):
-                    client.admin(*storage)
+                    client.admin("PUT", storage_path, {"storage": "bucket"})
                 for url in (f"{made.url}-mistyped", made.url):  # an unused bucket may change
                     client.admin("PUT", "/bucket", {"url": url})
-                client.admin(*storage)
+                client.admin("PUT", storage_path, {"storage": "bucket"})
                 client.put("assets", "logo", LARGE)
                 client.put("assets", "icon", MEDIUM)
             yield made
@@ -119,7 +119,7 @@ def test_status_shows_the_bucket_and_its_namespaces(kvp2p: Run, bucketed: Bucket
     assert (bucketed.folder / "values" / bucketed.status()["folder"]).is_dir()
     assert b"\tassets\tbucket above 16 KiB\n" in kvp2p("namespace", "list").out
     lines = map(json.loads, (bucketed.node.directory / "audit.log").read_text().splitlines())
-    logged = {(one["operation"], one.get("subject")) for one in lines}
+    logged = {(line["operation"], line.get("subject")) for line in lines}
     assert {("bucket.set", bucketed.url), ("namespace.storage", "bucket")} <= logged
 
 
@@ -161,7 +161,9 @@ def test_wait_for_a_move_says_why_it_has_ended_early(
 ) -> None:
     moving = NamespaceStorage(id="1", title="media", storage="bucket", is_moving=True)
     steps = (("the move of 7: lost", 1), ("the move of 7: lost", 1), (reason, 2), (reason, 2))
-    answers = [BucketStatus(namespaces=[moving], problem=one, moved_values=n) for one, n in steps]
+    answers = [
+        BucketStatus(namespaces=[moving], problem=problem, moved_values=n) for problem, n in steps
+    ]
     asked = Mock(side_effect=[KeyboardInterrupt] if reason == "interrupted" else answers)
     monkeypatch.setattr(bucket, "_status", asked)
     monkeypatch.setattr(bucket, "_STUCK_SECONDS", 0)
@@ -430,10 +432,12 @@ def test_client_retries_while_a_value_is_unavailable(bucketed: Bucketed) -> None
         client.delete("assets", "late")
 
 
-def test_merge_of_a_journal_writes_the_values_of_objects_anew(bucketed: Bucketed) -> None:
+def test_export_of_a_journal_downloads_the_values_of_objects(
+    kvp2p: Run, bucketed: Bucketed, tmp_path: Path
+) -> None:
     status, cluster = bucketed.status(), bucketed.node.status()["cluster_id"]
     with bucketed.node.client() as client:
-        spaces = [bytes.fromhex(client.create_namespace(one).id) for one in ("assets", "plain")]
+        assets = NamespaceId(bytes.fromhex(client.create_namespace("assets").id))
     rows: list[KeyedRow] = []
     for number, key in enumerate(("icon", "logo", "icon")):  # the last object is missing
         row = bucketed.row("assets", key)
@@ -442,7 +446,7 @@ def test_merge_of_a_journal_writes_the_values_of_objects_anew(bucketed: Bucketed
             stored = stored._replace(id=bytes(16))
         version = make_version(9, first_stamp_at(int(time.time() * 1_000)), stored.epoch)
         row = encode_row(Kind.OBJECT, encode_object(stored), None, 0, version)
-        rows += [(NamespaceId(one), b"merged%d" % number, row) for one in spaces]
+        rows.append((assets, b"lost%d" % number, row))
     lost = bucketed.folder / "values" / f"{cluster}-{b'lost'.hex()}"
     shutil.copytree(bucketed.folder / "values" / status["folder"], lost)
     bucketed.node.stop()
@@ -450,17 +454,12 @@ def test_merge_of_a_journal_writes_the_values_of_objects_anew(bucketed: Bucketed
         for keyed_row in rows:
             txn.put_journal_row(keyed_row)
     bucketed.node.start()
-    with bucketed.node.client() as client:
-        for result in ("merged", "present"):
-            merged = client.admin("POST", "/leader/journal/merge", {})["rows"]
-            assert Counter(one["result"] for one in merged) == {result: 4, "incomplete": 2}
-        shutil.rmtree(lost)
-        for title in ("assets", "plain"):
-            assert [client.get(title, f"merged{number}") for number in (0, 1)] == [MEDIUM, LARGE]
-            row = bucketed.row(title, "merged1")
-            assert is_object(row) == (title == "assets")
-        client.delete("assets", "merged0")
-        client.delete("assets", "merged1")
+    result = kvp2p("leader", "journal", "--export", str(tmp_path))
+    shutil.rmtree(lost)
+    assert "Warning: 1 value could not be read" in result.err
+    assert "lost2\tput" in (tmp_path / "by-hand.tsv").read_text()
+    (file,) = tmp_path.glob("*.json")
+    assert [b64decode(entry["value"]) for entry in json.loads(file.read_text())] == [MEDIUM, LARGE]
 
 
 @pytest.mark.long

@@ -25,7 +25,7 @@ Run = Callable[..., Any]
 Node = Any
 
 ANOTHER = "a different node answers at the advertised address"
-ALONE = "n1 leads. Writes stop if it is lost; with three nodes, they would go on."
+ALONE = "n1 leads. Writes stop if it is lost; with three members, they would go on."
 AWKWARD_KEYS = [
     "..x",
     "../x",
@@ -290,7 +290,7 @@ def test_list_prints_one_page_unless_all_are_requested(kvp2p: Run, node: Node) -
     assert whole.out.splitlines() == sorted(node.values)
     assert whole.err == ""
     document = kvp2p("list", "settings", "--prefix", "02", "--all", "--json").document
-    assert [one["name"] for one in document["keys"]] == ["020", "021", "022", "023", "024"]
+    assert [key["name"] for key in document["keys"]] == ["020", "021", "022", "023", "024"]
     assert document["list_complete"] is True
 
 
@@ -344,7 +344,7 @@ def test_token_is_created_with_limits_and_listed_with_them(kvp2p: Run, node: Nod
         "addresses": ["10.0.0.0/8", "!10.0.0.1"],
     }
     assert limited.items() >= limits.items()
-    assert free.items() >= dict.fromkeys(limits).items()
+    assert free.keys().isdisjoint(limits)
     node.tokens[0] |= limits
     lines = kvp2p("token", "list").out.decode().splitlines()
     assert lines[0].endswith("\tLIMITS")
@@ -401,9 +401,9 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
         assert [first[1], second[1]] == ["1" * 8, "2" * 8]
         assert result.err == (
             "n2 (22222222): no answer over the links.\n"
-            "1 of 2 nodes does not answer. To remove a node that is lost for good, run "
+            "1 of 2 members does not answer. To remove a member that is lost for good, run "
             "`kvp2p member remove NODE`.\n"
-            "n1 leads. Writes stop if it is lost; with a third node, they would go on.\n"
+            "n1 leads. Writes stop if it is lost; with a third member, they would go on.\n"
             f"The console is at {node.url}/console/\n"
         )
         node.members[1]["linked"] = True
@@ -423,7 +423,7 @@ def test_status_ignores_the_answer_of_a_node_with_another_id(kvp2p: Run, node: N
     gone = result.out.decode().splitlines()[1].split("\t")
     assert gone == ["gone", "2" * 8, "?", "other node", *["-"] * 6, node.url]
     assert f"gone (22222222): {ANOTHER}, {node.url}." in result.err
-    assert "1 of 2 nodes does not answer" in result.err
+    assert "1 of 2 members does not answer" in result.err
     assert "equal" not in result.err
     first, _ = kvp2p("status", "--json").document["members"]
     assert (first["status"], first["error"]) == (None, ANOTHER)
@@ -434,10 +434,10 @@ def test_status_says_that_nodes_with_the_same_data_are_equal(kvp2p: Run, node: N
     one = {"name": "n1", "data_url": node.url, "node_id": "1" * 32}
     node.members = [one]
     console = f"The console is at {node.url}/console/\n"
-    assert kvp2p("status").err == f"The only node answers.\n{ALONE}\n{console}"
+    assert kvp2p("status").err == f"The only member answers.\n{ALONE}\n{console}"
     node.members = [{**one, "name": "n0"}, one]
-    same = "All nodes have the same data."
-    assert kvp2p("status").err == f"All 2 nodes answer.\n{ALONE}\n{same}\n{console}"
+    same = "All members have the same data."
+    assert kvp2p("status").err == f"All 2 members answer.\n{ALONE}\n{same}\n{console}"
 
 
 @pytest.mark.slow
@@ -464,7 +464,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     assert kvp2p("status").err.splitlines()[1:-1] == [
         "n1 and n2 take no writes: no leader is known.",
         "No node accepts writes. Reads still work.",
-        "Nodes at the same POSITION have a different HASH: run `kvp2p scrub` at each node.",
+        "Members at the same POSITION have a different HASH: run `kvp2p scrub` at each member.",
     ]
 
 
@@ -498,7 +498,7 @@ def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> N
     node.has_writes_between_answers = True
     told = kvp2p("status").err.splitlines()
     assert told[2:-1] == [
-        "The nodes are not equal at this moment. LAG shows which ones are behind.",
+        "The members are not equal at this moment. LAG shows which ones are behind.",
     ]
 
 
@@ -640,7 +640,7 @@ def test_status_reports_traffic_without_encryption_and_certificates_that_end(
 def test_status_reports_two_nodes_with_one_name(kvp2p: Run, node: Node) -> None:
     one = {"name": "n1", "data_url": node.url}
     node.members = [{**one, "node_id": "1" * 32}, {**one, "node_id": "2" * 32}]
-    assert "2 nodes have the name n1: 11111111, 22222222." in kvp2p("status").err
+    assert "2 members have the name n1: 11111111, 22222222." in kvp2p("status").err
 
 
 def test_status_shows_why_a_restored_leader_waits(kvp2p: Run, node: Node) -> None:
@@ -694,7 +694,7 @@ def test_every_command_has_help_with_an_example(kvp2p: Run) -> None:
         for command in ("create", "list")
     ]
     for words in [
-        *((one,) for one in commands),
+        *((command,) for command in commands),
         *groups,
         ("namespace", "delete"),
         ("token", "revoke"),

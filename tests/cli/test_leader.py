@@ -1,14 +1,12 @@
 """`kvp2p leader` and `kvp2p member`, with a fake node."""
 
 import io
-import json
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-
-from tests.cli.test_lost_output import closed_pipe, descriptor_replaced
 
 Run = Callable[..., Any]
 Node = Any  # the fake node of conftest.py
@@ -57,7 +55,7 @@ def test_move_sends_the_id_of_the_node_to_the_leader(kvp2p: Run, node: Node) -> 
     assert node.admin_commands == [("move", {"node_id": "2" * 32})]
     node.refusal = (504, "outcome_unknown", "no answer")
     result = kvp2p("leader", "move", "n2")
-    assert (result.status, "`kvp2p status` shows which node leads" in result.err) == (4, True)
+    assert (result.status, "`kvp2p status` shows which member leads" in result.err) == (4, True)
     node.refusal = (503, "no_leader", "this node is a follower; only the leader can hand over")
     result = kvp2p("leader", "move", "n2")
     assert (result.status, "the leader has just changed" in result.err) == (3, True)
@@ -176,7 +174,7 @@ def test_rejoin_needs_a_linked_node_of_another_epoch(kvp2p: Run, node: Node) -> 
 @pytest.mark.slow
 def test_voters_and_acknowledgement_are_shown_and_changed(kvp2p: Run, node: Node) -> None:
     add_members(node)
-    node.says = {"members": [{**one, "linked": True} for one in node.members]}
+    node.says = {"members": [{**member, "linked": True} for member in node.members]}
     result = kvp2p("leader", "voters")
     assert (result.out, "Wanted: 3" in result.err) == (b"n1\n", True)
     assert kvp2p("leader", "voters", "5", "--replace-after", "60").status == 0
@@ -194,10 +192,10 @@ def fill_journal(node: Node) -> None:
     add_members(node)
     node.says = {"journal_rows": 2}
     one = {"time_ms": 1_000, "namespace": "s", "namespace_id": "0" * 32, "key": "k"}
-    one |= {"id": "1", "kind": "key"}
+    one |= {"kind": "key"}
     node.journal = [
-        {**one, "version": "1", "deleted": False, "result": "merged", "reason": ""},
-        {**one, "version": "2", "deleted": True, "result": "too_old", "reason": "why"},
+        {**one, "version": "1", "deleted": False, "conflict": False},
+        {**one, "version": "2", "deleted": True, "conflict": True, "note": "why"},
     ]
 
 
@@ -208,30 +206,25 @@ def test_journal_lists_all_steps_and_changes_nothing(kvp2p: Run, node: Node) -> 
     assert "The journal of n1 has 2 rows" in kvp2p("status").err
     result = kvp2p("leader", "journal")
     assert result.out.decode().splitlines()[1:] == [
-        "n1\t1970-01-01 00:00:01Z\ts\tk\tput\tmerged",
-        "n1\t1970-01-01 00:00:01Z\ts\tk\tdelete\ttoo old: why",
+        "n1\t1970-01-01 00:00:01Z\ts\tk\tput\t",
+        "n1\t1970-01-01 00:00:01Z\ts\tk\tdelete\tconflict; why",
     ]
     assert "The journal of n2 is unknown" in result.err
-    assert "2 rows: 1 merged, 1 too old." in result.err
+    assert "2 rows, 1 conflict." in result.err
     assert node.writes() == []
 
 
 @pytest.mark.slow
-def test_merged_rows_leave_the_journal_only_after_they_were_printed(kvp2p: Run, node: Node) -> None:
+def test_journal_of_another_epoch_is_not_exported(kvp2p: Run, node: Node, tmp_path: Path) -> None:
     fill_journal(node)
-    assert kvp2p("leader", "journal", "--merge").status == 2
-    with descriptor_replaced(1, closed_pipe()):
-        assert kvp2p("leader", "journal", "n1", "--merge", "--yes").status == 5
-    assert len(node.journal) == 2
-    result = kvp2p("leader", "journal", "--merge", "--yes", "--json")
-    assert [json.loads(line)["version"] for line in result.out.splitlines()] == ["1", "2"]
-    assert node.journal == []
+    result = kvp2p("leader", "journal", "--export", str(tmp_path))
+    assert (result.status, "in another epoch than n1" in result.err) == (3, True)
 
 
 @pytest.mark.slow
 def test_journal_is_discarded_after_a_confirmation(kvp2p: Run, node: Node) -> None:
     fill_journal(node)
-    for wrong in (("--discard",), ("--discard", "--merge", "--yes"), ("--include-old",)):
+    for wrong in (("--discard",), ("--discard", "--export", "lost", "--yes")):
         assert kvp2p("leader", "journal", *wrong).status == 2
     assert kvp2p("leader", "journal", "--discard", "--yes", "--json").document == {"discarded": 2}
     assert node.journal == []
@@ -240,7 +233,9 @@ def test_journal_is_discarded_after_a_confirmation(kvp2p: Run, node: Node) -> No
 @pytest.mark.long
 def test_members_are_listed_and_removed(kvp2p: Run, node: Node) -> None:
     add_members(node)
-    node.says = {"members": [{**one, "linked": one["name"] == "n1"} for one in node.members]}
+    node.says = {
+        "members": [{**member, "linked": member["name"] == "n1"} for member in node.members]
+    }
     lines = kvp2p("member", "list").out.decode().splitlines()
     assert lines[1:] == [
         f"n1\t{'1' * 32}\t{node.url}\tleader\tyes",

@@ -37,7 +37,7 @@ test("keys, values and metadata arrive unchanged", async () => {
     assert.deepEqual([found.version, JSON.parse(found.metadataText)], [version, { key }]);
     assert.ok(found.expiration > Date.now() / 1000);
   }
-  const names = async (prefix) => (await all(kv.list(space, { prefix }))).map((one) => one.name);
+  const names = async (prefix) => (await all(kv.list(space, { prefix }))).map((key) => key.name);
   assert.deepEqual(await names("1/"), keys);
   assert.deepEqual(await names("1/a b+"), ["1/a b+c"]);
   await kv.put(space, "bytes", new Uint8Array([1, 255, 0, 2]).subarray(1, 3));
@@ -72,7 +72,7 @@ test("increments at all nodes return each number once", async () => {
 test("many keys and lists have their values, also large ones", async () => {
   const stored = [["many/a&b +", ""], ["many/large", "é".repeat(20_000)]];
   for (const [key, value] of stored) await kv.put(space, key, value);
-  const pairs = (keys) => [...keys].map((one) => [one.name, one.value]);
+  const pairs = (keys) => [...keys].map((key) => [key.name, key.value]);
   const many = await kv.getMany(space, ["many/none", ...stored.map(([key]) => key)]);
   assert.deepEqual(pairs(many.values()), stored);
   assert.deepEqual(pairs(await all(kv.list(space, { prefix: "many/", values: true }))), stored);
@@ -90,7 +90,7 @@ test("invalid requests are refused with a code", async () => {
 
 test("namespaces are created, listed and deleted", async () => {
   const made = await kv.createNamespace(`${space} a/b`);
-  const isListed = async () => (await kv.namespaces()).some((one) => one.id === made.id);
+  const isListed = async () => (await kv.namespaces()).some((listed) => listed.id === made.id);
   assert.ok(await isListed());
   await kv.deleteNamespace(made.title);
   assert.ok(!(await isListed()));
@@ -113,7 +113,7 @@ test("conditions guard single and atomic writes", async () => {
   assert.deepEqual([version, bytes, metadata, expiration > 0], [both, put.value, 0, true]);
   const page = await kv.history(space, "c", { limit: 2 });
   const rest = await kv.history(space, "c", { cursor: page.cursor });
-  const versions = [...page.versions, ...rest.versions].map((one) => one.version);
+  const versions = [...page.versions, ...rest.versions].map((past) => past.version);
   assert.deepEqual([versions, rest.cursor], [[both, ifVersion, old], null]);
   assert.equal((await kv.get(space, "c", { version: old })).text(), "1");
   assert.equal(await kv.get(space, "c", { version: both }), null);
@@ -187,8 +187,8 @@ test("a watch has all large values when it is ready, also with a URL token", asy
   const [skipped, small] = [await next(), await next()];
   await events.return();
   assert.deepEqual([skipped.type, skipped.key, small.value], ["skipped", "6/twice", "small"]);
-  for await (const one of kv.watch(space, { prefix: "6/", values: true, largeValues: false })) {
-    assert.deepEqual([one.key, one.bytes], ["6/a", undefined]);
+  for await (const event of kv.watch(space, { prefix: "6/", values: true, largeValues: false })) {
+    assert.deepEqual([event.key, event.bytes], ["6/a", undefined]);
     break;
   }
 });
@@ -232,7 +232,7 @@ test("a linearizable read shows the write of another client", async (context) =>
   const { mock } = context.mock.method(globalThis, "fetch");
   assert.equal((await other.get(id, "k", options)).text(), "1");
   assert.equal((await all(other.list(id, options))).length, 1);
-  assert.ok((await other.namespaces(options)).some((one) => one.id === id));
+  assert.ok((await other.namespaces(options)).some((listed) => listed.id === id));
   const sent = mock.calls.map((call) => call.arguments[1].headers.get("KV-Consistency"));
   assert.deepEqual(new Set(sent), new Set(["linearizable"]));
 });
@@ -251,7 +251,7 @@ test("a group that is cut in two is delivered whole and once", async () => {
   await events.next();
   await kv.write(space, ["4/first", "4/middle"].map((key) => ({ op: "put", key, value: "" })));
   await kv.put(space, "4/third", "");
-  const seen = (await changes(events, 3)).map((one) => `${one.key} ${one.more}`);
+  const seen = (await changes(events, 3)).map((change) => `${change.key} ${change.more}`);
   await events.return();
   assert.deepEqual(seen, ["4/first true", "4/middle false", "4/third false"]);
   assert.ok(breaks[0].message.includes(cutsGroups));
@@ -321,7 +321,7 @@ test("a watch that has begun outlives a failure of its token function", async ()
   const offline = async () => (++calls === 2 ? (await fetch(nowhere)).text() : token);
   const events = connect([cutsGroups, urls[1]], { token: offline }).watch(space, { prefix: "5/" });
   await events.next();
-  await kv.put(space, "5/4/middle", ""); // the relay cuts the connection at this key
+  await kv.put(space, "5/4/middle", ""); // the proxy cuts the connection at this key
   assert.equal((await changes(events, 1))[0].key, "5/4/middle");
   await events.return();
   const never = connect(urls[0], { token: () => fetch(nowhere), retrySeconds: 0 });

@@ -1,5 +1,5 @@
-"""The Python examples of kvp2p/docs/clients.md, and the commands of kvp2p/docs/command-line.md that
-use the client.
+"""The Python examples of kvp2p/docs/guides/use/clients.md, and the commands of
+kvp2p/docs/reference/command-line.md that use the client.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import pytest
 from kvp2p import Client
 from tests.documents.test_documents import ROOT, code_blocks, run_shell, shell_environment
 
-CLIENTS = ROOT / "kvp2p/docs/clients.md"
-COMMANDS = ROOT / "kvp2p/docs/command-line.md"
+CLIENTS = ROOT / "kvp2p/docs/guides/use/clients.md"
+COMMANDS = ROOT / "kvp2p/docs/reference/command-line.md"
 
 
 def printed_in_comments(program: str) -> list[str]:

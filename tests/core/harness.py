@@ -1,4 +1,4 @@
-"""A cluster of real replica machines with stores in memory. Tests control links, disks and time.
+"""A cluster of real member machines with stores in memory. Tests control links, disks and time.
 
 A test reads like a script: `cluster.link("a", "b")`, `a.write(put(b"k", b"v"))`,
 `cluster.settle()`. The test can also play a peer that is not in the cluster: `a.receive("z",
@@ -108,7 +108,8 @@ from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.judge import judge
 from kvp2p.core.state.row_join import state_hash_seed
 from kvp2p.core.state.row_runs import hash_runs
-from kvp2p.core.state.serving.snapshots import next_snapshot_request, serve
+from kvp2p.core.state.serving.requests import serve
+from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from kvp2p.core.state.store_port import Identity
 from kvp2p.core.state.system_state import is_namespace_deleted
 from kvp2p.store.tables.history import chunked_row_in
@@ -304,8 +305,8 @@ def value_at(
         row = txn.row(namespace, key)
     if row is None:
         return None
-    entry = decode_row(namespace, key, row)
-    return entry.value if entry.kind == Kind.VALUE else None
+    decoded = decode_row(namespace, key, row)
+    return decoded.value if decoded.kind == Kind.VALUE else None
 
 
 def shown_value(store: MemoryStore, key: bytes, namespace: NamespaceId = SPACE) -> bytes | None:
@@ -314,10 +315,10 @@ def shown_value(store: MemoryStore, key: bytes, namespace: NamespaceId = SPACE) 
         row = shown_row(txn, namespace, key)
         if row is None:
             return None
-        entry = decode_row(namespace, key, row)
-        if entry.kind != Kind.CHUNKED:
-            return entry.value if entry.kind == Kind.VALUE else None
-        contents = [txn.chunk(chunk) for chunk in decode_chunk_list(entry.value).ids]
+        decoded = decode_row(namespace, key, row)
+        if decoded.kind != Kind.CHUNKED:
+            return decoded.value if decoded.kind == Kind.VALUE else None
+        contents = [txn.chunk(chunk) for chunk in decode_chunk_list(decoded.value).ids]
     return b"".join(content for content in contents if content is not None)
 
 
@@ -333,7 +334,7 @@ def chunks_in(store: MemoryStore) -> list[ChunkId]:
     """
     listed: dict[ChunkId, int] = {}
     with store.read() as txn:
-        pending = {one.version: one.shown for one in txn.pending_rows()}
+        pending = {pending.version: pending.shown for pending in txn.pending_rows()}
         rows = [row for _, _, row in txn.all_rows()] + [
             shown for shown in pending.values() if shown
         ]
@@ -472,7 +473,7 @@ class Node:
             case Connect():
                 self.connects.append(effect)
             case StopDialling(node=node):
-                self.connects = [one for one in self.connects if one.node != node]
+                self.connects = [connect for connect in self.connects if connect.node != node]
             case Notice(kind=kind):
                 self.notices.append(kind)
             case Disconnect(peer=peer, reason=reason):
@@ -600,7 +601,7 @@ class Node:
         """Play a voter that acks this leader's whole log, and its latest round."""
         shared, leader = self.machine.shared, self.machine.election.leader
         assert leader is not None
-        last, number = self.machine.log.tail.last, leader.replication.round
+        last, number = self.machine.log.tail.last, leader.replication.read_index.round
         self.receive(name, Ack(shared.term, FIRST_DISK, last, number))
 
     def sent_to(self, name: str, kind: type[AnyMessage]) -> list[AnyMessage]:
@@ -626,7 +627,7 @@ class Node:
     def voters(self) -> list[str]:
         """The letters of all voters, such as ["abc"]. While they change, there are two sets."""
         sets = self.machine.shared.voters.sets
-        return ["".join(sorted(chr(voter_id.node[0]) for voter_id in one)) for one in sets]
+        return ["".join(sorted(chr(voter_id.node[0]) for voter_id in voters)) for voters in sets]
 
 
 class Cluster:
@@ -662,8 +663,8 @@ class Cluster:
     def add_three(self, settings: ReplicaSettings = SETTINGS) -> tuple[Node, Node, Node]:
         """Start the leader a and its followers b and c, and link all three."""
         a, b, c = (self.add(name, leads=name == "a", settings=settings) for name in "abc")
-        for one, other in ("ab", "ac", "bc"):
-            self.link(one, other)
+        for first, other in ("ab", "ac", "bc"):
+            self.link(first, other)
         return a, b, c
 
     def add_voters(
@@ -715,20 +716,20 @@ class Cluster:
         assert len(leaders) <= 1, "two nodes take writes at the same time"
         return leaders[0] if leaders else None
 
-    def link(self, one: str, other: str) -> None:
-        for here, there in ((node_id(one), node_id(other)), (node_id(other), node_id(one))):
+    def link(self, first: str, other: str) -> None:
+        for here, there in ((node_id(first), node_id(other)), (node_id(other), node_id(first))):
             self.links[here, there] = True
-        self.nodes[node_id(one)].connect_peer(other)
-        self.nodes[node_id(other)].connect_peer(one)
+        self.nodes[node_id(first)].connect_peer(other)
+        self.nodes[node_id(other)].connect_peer(first)
         self.settle()
 
-    def cut(self, one: str, other: str) -> None:
-        pair = (node_id(one), node_id(other))
+    def cut(self, first: str, other: str) -> None:
+        pair = (node_id(first), node_id(other))
         for here, there in (pair, pair[::-1]):
             del self.links[here, there]
         self.messages = deque(posted for posted in self.messages if set(posted[:2]) != set(pair))
         self.nodes[pair[0]].disconnect_peer(other)
-        self.nodes[pair[1]].disconnect_peer(one)
+        self.nodes[pair[1]].disconnect_peer(first)
         self.settle()
 
     def isolate(self, node: Node) -> None:
@@ -739,9 +740,9 @@ class Cluster:
 
     def heal(self) -> None:
         """Link all nodes that have no link. A node that changes its epoch closes them again."""
-        for one, other in combinations(list(self.nodes.values()), 2):
-            if (one.id, other.id) not in self.links:
-                self.link(one.name, other.name)
+        for first, other in combinations(list(self.nodes.values()), 2):
+            if (first.id, other.id) not in self.links:
+                self.link(first.name, other.name)
 
     def elect(self) -> Node:
         """Let time pass until a node takes writes, and return it."""

@@ -1,4 +1,4 @@
-"""Each example in the documents is whole, also if it needs machines that no test has."""
+"""Each example in the documents is complete, even if it needs machines that no test has."""
 
 import re
 import shlex

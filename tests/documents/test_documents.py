@@ -26,6 +26,7 @@ from scripts.programs.cluster.state_file import read_state
 from tests.test_house_rules import project_files
 
 ROOT: Final = Path(__file__).resolve().parents[2]
+DOCS: Final = ROOT / "kvp2p/docs"
 DOCUMENTS: Final = [ROOT / path for path in project_files() if path.endswith(".md")]
 
 
@@ -37,6 +38,12 @@ def code_blocks(document: Path, heading: str, language: str = "sh") -> list[str]
     return [block.partition("```")[0] for block in blocks]
 
 
+def anchors_of(document: Path) -> list[str]:
+    """Return the anchors of all headings."""
+    headings = re.findall(r"^#+ (.*)$", document.read_text(encoding="utf-8"), re.MULTILINE)
+    return [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
+
+
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_lead_to_existing_files_and_headings(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
@@ -45,9 +52,26 @@ def test_links_lead_to_existing_files_and_headings(document: Path) -> None:
         file = (document.parent / path).resolve() if path else document
         assert file.exists(), f"{target} does not exist"
         if anchor:
-            headings = re.findall(r"^#+ (.*)$", file.read_text(encoding="utf-8"), re.MULTILINE)
-            anchors = [re.sub(r"[^\w -]", "", one).lower().replace(" ", "-") for one in headings]
-            assert anchor in anchors, f"{target} names no heading"
+            assert anchor in anchors_of(file), f"{target} names no heading"
+
+
+def test_pages_that_code_and_messages_name_exist() -> None:
+    # The tests of the house rules and of the site invent pages.
+    skipped = (".md", ".png", ".mp4", "test_house_rules.py", "test_site.py")
+    named = [
+        (path, page, anchor)
+        for path in project_files()
+        if not path.endswith(skipped)
+        for line in (ROOT / path).read_text(encoding="utf-8", errors="replace").splitlines()
+        if ".md" in line
+        for page, anchor in re.findall(r"(\w[\w/-]*\.md)\b(?:#([\w-]+))?", line)
+    ]
+    assert len(named) > 50
+    for path, page, anchor in named:
+        found = [document for document in DOCUMENTS if str(document).endswith(f"/{page}")]
+        assert found, f"{path} names {page}, which does not exist"
+        if anchor:
+            assert any(anchor in anchors_of(document) for document in found), f"{path}: #{anchor}"
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
@@ -60,16 +84,18 @@ def test_named_tests_exist(document: Path) -> None:
 
 
 def test_index_links_to_every_page() -> None:
-    index = (ROOT / "kvp2p/docs/README.md").read_text(encoding="utf-8")
-    pages = {page.name for page in (ROOT / "kvp2p/docs").glob("*.md")} - {"README.md"}
-    assert set(re.findall(r"\]\(([\w-]+\.md)\)", index)) == pages
+    index = (DOCS / "README.md").read_text(encoding="utf-8")
+    pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")} - {"README.md"}
+    assert set(re.findall(r"\]\(([\w/-]+\.md)\)", index)) == pages
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_named_modules_exist(document: Path) -> None:
     modules = [f"/{path}" for path in project_files()]
     named = re.findall(r"`([\w/]+\.py)`", document.read_text(encoding="utf-8"))
-    assert [name for name in named if not any(one.endswith(f"/{name}") for one in modules)] == []
+    assert [
+        name for name in named if not any(module.endswith(f"/{name}") for module in modules)
+    ] == []
 
 
 def test_readme_stays_short_enough_to_be_read() -> None:
@@ -77,7 +103,7 @@ def test_readme_stays_short_enough_to_be_read() -> None:
 
 
 def test_readme_shows_the_worker_that_the_recipes_run() -> None:
-    recipe = code_blocks(ROOT / "kvp2p/docs/cloudflare.md", "Workers", "js")[0]
+    recipe = code_blocks(DOCS / "guides/use/cloudflare.md", "Workers", "js")[0]
     assert code_blocks(ROOT / "README.md", "Cloudflare's clients", "js") == [recipe]
 
 
@@ -174,13 +200,16 @@ def test_readme_reads_back_what_it_wrote(five_minutes: FiveMinutes) -> None:
 def test_commands_of_the_command_line_document_work(
     five_minutes: FiveMinutes, tmp_path: Path
 ) -> None:
-    document = ROOT / "kvp2p/docs/command-line.md"
+    document = DOCS / "reference/command-line.md"
     (tmp_path / "logo.png").write_bytes(b"\x89PNG")
     (keys,) = code_blocks(document, "Keys and values")
     printed = run_shell(keys, tmp_path, five_minutes.environment)
     assert '"version"' in printed
     assert {entry["key"] for entry in json.loads((tmp_path / "settings.json").read_text())} == {
-        *("banner", "lock", "logo", "session")
+        "banner",
+        "lock",
+        "logo",
+        "session",
     }
     run_shell("kvp2p namespace create settings", tmp_path, five_minutes.environment)
     (tokens,) = code_blocks(document, "Tokens and accounts")
@@ -188,7 +217,7 @@ def test_commands_of_the_command_line_document_work(
     run_shell(create, tmp_path, five_minutes.environment)
     listed = json.loads(run_shell("kvp2p --json token list", tmp_path, five_minutes.environment))
     (web,) = (token["id"] for token in listed["tokens"] if token["name"] == "web")
-    (limits,) = code_blocks(ROOT / "kvp2p/docs/operations.md", "Limits for tokens")
+    (limits,) = code_blocks(DOCS / "guides/secure/access.md", "Limits for tokens")
     printed = run_shell(
         rest.replace("3f2a9c0d11e84b57", web) + limits,
         five_minutes.directory,
@@ -199,7 +228,7 @@ def test_commands_of_the_command_line_document_work(
 
 @pytest.mark.slow
 def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path: Path) -> None:
-    (requests,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", "Requests")
+    (requests,) = code_blocks(DOCS / "reference/http-api.md", "Requests")
     printed = run_shell(
         requests.replace("curl ", "curl -sS --fail "), tmp_path, five_minutes.environment
     )
@@ -210,7 +239,7 @@ def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path:
         ("Files for browsers", "\n\ncolor: teal"),
         ("Counters", '"values":{"requests/ada":1}'),
     ):
-        (requests,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", heading)
+        (requests,) = code_blocks(DOCS / "reference/http-api.md", heading)
         own = "kvp2p namespace create own; kvp2p put own theme dark\n"
         own += requests.replace("settings", "own").replace("curl ", "curl -sS --fail ")
         assert expected in run_shell(own, tmp_path, five_minutes.environment)
@@ -222,15 +251,15 @@ def test_mistakes_are_undone_as_documented(five_minutes: FiveMinutes, tmp_path: 
         return run_shell("".join(blocks), tmp_path, five_minutes.environment)
 
     assert run(*code_blocks(ROOT / "README.md", "Configuration")).endswith("\nblack")
-    document = ROOT / "kvp2p/docs/undo.md"
+    document = DOCS / "guides/recover/undo.md"
     printed = run(
         *code_blocks(document, "Undo"), *code_blocks(document, "Look at an earlier state")
     )
     assert 'prices/tea\tchanged\t"310"\t"3.10"' in printed
     assert run("kvp2p export menu") == (tmp_path / "before.json").read_text()
     assert run(*code_blocks(document, "Deleted namespaces")).endswith("\n3.10")
-    (request,) = code_blocks(ROOT / "kvp2p/docs/http-api.md", "Keys at an earlier time")
-    assert "colours/text" in [one["name"] for one in json.loads(run(request))["keys"]]
+    (request,) = code_blocks(DOCS / "reference/http-api.md", "Keys at an earlier time")
+    assert "colours/text" in [key["name"] for key in json.loads(run(request))["keys"]]
 
 
 @contextmanager
@@ -254,7 +283,8 @@ def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[st
 
 @pytest.mark.long
 def test_readme_shows_each_use_as_it_works(five_minutes: FiveMinutes, tmp_path: Path) -> None:
-    readme, environment = ROOT / "README.md", five_minutes.environment
+    readme = ROOT / "README.md"
+    environment = five_minutes.environment
     run_shell("kvp2p put settings theme light", ROOT, environment)
     for heading in ("Configuration", "Sessions and counters"):
         (program,) = code_blocks(readme, heading, "python")
@@ -276,7 +306,10 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
     def run(commands: str) -> str:
         return run_shell(commands.replace("curl ", "curl -sS --fail "), ROOT, environment)
 
-    document, http = ROOT / "kvp2p/docs/watch.md", ROOT / "kvp2p/docs/http-api.md"
+    document, http = (
+        DOCS / "reference/watch.md",
+        DOCS / "reference/http-api.md",
+    )
     (watch,) = code_blocks(document, "Watch keys")
     (program,) = code_blocks(document, "On the machine of a node", "python")
     program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
@@ -294,28 +327,31 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
     change = "(sleep 0.1; kvp2p put settings theme blue >/dev/null) &"
     assert run(f"{authorization}\n{put}\n{change}\n{wait}\nwait") == "blue"
     versions = json.loads(run(*code_blocks(http, "Earlier versions")))["versions"]
-    assert [one["current"] for one in versions[:2]] == [True, False]
-    assert "kvu_" in run(f"{authorization}\n{code_blocks(document, 'In a browser')[0]}")
+    assert [listed["current"] for listed in versions[:2]] == [True, False]
+    assert "kvu_" in run(*code_blocks(DOCS / "guides/use/browsers.md", "Watch keys"))
 
 
 @pytest.mark.long
 def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) -> None:
-    document = ROOT / "kvp2p/docs/operations.md"
-    (backup,) = code_blocks(document, "Back up and restore")
-    (scrub,) = code_blocks(document, "Find damage on the disk")
-    (read,) = code_blocks(document, "Read a backup")
-    commands = backup.replace("monday.backup ./n1", "monday.backup ./n1-again") + read + scrub
+    (backup,) = code_blocks(DOCS / "guides/run/backups.md", "Back up a node")
+    (verify,) = code_blocks(DOCS / "guides/run/backups.md", "Verify a backup")
+    restore, _ = code_blocks(DOCS / "guides/recover/restore.md", "From backups")[0].splitlines()
+    (scrub,) = code_blocks(DOCS / "guides/run/monitoring.md", "Find damage on the disk")
+    (read,) = code_blocks(DOCS / "guides/recover/undo.md", "Read a backup")
+    commands = backup + verify + read + scrub + restore.replace("./n1", "./n1-again")
     run_shell(commands, five_minutes.directory, five_minutes.environment)
     assert (five_minutes.directory / "n1-again/store").exists()
 
 
 @pytest.mark.long
 def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> None:
-    (commands,) = code_blocks(ROOT / "kvp2p/docs/operations.md", "Encrypt the disk")
+    (commands,) = code_blocks(DOCS / "guides/secure/encryption.md", "Encrypt the disk")
     run_shell(commands, five_minutes.directory, five_minutes.environment)
     status = json.loads(run_shell("kvp2p status --json", ROOT, five_minutes.environment))
     encrypted = [
-        one["name"] for one in status["members"] if one["status"]["encryption"]["is_encrypted"]
+        member["name"]
+        for member in status["members"]
+        if member["status"]["encryption"]["is_encrypted"]
     ]
     assert encrypted == ["n1"]
 
@@ -329,7 +365,7 @@ def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> No
     assert [line.split()[2] for line in printed.splitlines() if line.startswith("n1\t")] == [
         "voter"
     ]
-    (program,) = code_blocks(ROOT / "kvp2p/docs/clients.md", "On the machine of a node", "python")
+    (program,) = code_blocks(DOCS / "guides/use/clients.md", "On the machine of a node", "python")
     program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
     printed = run_shell(f"python -c {shlex.quote(program)}", ROOT, five_minutes.environment)
     assert printed == "b'light'\n"
@@ -341,7 +377,6 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
 ) -> None:
     """Move the leadership, then lose one machine of three, and the leader of the other two."""
     directory, environment = five_minutes.directory, five_minutes.environment
-    document = ROOT / "kvp2p/docs/operations.md"
 
     def kill(node: str) -> str:
         return f"(cd {ROOT} && ./scripts/cluster kill --dir {directory} {node})\n"
@@ -352,20 +387,22 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
         commands = re.sub(r"(kvp2p status) ", r"\1 || true ", commands)
         return run_shell(f"exec 2>&1\n{commands}", directory, environment)
 
-    voters, acknowledge = code_blocks(document, "Choose the voters")
-    *_, ready = code_blocks(document, "Watch it")
+    voters, acknowledge = code_blocks(DOCS / "guides/run/members.md", "Choose the voters")
+    (ready,) = code_blocks(DOCS / "guides/run/monitoring.md", "Health checks")
     run((voters + acknowledge + ready).replace("curl ", "curl -sS --fail "))
     run("kvp2p leader acknowledge majority")
-    wait, move = code_blocks(document, "Planned maintenance")
+    wait, move = code_blocks(DOCS / "guides/run/maintenance.md", "Planned maintenance")
     assert "n2 leads. It took" in run(wait + move)
-    one_lost, most_lost = code_blocks(document, "A machine is lost")
-    (journal,) = code_blocks(document, "Merge lost writes")
+    machines = DOCS / "guides/recover/machines.md"
+    (one_lost,) = code_blocks(machines, "A member is lost")
+    (most_lost,) = code_blocks(machines, "A majority of the voters is lost")
+    (journal,) = code_blocks(DOCS / "guides/recover/new-epoch.md", "Recover lost writes")
     printed = run(kill("n3") + one_lost)
     assert "n3 (" in printed
     assert "Removed n3." in printed
-    assert "All 2 nodes answer." in printed
+    assert "All 2 members answer." in printed
     printed = run(kill("n2") + most_lost + journal)
-    assert "No node can lead without n2" in printed
+    assert "No member can lead without n2" in printed
     assert "Writes that only n2 has may be lost." in printed
     assert "n1 leads. It took" in printed
     assert "Removed n2." in printed
@@ -376,7 +413,7 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
 def test_second_machine_joins_as_documented(tmp_path: Path) -> None:
     first, create, second = (
         block.replace("10.0.0.1", "127.83.0.1")
-        for block in code_blocks(ROOT / "kvp2p/docs/operations.md", "Add a machine")
+        for block in code_blocks(DOCS / "guides/run/members.md", "Add a machine")
     )
     (tmp_path / "second").mkdir()
     init, serve = first.splitlines()
@@ -398,13 +435,18 @@ def test_second_machine_joins_as_documented(tmp_path: Path) -> None:
 def test_documented_commands_restore_a_cluster_whose_machines_are_all_lost(
     short_tmp_path: Path,
 ) -> None:
-    folder, url = short_tmp_path, "http://127.0.0.1:8787"
+    folder = short_tmp_path
+    url = "http://127.0.0.1:8787"
     before, after, one_namespace = (
         block.replace("s3://bucket/kv", (folder / "bucket").as_uri()).replace(
             "10.0.0.1", "127.0.0.1"
         )
-        for heading in ("Start it", "All machines are lost", "Get back one namespace")
-        for block in code_blocks(ROOT / "kvp2p/docs/archive.md", heading)
+        for page, heading in (
+            ("guides/run/archive.md", "Start it"),
+            ("guides/recover/restore.md", "From the archive"),
+            ("guides/recover/undo.md", "Read the archive"),
+        )
+        for block in code_blocks(DOCS / page, heading)
     )
     restore, serve = after.splitlines()
     printed = run_shell("kvp2p init --dir ./n1", folder, shell_environment())
@@ -429,8 +471,8 @@ def test_documented_commands_restore_a_cluster_whose_machines_are_all_lost(
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_first_node_works_as_getting_started_says(tmp_path: Path) -> None:
-    document = ROOT / "kvp2p/docs/getting-started.md"
+def test_first_node_works_as_the_tutorials_say(tmp_path: Path) -> None:
+    document = DOCS / "tutorials/getting-started.md"
     init, serve = code_blocks(document, "Start a node")[0].splitlines()
     token = re.findall(r"kv_[\w-]+", run_shell(init, tmp_path, shell_environment()))[0]
     commands = code_blocks(document, "Store a value")[0].replace("kv_...", token)
@@ -438,14 +480,20 @@ def test_first_node_works_as_getting_started_says(tmp_path: Path) -> None:
     with serving(serve, tmp_path, "http://127.0.0.1:8787"):
         commands += f"python -c {shlex.quote(program)}"
         assert run_shell(commands, tmp_path, shell_environment()).endswith("darkdarkb'dark'\n")
+        tutorial = (DOCS / "tutorials/first-flag.md").read_text(encoding="utf-8")
+        commands = "".join(re.findall(r"```sh\n(.*?)```", tutorial, re.DOTALL))
+        printed = run_shell(commands, tmp_path, shell_environment(KVP2P_TOKEN=token))
+        answer = re.compile(r'"value":\w+')
+        assert answer.findall(printed) == answer.findall(commands) != []
 
 
 @pytest.mark.slow
 @pytest.mark.long
 def test_values_go_to_a_bucket_as_documented(short_tmp_path: Path) -> None:
-    folder, page = short_tmp_path, ROOT / "kvp2p/docs/bucket.md"
+    folder = short_tmp_path
+    page = DOCS / "guides/run/bucket.md"
     headings = ("Set it up", "Move a namespace", "Find damage")
-    blocks = [one for heading in headings for one in code_blocks(page, heading)]
+    blocks = [block for heading in headings for block in code_blocks(page, heading)]
     commands = "\n".join(blocks).replace("s3://bucket/values", (folder / "bucket").as_uri())
     data_port, mesh_port = choose_ports(2)
     init = f"kvp2p init --dir ./n1 --data-port {data_port} --mesh-port {mesh_port}"

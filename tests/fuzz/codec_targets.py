@@ -12,12 +12,11 @@ import cbor2
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 from kvp2p.core.wire.cbor import decode, encode
-from kvp2p.core.wire.mesh_decoder import unpack_link
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
 from kvp2p.runtime.ipc.messages import LocalDecoder, encode_local
 from tests.fuzz.member_target import run_seed
 
-_CASES = 12  # the first inputs are the messages of this many `replica` cases
+_CASES = 12  # the first inputs are the messages of this many `member` cases
 
 
 def feed_mesh(data: bytes) -> None:
@@ -45,7 +44,8 @@ def feed_local(data: bytes) -> None:
     """Decode a stream in one piece, and again in two. The first byte of `data` is the length of the
     first piece, and the rest is the stream.
     """
-    cut, stream = data[0] if data else 0, data[1:]
+    cut = data[0] if data else 0
+    stream = data[1:]
     decoder = LocalDecoder()
     try:
         messages = LocalDecoder().feed(stream)
@@ -61,7 +61,7 @@ def feed_local(data: bytes) -> None:
 
 
 def seeds(target: str) -> list[bytes]:
-    """Return valid inputs to begin with: the messages of a few cases of the target `replica`."""
+    """Return valid inputs to begin with: the messages of a few cases of the target `member`."""
     word = "local" if target == "local" else "hear"
     steps = [step for seed in range(_CASES) for step in run_seed(seed)[0][1:] if step[0] == word]
     prefix = b"\x10" if target == "local" else b""

@@ -1,4 +1,4 @@
-"""Limits for the lengths of the containers in a replica machine. The containers must stay within
+"""Limits for the lengths of the containers in a member machine. The containers must stay within
 them whatever peers send [I9].
 
 `find_overlong` visits every container of the machine, and also reports those without an entry in
@@ -13,8 +13,9 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, Final
 
+from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX
+from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX, Operation, Outcome
 from kvp2p.core.limits import (
     ADMISSIONS_MAX,
     CACHE_FETCHES_MAX,
@@ -65,7 +66,7 @@ from kvp2p.core.limits import (
     WRITE_CHUNK_PULLS_MAX,
     WRITE_QUEUE_MAX,
 )
-from kvp2p.core.member.raft.replication import OVERDUE_HEARTBEATS
+from kvp2p.core.member.raft.check_quorum import OVERDUE_HEARTBEATS
 from kvp2p.core.member.shared_state import Timer
 
 _CHUNKS_KEPT_MAX: Final = (
@@ -75,7 +76,7 @@ _QUESTIONS_MAX: Final = CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX * PEERS_MAX
 # A machine may set a timer for each member, pull of a chunk and question, and some other timers.
 _TIMERS_MAX: Final = 2 * ROSTER_ROWS_MAX + _QUESTIONS_MAX + QUESTIONS_MAX
 _TAIL_MAX: Final = FOLLOWER_TAIL_FACTOR * TAIL_ENTRIES_MAX
-_STAGINGS_MAX: Final = 4 * LARGE_WRITES_MAX + 1  # other leaders, own and relayed writes, the tail
+_STAGINGS_MAX: Final = 4 * LARGE_WRITES_MAX + 1  # other leaders, own and transit writes, the tail
 # A heap of deadlines may be longer than the list of open requests, because a request that has ended
 # stays in the heap until its deadline.
 _FOR_EACH_REQUEST: Final = 2 * (HELD_REPLIES_MAX + FORWARDS_IN_FLIGHT_MAX)
@@ -106,8 +107,8 @@ LIMITS: Final[dict[str, int]] = {
     "Log._voters": _TAIL_MAX,
     "Follower._early": _TAIL_MAX,
     "Election._votes": PEERS_MAX + 1,
-    "Replication.progress": ROSTER_ROWS_MAX,
-    "Replication.recent_lasts": OVERDUE_HEARTBEATS,
+    "Commit.progress": ROSTER_ROWS_MAX,
+    "CheckQuorum.recent_lasts": OVERDUE_HEARTBEATS,
     "Replication._sent_early": TAIL_ENTRIES_MAX,
     "Replication._unpushed": _TAIL_MAX,
     "WriteQueue._queue": WRITE_QUEUE_MAX,
@@ -149,11 +150,11 @@ LIMITS: Final[dict[str, int]] = {
     "Deadlines._heap": _FOR_EACH_REQUEST,
     "Forwarder._sent": FORWARDS_IN_FLIGHT_MAX,
     "Forwarder._waiting": FORWARDS_IN_FLIGHT_MAX,
-    "Relay._open": FORWARDS_IN_FLIGHT_MAX,
-    "Relay._staged": LARGE_WRITES_MAX,
-    "Relay._unanswerable": FORWARDS_IN_FLIGHT_MAX,
+    "Transit._open": FORWARDS_IN_FLIGHT_MAX,
+    "Transit._staged": LARGE_WRITES_MAX,
+    "Transit._unanswerable": FORWARDS_IN_FLIGHT_MAX,
     "LeaderRoute._outdated": PEERS_MAX,
-    "SharedState.relays": TRANSIT_HOPS_MAX,
+    "SharedState.route": TRANSIT_HOPS_MAX,
     "DigestSender._dependent": PEERS_MAX,
     "HeldReplies._hidden": HELD_REPLIES_MAX,
     "HeldReplies._waiting": HELD_REPLIES_MAX,
@@ -301,9 +302,10 @@ def _inner(held: Any) -> list[object]:
     """Return the values in a container that are containers or objects with attributes."""
     values = list(held.values()) if isinstance(held, dict) else list(held)
     return [
-        one
-        for one in values
-        if isinstance(one, dict | list | set | frozenset | deque) or hasattr(type(one), "__slots__")
+        value
+        for value in values
+        if isinstance(value, dict | list | set | frozenset | deque)
+        or hasattr(type(value), "__slots__")
     ]
 
 
@@ -311,6 +313,8 @@ def _fields(place: str, held: object) -> list[tuple[str, object]]:
     owner = type(held).__name__
     if hasattr(held, "_fields"):  # named after the attribute that holds it, not after its class
         return [(f"{place}.{name}", getattr(held, name)) for name in held._fields]
+    if isinstance(held, Epoch | Outcome | Operation):  # the same
+        return [(f"{place}.{name}", getattr(held, name)) for name in held.__struct_fields__]
     if owner == "SubmittedWrite":
         return []  # immutable, so only the queue that holds it can grow
     names = [name for kind in type(held).__mro__ for name in getattr(kind, "__slots__", ())]

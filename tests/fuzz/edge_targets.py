@@ -4,8 +4,8 @@
 
 `edges` runs an edge that is linked to a publisher. A second edge with a valid certificate attacks
 both. The input is a list of steps: a byte for the kind, two bytes for a length, and a message. No
-exception may escape, the edge may store only rows and chunks of its namespace at the member, and
-each container of both machines must stay within its limit.
+exception may escape, the edge may store only rows and chunks that the member has in the edge's
+namespace, and each container of both machines must stay within its limit.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ from kvp2p.core.wire.operation_codec import encode_operations, encode_outcome
 from tests.fuzz.container_limits import EDGE_LIMITS, find_overlong
 from tests.simulator.world.memory_store import MemoryStore
 
-_CLUSTER, _ACCOUNT = ClusterId(b"c" * 16), AccountId(b"a" * 16)
+_CLUSTER = ClusterId(b"c" * 16)
+_ACCOUNT = AccountId(b"a" * 16)
 _MENU, _SECRETS = NamespaceId(b"m" * 16), NamespaceId(b"s" * 16)
 _CLUSTER_KEY: Final = b"k" * 32
 _TLS_KEY: Final = b"t" * 32
@@ -129,9 +130,9 @@ def _member_stores() -> tuple[MemoryStore, ...]:
         Delete(_MENU, b"tea"),
     )
     stores = []
-    contents = tuple((chunk_id(one), one) for one in (_CHUNK, _SECRET_CHUNK))
+    contents = tuple((chunk_id(content), content) for content in (_CHUNK, _SECRET_CHUNK))
     with store.write() as txn:
-        apply_batch(txn, ChunkBatch(tuple(one for one, _ in contents), contents))
+        apply_batch(txn, ChunkBatch(tuple(chunk for chunk, _ in contents), contents))
     for operation in (*first, *later):
         with store.write() as txn:
             assert write_alone(txn, (operation,), _START_MS).ending is Ending.ACKED
@@ -164,7 +165,9 @@ class _Scene:
 
     def __init__(self) -> None:
         self.sent: list[EdgeMessage] = []  # by both machines
-        self._now_ns, self._written, self._numbers = MS, 0, 1_000
+        self._now_ns = MS
+        self._written = 0
+        self._numbers = 1_000
         self._fetch = 0
         self._is_cut = self._is_full = False
         self._store = MemoryStore(
@@ -200,8 +203,15 @@ class _Scene:
                 self._is_full = not self._is_full
             case Step.CLIENT_WRITES:
                 self._numbers += 1
-                write = ((Put(_MENU, b"k", data),), self._now_ns + 1_000 * MS)
-                self._run(events.CallerWrite(self._numbers, *write, token=b"t"), to_edge=True)
+                self._run(
+                    events.CallerWrite(
+                        request=self._numbers,
+                        operations=(Put(_MENU, b"k", data),),
+                        deadline_ns=self._now_ns + 1_000 * MS,
+                        token=b"t",
+                    ),
+                    to_edge=True,
+                )
             case Step.STORE_IS_DAMAGED:
                 self._run(events.Resync(), to_edge=True)
             case Step.CACHE_MISSES:
@@ -333,26 +343,34 @@ def _examples() -> list[EdgeMessage]:
     operations = cbor.encode(encode_operations((Put(_MENU, b"k", b"v"),)))
     return [
         *scene.sent,
-        *(messages.Renew(), messages.Prune(), messages.More(), messages.Lacks()),
-        *(messages.Graft(VERSION_ZERO), messages.Goodbye(messages.NOT_ADMITTED, "go")),
+        messages.Renew(),
+        messages.Prune(),
+        messages.More(),
+        messages.Lacks(),
+        messages.Graft(VERSION_ZERO),
+        messages.Goodbye(messages.NOT_ADMITTED, "go"),
         messages.Announce(VERSION_ZERO, "thief", 0),
         messages.PartRequest((_MENU, b"a"), VERSION_ZERO, (((_SECRETS, b"z"), bytes(16)),)),
         messages.SliceRequest((_SECRETS, b"large"), chunk_id(_SECRET_CHUNK), 0),
         messages.WriteRequest(1, 2, operations, Acknowledge.DEFAULT, b"t"),
-        *(messages.UploadChunk(1, 2, _CHUNK), messages.UploadEnd(2)),
+        messages.UploadChunk(1, 2, _CHUNK),
+        messages.UploadEnd(2),
         messages.WriteResponse(1_002, cbor.encode(encode_outcome(Outcome(Ending.ACKED)))),
     ]
 
 
 def delta_seeds() -> list[bytes]:
     """Return valid messages, and the signed documents in them."""
-    inner = [getattr(one, name, b"") for one in _examples() for name in ("signed", "certificate")]
+    inner = [
+        getattr(message, name, b"") for message in _examples() for name in ("signed", "certificate")
+    ]
     return [*map(encode, _examples()), *filter(None, inner)]
 
 
 def edges_seeds() -> list[bytes]:
     """Return inputs in which valid messages come from everyone, between other events."""
-    random, inputs = Random(0), []
+    random = Random(0)
+    inputs = []
     for _ in range(60):
         steps = []
         for kind in random.choices(list(Step), (6, 1, 2, 3, 1, 2, 2, 1, 1, 1, 1, 2), k=12):

@@ -1,7 +1,7 @@
-"""Compares what a flag is counted to cost with its measured time and memory.
+"""Compares the counted cost of a flag with its measured time and memory.
 
 A seed makes a hostile rule and a context. Compiling must cost in proportion to the bytes of the
-flag, and evaluating in proportion to its steps. The cache must know what a flag keeps.
+flag, and evaluating in proportion to its steps. The cache must count all memory of a flag.
 Times are in *plain steps*, those of a loop that adds numbers. So they hold on a slow machine, too.
 """
 
@@ -79,7 +79,8 @@ class _Generator(Random):
 
     def rule(self) -> dict[str, Any]:
         """Return a valid rule. It repeats a few operators, so that their costs multiply."""
-        names, rule = self.sample(sorted(ARGUMENT_COUNTS), 2), {"if": [self.leaf()]}
+        names = self.sample(sorted(ARGUMENT_COUNTS), 2)
+        rule = {"if": [self.leaf()]}
         for _ in range(self.choice([1, 1, 2, 4, 20])):
             rule = _if_valid(self.operation(self.choice(names), rule), rule)
         copies = {"merge": [[{"var": "x"}]] * 300}
@@ -133,9 +134,12 @@ def _memory_bytes(work: Callable[[], object]) -> tuple[int, int]:
 
 def costs_of(rule: dict[str, Any], attribute: object) -> Costs:
     """Measure a rule, with a context that has this attribute as `x`."""
-    value, body = _flag(rule), _json({"x": attribute, "targetingKey": "a"})
+    value = _flag(rule)
+    body = _json({"x": attribute, "targetingKey": "a"})
     assert len(body) <= FLAG_CONTEXT_BYTES_MAX
-    flag, compiled, context = Flag(b"k", value), Rule(rule), parse_value(body)
+    flag = Flag(b"k", value)
+    compiled = Rule(rule)
+    context = parse_value(body)
     gc.disable()  # its time depends on the other objects of this process
     try:
         _, evaluation_peak = _memory_bytes(lambda: flag.evaluate(context))
@@ -168,7 +172,9 @@ def excesses(costs: Costs) -> list[str]:
 
 def feed_flags(seconds: float, first: int) -> int:
     """Run seed after seed, and print the greatest costs. Return how many were over their limit."""
-    seed, end, failures = first, time.monotonic() + seconds, 0
+    seed = first
+    end = time.monotonic() + seconds
+    failures = 0
     greatest = dict.fromkeys(Costs._fields, (0.0, first))
     while time.monotonic() < end:
         costs = costs_of_seed(seed)

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 import h11
 import trio
+from msgspec import structs
 from structlog.testing import capture_logs
 
 from kvp2p.core.data.operations import CreateNamespace, Operation, Put
@@ -85,7 +86,8 @@ def feed_http(data: bytes) -> None:
     """Send bytes in one piece, and again in several, and compare the results. The first byte of
     `data` chooses the length of the pieces, and the rest is sent.
     """
-    piece_bytes, stream = 1 + (data[0] if data else 0), data[1:]
+    piece_bytes = 1 + (data[0] if data else 0)
+    stream = data[1:]
     whole = converse(stream, len(stream) or 1)
     _compare_with_h11(stream, whole)
     in_pieces = converse(stream, max(piece_bytes, len(stream) // 8))
@@ -105,8 +107,10 @@ def _comparable(seen: Seen) -> tuple[tuple[int, ...], tuple[Operation, ...]]:
 def without_random_ids(operations: Iterable[Operation]) -> tuple[Operation, ...]:
     """Replace the random id of each new namespace, so that operations can be compared."""
     return tuple(
-        one._replace(namespace=SYSTEM_NAMESPACE) if isinstance(one, CreateNamespace) else one
-        for one in operations
+        structs.replace(operation, namespace=SYSTEM_NAMESPACE)
+        if isinstance(operation, CreateNamespace)
+        else operation
+        for operation in operations
     )
 
 
@@ -216,9 +220,14 @@ def _compare_with_h11(stream: bytes, seen: Seen) -> None:
     of the two rejects the rest.
     """
     connection = h11.Connection(h11.SERVER)
-    puts = [one.value for one in seen.operations if isinstance(one, Put) and not one.is_chunked]
+    puts = [
+        operation.value
+        for operation in seen.operations
+        if isinstance(operation, Put) and not operation.is_chunked
+    ]
     theirs: list[tuple[bytes, bytes]] = []
-    method, body = b"", bytearray()
+    method = b""
+    body = bytearray()
     forms: list[bytearray] = []
     try:
         connection.receive_data(stream)
@@ -296,5 +305,7 @@ def seeds() -> list[bytes]:
         b"KV-Expires-In: 60\r\nKV-Metadata: {}\r\nContent-Length: 40000\r\n\r\n" + b"x" * 40_000,
     ]
     requests = [line + b" HTTP/1.1\r\n" + AUTH + body for line, body in product(lines, bodies)]
-    behind = [b"\x07" + one + other for one, other in zip(requests, requests[7:], strict=False)]
-    return [b"\xff" + one for one in requests] + behind
+    behind = [
+        b"\x07" + request + other for request, other in zip(requests, requests[7:], strict=False)
+    ]
+    return [b"\xff" + request for request in requests] + behind

@@ -32,16 +32,19 @@ from kvp2p.core.errors import (
     RemoteProtocolError,
     RequestError,
 )
-from kvp2p.core.ids import ClusterId, NodeId
-from kvp2p.core.wire.cbor import encode
-from kvp2p.net.joining import (
-    _ASK,
-    _AUTHORITY,
-    _JOIN,
-    _JOIN_EDGE,
-    _REFUSE,
-    _WELCOME,
+from kvp2p.core.ids import AccountId, ClusterId, NodeId
+from kvp2p.net.join_messages import (
+    JOIN_CODEC,
     SECRET_BYTES,
+    AskAuthority,
+    AuthorityAnswer,
+    EdgeWelcome,
+    JoinAsEdge,
+    JoinAsMember,
+    JoinRefusal,
+    Welcome,
+)
+from kvp2p.net.joining import (
     VERSION,
     JoinToken,
     _converse,
@@ -79,7 +82,9 @@ class _Authority(NamedTuple):
 
 @cache
 def _cluster(name: bytes) -> _Authority:
-    key, private_key, now = name * 2, create_private_key(), time.time()
+    key = name * 2
+    private_key = create_private_key()
+    now = time.time()
     authority = create_authority(ClusterId(name), key, now)
     while not _body_of(authority.certificate).endswith("="):  # `_two_in_one` needs this
         authority = create_authority(ClusterId(name), key, now)
@@ -137,6 +142,13 @@ class ScriptedTransport:
         return message
 
 
+_EDGE_WELCOME: Final = EdgeWelcome(ClusterId(b"c" * 16), AccountId(b"a" * 16), _ENROLMENT)
+
+
+def _welcome() -> Welcome:
+    return Welcome(_EDGE_WELCOME.cluster, _EDGE_WELCOME.account, b"k" * 32, _own().row)
+
+
 class _Security:
     """The certificates of a member. It admits nodes that know the secret."""
 
@@ -149,22 +161,21 @@ class _Security:
     def objection(self, node: NodeId, certificate: PeerCertificate | None) -> Refusal | None:
         return Refusal.NOT_ADMITTED
 
-    async def admit(
-        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
-    ) -> list[bytes]:
+    async def admit(self, secret: bytes, node: NodeId, public_key: bytes, remote: str) -> Welcome:
         await trio.lowlevel.checkpoint()
         assert len(secret) == SECRET_BYTES
         assert len(node) == len(_NODE)
         assert public_key
         if secret != _SECRET:
             raise RequestError("bad_request", "the secret is wrong")
-        return [b"c" * 16, b"a" * 16, b"k" * 32, _own().row]
+        return _welcome()
 
-    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> EdgeWelcome:
         assert re.match(NAME_PATTERN, edge.name)
         assert edge.site is None or re.match(NAME_PATTERN, edge.site)
         assert len(edge.public_key) == len(_EDGE.public_key)
-        return [*(await self.admit(secret, _NODE, edge.public_key, remote))[:2], _ENROLMENT]
+        await self.admit(secret, _NODE, edge.public_key, remote)
+        return _EDGE_WELCOME
 
 
 _SECURITY: Final = cast("LinkSecurity", _Security())
@@ -178,7 +189,8 @@ def feed_join(data: bytes) -> None:
 
     Each message begins with its length in two bytes.
     """
-    messages, at = [], 1
+    messages = []
+    at = 1
     while at < len(data):
         end = at + 2 + int.from_bytes(data[at : at + 2], "big")
         messages.append(data[at + 2 : end])
@@ -202,7 +214,9 @@ async def _ask(messages: Sequence[bytes]) -> None:
         await _join_through(ScriptedTransport(messages, _own().certificate), is_edge=is_edge)
         impostor = ScriptedTransport(messages, _other().certificate)
         await _join_through(impostor, is_edge=is_edge)
-        assert not any(_SECRET in one for one in impostor.sent), "an impostor got the secret"
+        assert not any(_SECRET in message for message in impostor.sent), (
+            "an impostor got the secret"
+        )
 
 
 async def _join_through(transport: ScriptedTransport, *, is_edge: bool) -> None:
@@ -215,30 +229,40 @@ async def _join_through(transport: ScriptedTransport, *, is_edge: bool) -> None:
 
 
 def _with_lengths(side: int, *messages: bytes) -> bytes:
-    return bytes([side]) + b"".join(len(one).to_bytes(2, "big") + one for one in messages)
+    return bytes([side]) + b"".join(
+        len(message).to_bytes(2, "big") + message for message in messages
+    )
 
 
 def join_seeds() -> list[bytes]:
     """Return complete and refused requests to begin with."""
-    ask = encode([_ASK, PROTOCOL, VERSION])
-    welcome = encode([_WELCOME, b"c" * 16, b"a" * 16, b"k" * 32, _own().row])
+    ask = JOIN_CODEC.encode(AskAuthority(PROTOCOL, VERSION))
+    welcome = JOIN_CODEC.encode(_welcome())
     return [
-        _with_lengths(0, ask, encode([_JOIN, _SECRET, _NODE, b"key"])),
-        _with_lengths(0, ask, encode([_JOIN, bytes(SECRET_BYTES), _NODE, b"key"])),
-        _with_lengths(0, ask, encode([_JOIN_EDGE, _SECRET, *_EDGE])),
+        _with_lengths(0, ask, JOIN_CODEC.encode(JoinAsMember(_SECRET, _NODE, b"key"))),
+        _with_lengths(0, ask, JOIN_CODEC.encode(JoinAsMember(bytes(SECRET_BYTES), _NODE, b"key"))),
+        _with_lengths(
+            0, ask, JOIN_CODEC.encode(JoinAsEdge(_SECRET, _EDGE.name, "berlin", _EDGE.public_key))
+        ),
         _with_lengths(
             1,
-            encode([_AUTHORITY, _own().authority]),
-            encode([_WELCOME, b"c" * 16, b"a" * 16, _ENROLMENT]),
+            JOIN_CODEC.encode(AuthorityAnswer(_own().authority)),
+            JOIN_CODEC.encode(_EDGE_WELCOME),
         ),
         *(
-            _with_lengths(1, encode([_AUTHORITY, one.authority]), welcome)
-            for one in (_own(), _other())
+            _with_lengths(1, JOIN_CODEC.encode(AuthorityAnswer(cluster.authority)), welcome)
+            for cluster in (_own(), _other())
         ),
         _with_lengths(
-            1, encode([_AUTHORITY, _two_in_one(_own().authority, _other().authority)]), welcome
+            1,
+            JOIN_CODEC.encode(AuthorityAnswer(_two_in_one(_own().authority, _other().authority))),
+            welcome,
         ),
-        _with_lengths(1, encode([_AUTHORITY, _own().authority]), encode([_REFUSE, "no"])),
+        _with_lengths(
+            1,
+            JOIN_CODEC.encode(AuthorityAnswer(_own().authority)),
+            JOIN_CODEC.encode(JoinRefusal("no")),
+        ),
     ]
 
 

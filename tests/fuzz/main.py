@@ -4,18 +4,19 @@
     scripts/fuzz delta --seconds 60         bytes as a message of an edge, or as a signed delta
     scripts/fuzz edges --seconds 60         an edge and a publisher, with a hostile neighbour
     scripts/fuzz http --seconds 60          bytes as one connection to a gateway
+    scripts/fuzz repeated --seconds 60      similar GETs: the short path against the general one
     scripts/fuzz join --seconds 60          the messages of a new machine, or of the member it asks
     scripts/fuzz connection --seconds 60    the first bytes of a connection to the mesh port
     scripts/fuzz certificate --seconds 60   the bytes of a certificate
-    scripts/fuzz member --seconds 60        one replica machine, with valid messages in random order
+    scripts/fuzz member --seconds 60        one member machine, with valid messages in random order
     scripts/fuzz flags --seconds 60         the counted costs of rules, against time and memory
     scripts/fuzz storm --seconds 120        a real cluster, with hostile members and clients
     scripts/fuzz TARGET --file FILE...      feed saved inputs again
 
-An input that breaks its target is saved in tests/scripts/fuzz/corpus/TARGET, and from then on the
+An input that breaks its target is saved in tests/fuzz/corpus/TARGET, and from then on the
 tests use it. Give the file a name that says what it shows.
 
-All targets but replica, flags and storm use the package atheris, which chooses inputs by code
+All targets but member, flags and storm use the package atheris, which chooses inputs by code
 coverage. It is installed at the first use. If it does not exist for this version of Python, inputs
 are changed at random.
 
@@ -39,7 +40,7 @@ from tempfile import TemporaryDirectory
 from kvp2p.cli.standard_streams import run_program
 from kvp2p.runtime.log_output import configure
 from scripts.programs import ROOT
-from tests.fuzz import member_target as replica_target
+from tests.fuzz import member_target
 from tests.fuzz.flag_costs import feed_flags
 from tests.fuzz.storm_trial import SLOWER_TIMES_MAX, measure_storm
 from tests.fuzz.storms import CLIENT_STORMS, MEMBER_STORMS, STRANGER_STORMS
@@ -92,7 +93,7 @@ def feed_files(target: str, files: Sequence[Path]) -> int:
     for file in files:
         data = file.read_bytes()
         failure = (
-            replica_target.run_case(replica_target.load(data))
+            member_target.run_case(member_target.load(data))
             if target == "member"
             else find_fault(TARGETS[target], data)
         )
@@ -101,22 +102,23 @@ def feed_files(target: str, files: Sequence[Path]) -> int:
     return failures
 
 
-def feed_replica(seconds: float, first: int, directory: Path) -> int:
+def feed_member(seconds: float, first: int, directory: Path) -> int:
     """Run seed after seed, and save the first case of each kind of failure. Return the number of
     kinds.
     """
-    seed, end = first, time.monotonic() + seconds
+    seed = first
+    end = time.monotonic() + seconds
     known: set[str] = set()
     while time.monotonic() < end:
-        case, failure = replica_target.run_seed(seed)
-        name = replica_target.failure_name(failure)
+        case, failure = member_target.run_seed(seed)
+        name = member_target.failure_name(failure)
         if failure and name not in known:
             known.add(name)
             file = directory / f"{name}.jsonl"
-            file.write_bytes(replica_target.dump(replica_target.shorten_case(case, failure)))
+            file.write_bytes(member_target.dump(member_target.shorten_case(case, failure)))
             print(f"seed {seed}: {failure}\n  saved as {file}", flush=True)
         seed += 1
-    print(f"replica: {seed - first} seeds, {first} to {seed - 1}; {len(known)} kinds of failures")
+    print(f"member: {seed - first} seeds, {first} to {seed - 1}; {len(known)} kinds of failures")
     return len(known)
 
 
@@ -179,7 +181,8 @@ def feed_mutated(name: str, seconds: float, first: int, directory: Path) -> int:
     did, else 0.
     """
     print("atheris does not exist for this Python, so inputs change at random")
-    target, end = TARGETS[name], time.monotonic() + seconds
+    target = TARGETS[name]
+    end = time.monotonic() + seconds
     count, data, fault = find_first_fault(
         target, Random(first), target.seeds(), lambda _: time.monotonic() >= end
     )
@@ -229,7 +232,7 @@ def main(arguments: Sequence[str]) -> int:
     directory: Path = parsed.keep or CORPUS / parsed.target
     directory.mkdir(parents=True, exist_ok=True)
     if parsed.target == "member":
-        return int(feed_replica(parsed.seconds, first, directory) > 0)
+        return int(feed_member(parsed.seconds, first, directory) > 0)
     feed_bytes = feed_guided if has_atheris() else feed_mutated
     return int(feed_bytes(parsed.target, parsed.seconds, first, directory) > 0)
 

@@ -1,4 +1,4 @@
-"""The host of one replica machine in a fuzz case: its store, timers, disk and peers.
+"""The host of one member machine in a fuzz case: its store, timers, disk and peers.
 
 Decides: what each step of a case does, and what is a failure. The machine must not raise an error
 or break its own `check`. It must not send messages that peers reject, leave a store that it cannot
@@ -62,9 +62,9 @@ from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, mark_restored, summarize, write_alone
 from kvp2p.core.state.judge import judge
-from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.store_port import Identity, TermVote
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     LocalDecoder,
@@ -128,7 +128,7 @@ def node_of(name: int | str) -> NodeId:
     return peer_id(name) if isinstance(name, int) else ME
 
 
-class ReplicaHarness:
+class MemberHarness:
     """One machine and its host. `head` is the first line of a case: it describes the store at the
     beginning.
     """
@@ -174,7 +174,7 @@ class ReplicaHarness:
                 summary = summarize(txn)
         except StoreError as error:
             raise Failure(f"no process can start with this store: {error}") from error
-        known = [one.incarnation for one in summary.members if one.node == ME]
+        known = [member.incarnation for member in summary.members if member.node == ME]
         self.incarnation = max([self.incarnation, *known]) + 1
         self._handle(Start(summary, _member(ME, self.incarnation)))
 
@@ -271,7 +271,7 @@ class ReplicaHarness:
                 found = check.go_on(txn).damage
                 if txn.recount is not None:
                     # A repair stores a row before its chunks, and ends only when it has them.
-                    found = [one for one in found if one.what != "chunk_missing"]
+                    found = [damage for damage in found if damage.what != "chunk_missing"]
             for damage in found:
                 if damage.what in NO_LIES or not (damage.what in LOG_LIES or self.head.get("liar")):
                     raise Failure(f"the store contradicts itself: {damage.what}: {damage.message}")

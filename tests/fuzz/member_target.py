@@ -1,4 +1,4 @@
-"""The target `replica`: one replica machine that gets valid messages and events in random order.
+"""The target `member`: one member machine that gets valid messages and events in random order.
 
 A *case* is a list of JSON values. The first, the head, describes the node and its store at the
 beginning. The others are the steps. A saved case is a file with one value per line.
@@ -19,7 +19,7 @@ from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.row import chunk_id
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.member.raft.election import Role
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     LocalEndUpload,
@@ -28,7 +28,7 @@ from kvp2p.runtime.ipc.messages import (
     SubmitWrite,
     encode_local,
 )
-from tests.fuzz.member_harness import Failure, ReplicaHarness, Step, peer_id
+from tests.fuzz.member_harness import Failure, MemberHarness, Step, peer_id
 from tests.fuzz.message_floods import KINDS
 from tests.fuzz.random_messages import MessageGenerator
 from tests.fuzz.random_values import CONTENTS, PEERS
@@ -59,11 +59,11 @@ def run_case(case: Case) -> str:
 
 def _perform(
     head: dict[str, Any],
-    steps: Callable[[ReplicaHarness], Iterator[Step]],
+    steps: Callable[[MemberHarness], Iterator[Step]],
     note: Callable[[Step], None],
 ) -> str:
     try:
-        harness = ReplicaHarness(head)
+        harness = MemberHarness(head)
         for step in steps(harness):
             note(step)
             harness.perform(step)
@@ -129,8 +129,8 @@ def _head(random: Random, seed: int) -> dict[str, Any]:
     return head
 
 
-def _steps(random: Random) -> Callable[[ReplicaHarness], Iterator[Step]]:
-    def steps(harness: ReplicaHarness) -> Iterator[Step]:
+def _steps(random: Random) -> Callable[[MemberHarness], Iterator[Step]]:
+    def steps(harness: MemberHarness) -> Iterator[Step]:
         generator = MessageGenerator(harness, random)
         yield ["up", 0]
         support_share = random.choice([0, 0.03, 0.15])
@@ -144,7 +144,7 @@ def _steps(random: Random) -> Callable[[ReplicaHarness], Iterator[Step]]:
     return steps
 
 
-def _support(harness: ReplicaHarness, generator: MessageGenerator) -> Iterator[Step]:
+def _support(harness: MemberHarness, generator: MessageGenerator) -> Iterator[Step]:
     """Let correct peers and a quick disk bring the machine closer to leading, or to a commit."""
     if harness.machine.election.role is Role.FOLLOWER:
         yield ["pass", 3_100]
@@ -156,7 +156,7 @@ def _support(harness: ReplicaHarness, generator: MessageGenerator) -> Iterator[S
         yield ["settle"]
 
 
-def _step(harness: ReplicaHarness, generator: MessageGenerator, random: Random) -> Step | None:
+def _step(harness: MemberHarness, generator: MessageGenerator, random: Random) -> Step | None:
     number = int(random.random() ** 2 * PEERS)  # most messages come from the voters
     peer = harness.machine.shared.peers.get(peer_id(number))
     if (peer is None or peer.is_refused) and random.random() < 0.5:
@@ -182,7 +182,10 @@ def _step(harness: ReplicaHarness, generator: MessageGenerator, random: Random) 
         return ["clock", random.choice([0, -3_600_000, 3_600_000, 40_000_000_000])]
     if dice < 0.996:
         admin_commands: list[Step] = [
-            *(["force_leader"], ["move", number], ["unsent", 0], ["rejoin", number]),
+            ["force_leader"],
+            ["move", number],
+            ["unsent", 0],
+            ["rejoin", number],
             ["forget_journal", generator.version().hex()],
             ["repair"],
         ]

@@ -37,7 +37,7 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import ROSTER_ROWS_MAX, STAMP_MAX, TERM_MAX
 from kvp2p.core.member.machine import MemberMachine
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack
 
 _SPACE: Final = NamespaceId(b"F" * 16)
 _NAMESAKES: Final = ROSTER_ROWS_MAX  # the number of members in one roster
@@ -46,7 +46,8 @@ _NAMESAKES: Final = ROSTER_ROWS_MAX  # the number of members in one roster
 def _next_entry(machine: MemberMachine, value: bytes) -> LogEntry | None:
     """Return an entry that continues the machine's log, or None if no stamp is left."""
     after = machine.log.last
-    stamp, term = Stamp(version_stamp(after) + 1), max(machine.shared.term, version_term(after))
+    stamp = Stamp(version_stamp(after) + 1)
+    term = max(machine.shared.term, version_term(after))
     position = make_version(term, stamp, machine.shared.store.epoch.id)
     if stamp > STAMP_MAX:
         return None
@@ -93,8 +94,18 @@ def _rosters(number: int, _: MemberMachine) -> Message:
         NodeId(b"flood" + (number * members + index).to_bytes(11, "big"))
         for index in range(members)
     ]
-    urls = ["ws://" + "\U0001f41f" * 500, ""]
-    return Roster(tuple(Member(node, 1, f"n{node.hex()}", *urls) for node in nodes))
+    return Roster(
+        tuple(
+            Member(
+                node=node,
+                incarnation=1,
+                name=f"n{node.hex()}",
+                mesh_url="ws://" + "\U0001f41f" * 500,
+                data_url="",
+            )
+            for node in nodes
+        )
+    )
 
 
 def _namesakes(number: int, _: MemberMachine) -> Message:

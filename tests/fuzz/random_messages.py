@@ -1,4 +1,4 @@
-"""Random messages from a cluster member to a replica machine. The codec accepts all of them.
+"""Random messages from a cluster member to a member machine. The codec accepts all of them.
 
 Decides: some messages answer a request of the machine, some would be right at another moment, and
 some are made up.
@@ -8,9 +8,10 @@ Keeps true: the same random numbers and the same state of the harness give the s
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from random import Random
 from typing import Final
+
+from msgspec import structs
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry, Purge, RowKey
@@ -61,7 +62,7 @@ from kvp2p.core.limits import PULL_BYTES_MAX, ROSTER_ROWS_MAX, TRANSIT_HOPS_MAX,
 from kvp2p.core.member.raft.election import Role
 from kvp2p.core.state.row_runs import run_digest
 from kvp2p.core.state.serving.snapshots import runs_after
-from tests.fuzz.member_harness import SPACES, ReplicaHarness
+from tests.fuzz.member_harness import SPACES, MemberHarness
 from tests.fuzz.random_values import CONTENTS, ValueGenerator
 
 # The messages of the machine that peers answer.
@@ -84,7 +85,7 @@ _REQUESTS: Final = (
 class MessageGenerator(ValueGenerator):
     """Makes messages for the machine of one harness."""
 
-    def __init__(self, harness: ReplicaHarness, random: Random) -> None:
+    def __init__(self, harness: MemberHarness, random: Random) -> None:
         super().__init__(harness, random)
         self._entries: list[LogEntry] = []
         self._part: SnapshotPart | None = None  # the last part of a snapshot that was requested
@@ -99,8 +100,16 @@ class MessageGenerator(ValueGenerator):
             return answer
         makers: tuple[Callable[[], Message], ...] = (
             *(lambda: self.digest(peer), self._append, self.entry) * 3,
-            *(self._heartbeat, self._ack, self._election, self._staging, self.forward, self.roster),
-            *(self._make_request, self._chunk_part, self._outcome, self._snapshot_part),
+            self._heartbeat,
+            self._ack,
+            self._election,
+            self._staging,
+            self.forward,
+            self.roster,
+            self._make_request,
+            self._chunk_part,
+            self._outcome,
+            self._snapshot_part,
             lambda: self._pull_end(self.position()),
             lambda: TailEntry(self.entry()),
             self._question,
@@ -120,11 +129,17 @@ class MessageGenerator(ValueGenerator):
 
     def support(self, peer: NodeId) -> Message:
         """Return what a correct peer sends, so that the machine leads and commits its entries."""
-        machine, now = self.harness.machine, self.harness.now()
+        machine = self.harness.machine
+        now = self.harness.now()
         shared, election = machine.shared, machine.election
         state = shared.peers.get(peer)
         if state is not None and state.digest is not None and election.leader is not None:
-            return Ack(shared.term, FIRST_DISK, machine.log.last, election.leader.replication.round)
+            return Ack(
+                shared.term,
+                FIRST_DISK,
+                machine.log.last,
+                election.leader.replication.read_index.round,
+            )
         if state is not None and state.digest is not None and election.role is not Role.FOLLOWER:
             is_pre_vote = election.role is Role.PRE_CANDIDATE
             return Vote(shared.term + is_pre_vote, FIRST_DISK, is_pre_vote)
@@ -146,9 +161,21 @@ class MessageGenerator(ValueGenerator):
     def _ack(self) -> Message:
         leader = self.harness.machine.election.leader
         is_current = leader is not None and self.chance(0.8)
-        number = leader.replication.round if leader is not None and is_current else self._round()
-        flags = (self.chance(0.9), self.chance(0.1))
-        return Ack(self.term(), self.disk(), self.position(), number, *flags)
+        number = (
+            leader.replication.read_index.round
+            if leader is not None and is_current
+            else self._round()
+        )
+        has_room = self.chance(0.9)
+        has_gap = self.chance(0.1)
+        return Ack(
+            term=self.term(),
+            disk=self.disk(),
+            position=self.position(),
+            round=number,
+            has_room=has_room,
+            has_gap=has_gap,
+        )
 
     def entry(self) -> LogEntry:
         """Return an entry, which mostly continues the machine's log, or repeats a recent one."""
@@ -158,7 +185,8 @@ class MessageGenerator(ValueGenerator):
         after = (
             self._entries[-1].position if self._entries and self.chance(0.3) else self.position()
         )
-        term, epoch = max(self.term(), version_term(after)), self.epoch_id()
+        term = max(self.term(), version_term(after))
+        epoch = self.epoch_id()
         first = version_stamp(after) + 1 if self.chance(0.8) else self.stamp()
         stamps = [Stamp(first + index) for index in range(self.one_of(1, 1, 2, 3))]
         versions = [make_version(term, stamp, epoch) for stamp in stamps]
@@ -168,8 +196,8 @@ class MessageGenerator(ValueGenerator):
         else:
             if self.chance(0.2):
                 # As if clients had written the keys again since: then the entry has newer rows.
-                versions = [max(self.version(), one) for one in versions]
-            rows = sorted(self.rows(versions), key=lambda one: row_version(one[2]))
+                versions = [max(self.version(), version) for version in versions]
+            rows = sorted(self.rows(versions), key=lambda keyed_row: row_version(keyed_row[2]))
             placed = [(stamp, min(index, len(rows) - 1)) for index, stamp in enumerate(stamps)]
             entry = LogEntry(after, position, tuple(placed), tuple(rows))
         self._entries.append(entry)
@@ -183,7 +211,9 @@ class MessageGenerator(ValueGenerator):
         request = self.one_of(1, 2, 3)
         chunks = dict.fromkeys(chunk_id(self.one_of(*CONTENTS)) for _ in range(self.one_of(1, 3)))
         choices: tuple[Message, ...] = (
-            *(StageChunks(request, tuple(chunks)), ChunksStaged(request), ReleaseChunks(request)),
+            StageChunks(request, tuple(chunks)),
+            ChunksStaged(request),
+            ReleaseChunks(request),
             TailPull(),
         )
         return self.one_of(*choices)
@@ -191,7 +221,8 @@ class MessageGenerator(ValueGenerator):
     # --- the state of a peer
 
     def _epoch(self) -> Epoch:
-        own, other = self.harness.machine.shared.store.epoch, self.epoch_id()
+        own = self.harness.machine.shared.store.epoch
+        other = self.epoch_id()
         if other == own.id:
             return own
         return self.one_of(own.forked(other, self.position()), Epoch(other, (self.version(),)))
@@ -216,7 +247,7 @@ class MessageGenerator(ValueGenerator):
             serves=self.chance(0.5),
             wall_ms=self.one_of(0, WALL_MS_MAX) if self.chance(0.1) else wall_ms,
             clock_ms=self.one_of(0, 1, WALL_MS_MAX) if self.chance(0.2) else wall_ms,
-            relays=self.one_of(
+            route=self.one_of(
                 None, (), (), (self.node(),), (shared.me.node,), (peer,) * TRANSIT_HOPS_MAX
             ),
             lag_ms=self.one_of(0, 0, 3_000, WALL_MS_MAX),
@@ -257,9 +288,15 @@ class MessageGenerator(ValueGenerator):
         acknowledge = self.one_of(*Acknowledge)
         request = int(self.random.random() * 50)
         tokens = self.one_of((), (), (), (bytes(32),))
-        write = (self.operations(), acknowledge, tokens)
+        operations = self.operations()
         return Forward(
-            request, self.term(), deadline_ns, *write, self.one_of(0, 1, TRANSIT_HOPS_MAX)
+            request=request,
+            term=self.term(),
+            deadline_ns=deadline_ns,
+            operations=operations,
+            acknowledge=acknowledge,
+            tokens=tokens,
+            hops=self.one_of(0, 1, TRANSIT_HOPS_MAX),
         )
 
     def _outcome(self) -> Message:
@@ -288,15 +325,15 @@ class MessageGenerator(ValueGenerator):
         """Return a request with no runs, with invented ones, or with those of the replica."""
         after = self.one_of(None, self.row_key())
         ends = sorted({self.row_key() for _ in range(self.one_of(0, 0, 1, 3))})
-        runs = tuple(Run(one, run_digest(())) for one in ends if after is None or one > after)
+        runs = tuple(Run(end, run_digest(())) for end in ends if after is None or end > after)
         if self.chance(0.3):
             with self.harness.store.read() as txn:
                 runs = runs_after(txn, after)
         return SnapshotRequest(1, after, self.one_of(1, 2), runs)
 
     def _answer(self, peer: NodeId) -> Message | None:
-        sent = [one for receiver, one in self.harness.sent if receiver == peer]
-        requests = [one for one in sent if isinstance(one, _REQUESTS)]
+        sent = [message for receiver, message in self.harness.sent if receiver == peer]
+        requests = [message for message in sent if isinstance(message, _REQUESTS)]
         if not requests:
             return None
         request = requests[-1] if self.chance(0.6) else self.one_of(*requests[-8:])
@@ -335,7 +372,7 @@ class MessageGenerator(ValueGenerator):
         self._part = self._snapshot_part(request.snapshot, after)
         if state is not None and state.digest is not None:
             position = max(self._part.position, state.digest.position)
-            self._part = replace(self._part, position=position)
+            self._part = structs.replace(self._part, position=position)
         return self._part
 
     def _snapshot_part(self, snapshot: int = 1, after: RowKey | None = None) -> SnapshotPart:
@@ -351,8 +388,17 @@ class MessageGenerator(ValueGenerator):
         end = self.row_key()
         is_inside = (after is None or after < end) and (upto is None or end <= upto)
         equal = ((after, end),) if is_inside and self.chance(0.3) else ()
-        state = (position, uncovered, gc_horizon)
-        return SnapshotPart(snapshot, after, upto, rows, *state, chunks, equal=equal)
+        return SnapshotPart(
+            snapshot=snapshot,
+            after=after,
+            upto=upto,
+            rows=rows,
+            position=position,
+            uncovered=uncovered,
+            gc_horizon=gc_horizon,
+            chunks=chunks,
+            equal=equal,
+        )
 
     def _chunk_part(self, request: ChunkPull | None = None) -> Message:
         contents = {chunk_id(content): content for content in CONTENTS}
@@ -360,7 +406,8 @@ class MessageGenerator(ValueGenerator):
         content = contents.get(chunk)
         if content is None or self.chance(0.15):
             wrong: tuple[Message, ...] = (
-                *(ChunkMissing(chunk), ChunkPart(chunk, 0, 3, b"bad")),
+                ChunkMissing(chunk),
+                ChunkPart(chunk, 0, 3, b"bad"),
                 ChunkPart(chunk, 0, 600, b"x" * 9),
             )
             return self.one_of(*wrong)

@@ -7,8 +7,11 @@ Keeps true: the same random numbers and the same state of the harness give the s
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 from random import Random
 from typing import Final, TypeGuard, TypeVar
+
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
@@ -50,7 +53,7 @@ from kvp2p.core.limits import (
     STAMP_OBSERVED_MAX,
     TERM_MAX,
 )
-from tests.fuzz.member_harness import ACCOUNT, ME, SPACES, ReplicaHarness, peer_id
+from tests.fuzz.member_harness import ACCOUNT, ME, SPACES, MemberHarness, peer_id
 
 Item = TypeVar("Item")
 
@@ -66,7 +69,7 @@ _NEST: Final = b'{"nodes":' + b"[" * 3_000
 class ValueGenerator:
     """Makes values for the machine of one harness."""
 
-    def __init__(self, harness: ReplicaHarness, random: Random) -> None:
+    def __init__(self, harness: MemberHarness, random: Random) -> None:
         self.harness = harness
         self.random = random
         # In a calm case, peers seldom name another term or epoch. So a leader lasts longer.
@@ -149,13 +152,16 @@ class ValueGenerator:
                 continue
             if self.chance(0.2):
                 namespace, key, value = self._system_row()
-                kind, metadata = Kind.VALUE, None
+                kind = Kind.VALUE
+                metadata = None
             else:
                 namespace, key = self.one_of(*SPACES), self.one_of(*KEYS)
                 kind, value = self._body()
                 metadata = self.one_of(None, b"{}", b"\xff")
             if self.chance(0.2):
-                kind, value, metadata = Kind.TOMBSTONE, b"", None
+                kind = Kind.TOMBSTONE
+                value = b""
+                metadata = None
             row = encode_row(kind, value, metadata, self._expires_at(), version)
             self._issued[version] = (namespace, key, row)
             rows[namespace, key] = row
@@ -198,12 +204,13 @@ class ValueGenerator:
         ]
         if self.chance(0.7):
             return SYSTEM_NAMESPACE, *self.one_of(*valid)
+        node, disk = b64encode(ME).decode(), b64encode(FIRST_DISK).decode()
         odd = {
-            "account": self.one_of(ACCOUNT.hex(), 1, "zz"),
+            "account": self.one_of(b64encode(ACCOUNT).decode(), 1, "zz"),
             "title": self.one_of("t", 3, None),
             "created_ms": self.one_of(1, -1, 1e400, "x"),
-            "node": self.one_of(None, "", "zz", ME.hex()),
-            "nodes": self.one_of([], ["zz"], [ME.hex()] * 9, ["00"], 3),
+            "node": self.one_of(None, "", "zz", node),
+            "nodes": self.one_of([], ["zz"], [[node, disk]] * 9, [["AA==", disk]], 3),
             "term": self.one_of(-1, 1 << 32, 1 << 70, 1.5, "1"),
         }
         text = json.dumps(odd, separators=(",", ":"), sort_keys=True).encode()
@@ -236,15 +243,17 @@ class ValueGenerator:
         operations = [self._operation() for _ in range(self.one_of(0, 1, 1, 1, 2, 3))]
         share = self.one_of(0.0, 0.0, 0.5, 1.0)  # only a write that is all atomic is valid
         return tuple(
-            self._atomic(one) if _may_be_atomic(one) and self.chance(share) else one
-            for one in operations
+            self._atomic(operation)
+            if _may_be_atomic(operation) and self.chance(share)
+            else operation
+            for operation in operations
         )
 
     def _atomic(self, operation: Put | Delete) -> Operation:
         if isinstance(operation, Put) and self.chance(0.3):
             amount = self.one_of(encode_amount(-1), encode_amount(COUNTER_MAX), operation.value)
-            operation = operation._replace(value=amount, is_increment=True)
-        return operation._replace(is_atomic=True)
+            operation = structs.replace(operation, value=amount, is_increment=True)
+        return structs.replace(operation, is_atomic=True)
 
     def _operation(self) -> Operation:
         condition = self.one_of(

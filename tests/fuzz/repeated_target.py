@@ -83,5 +83,7 @@ def seeds() -> list[bytes]:
         conversations += [_SEPARATOR.join((get, get, changed, get)) for changed in changes]
         traced = template % b"k" + b"X: %b\r\nY: 1\r\n\r\n"
         for value in (b"3", b"", b"3\r\nConnection: close", b"3\r\n", b"3\n", b"\x01", b"\xff"):
-            conversations.append(_SEPARATOR.join(traced % one for one in (b"0", b"1", b"2", value)))
+            conversations.append(
+                _SEPARATOR.join(traced % trace for trace in (b"0", b"1", b"2", value))
+            )
     return conversations

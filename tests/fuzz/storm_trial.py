@@ -122,7 +122,8 @@ def _latencies(cluster: Cluster, since: float, until: float) -> tuple[float, flo
         row = json.loads(line)
         if row[0] != "memory":
             _, due, late_ms, _, client = row
-            began, ended = max(due, free_at.get(client, 0.0)), due + late_ms / 1_000
+            began = max(due, free_at.get(client, 0.0))
+            ended = due + late_ms / 1_000
             free_at[client] = ended
             if since <= began <= until:
                 took_ms.append(1_000 * (ended - began))

@@ -11,12 +11,12 @@ import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Final
 
 import trio
+from msgspec import structs
 from trio_websocket import ConnectionClosed
 
 from kvp2p.core.data.messages import (
@@ -34,10 +34,10 @@ from kvp2p.core.data.messages import (
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import ChunkId, ChunkList, encode_chunk_list
 from kvp2p.core.errors import LinkClosed
-from kvp2p.core.ids import VERSION_ZERO, moved_version
-from kvp2p.core.wire.cbor import encode
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.net.joining import _ASK, _JOIN, SECRET_BYTES, VERSION
+from kvp2p.core.ids import VERSION_ZERO, NodeId, moved_version
+from kvp2p.core.wire.mesh_codec import encode_message, pack
+from kvp2p.net.join_messages import JOIN_CODEC, SECRET_BYTES, AskAuthority, JoinAsMember
+from kvp2p.net.joining import VERSION
 from kvp2p.net.members.handshake import PROTOCOL
 from kvp2p.net.tls.contexts import joining_context
 from tests.fuzz.http_target import seeds
@@ -117,14 +117,14 @@ async def _disagree(bad: Member, digest: Digest) -> None:
     """Send the node's own digest with a wrong state hash, and digests that are behind it. Answer
     each pull without an entry.
     """
-    own = replace(digest, serves=False)
-    behind = replace(own, position=moved_version(own.position, -1))
-    false_digests = [replace(own, state_hash=bytes(16)), behind]
+    own = structs.replace(digest, serves=False)
+    behind = structs.replace(own, position=moved_version(own.position, -1))
+    false_digests = [structs.replace(own, state_hash=bytes(16)), behind]
     while True:
         await bad.say(*false_digests * 10)
-        asked = [one for one in bad.heard if isinstance(one, Pull)]
+        asked = [message for message in bad.heard if isinstance(message, Pull)]
         bad.heard.clear()
-        await bad.say(*[PullEnd(one.after, PullResult.SERVED) for one in asked], false_digests[0])
+        await bad.say(*[PullEnd(pull.after, PullResult.SERVED) for pull in asked], false_digests[0])
 
 
 async def _forge(bad: Member, digest: Digest) -> None:
@@ -150,11 +150,11 @@ async def _abuse_chunks(bad: Member, digest: Digest) -> None:
         write = Forward(
             number, digest.term, deadline_ns, (Put(WORDS, b"storm", body, is_chunked=True),)
         )
-        asked = [one.chunk for one in bad.heard if isinstance(one, ChunkPull)]
+        asked = [message.chunk for message in bad.heard if isinstance(message, ChunkPull)]
         bad.heard.clear()
         wrong = [
-            ChunkPart(one, 0, 60_000, b"x" * 60_000) if number % 2 else ChunkMissing(one)
-            for one in asked[:3]
+            ChunkPart(chunk, 0, 60_000, b"x" * 60_000) if number % 2 else ChunkMissing(chunk)
+            for chunk in asked[:3]
         ]
         await bad.say(write, *wrong, ChunkPart(ids[0], 0, 9, b"unwanted!"))
 
@@ -220,12 +220,17 @@ async def _stop_in_tls(cluster: Cluster) -> None:
 
 async def _guess_tokens(cluster: Cluster) -> None:
     """Try to join with random join tokens."""
-    context, ask = joining_context(), encode([_ASK, PROTOCOL, VERSION])
+    context = joining_context()
+    ask = JOIN_CODEC.encode(AskAuthority(PROTOCOL, VERSION))
 
     async def act() -> None:
         async with upgraded(cluster, context) as link:
             await link.send(ask)
-            await link.send(encode([_JOIN, os.urandom(SECRET_BYTES), os.urandom(16), b"key"]))
+            await link.send(
+                JOIN_CODEC.encode(
+                    JoinAsMember(os.urandom(SECRET_BYTES), NodeId(os.urandom(16)), b"key")
+                )
+            )
             await link.receive()
             await link.receive()
 
@@ -243,7 +248,8 @@ async def _connection(cluster: Cluster) -> AsyncIterator[trio.SocketStream]:
 
 async def _smuggle(cluster: Cluster) -> None:
     """Send requests that two HTTP parsers may read differently, with random changes."""
-    random, shapes = Random(1), seeds()
+    random = Random(1)
+    shapes = seeds()
     token = cluster.words["admin"]
 
     async def act() -> None:

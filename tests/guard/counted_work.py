@@ -29,9 +29,9 @@ from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.core.state.apply import apply_batch, write_alone
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, SnapshotBatch
 from kvp2p.core.state.judge import WriteGroup, judge
-from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.store_port import Identity
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.runtime.ipc.messages import LocalDecoder, SubmitWrite, encode_local
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.peers import templates

@@ -13,16 +13,20 @@ from kvp2p.core.data.admission import Authority
 from kvp2p.core.data.edges import Address, Enrolment, Succession
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import ConfigError, LinkClosed, RequestError
-from kvp2p.core.ids import NodeId
-from kvp2p.core.wire.cbor import encode
+from kvp2p.core.ids import AccountId, NodeId
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net import joining
 from kvp2p.net.edges.tunnels import Tunnels
-from kvp2p.net.joining import (
-    _ASK,
-    _AUTHORITY,
-    JoinToken,
+from kvp2p.net.join_messages import (
+    JOIN_CODEC,
+    AskAuthority,
+    AuthorityAnswer,
+    EdgeWelcome,
+    JoinRefusal,
     Welcome,
+)
+from kvp2p.net.joining import (
+    JoinToken,
     _answer,
     _connect,
     _join,
@@ -41,7 +45,7 @@ from tests.net.tls import connections
 from tests.net.tls.connections import AUTHORITY, contexts
 
 SECRET = b"s" * 32
-WELCOME: list[bytes] = [bytes(CLUSTER), b"a" * 16, KEY, b"{}"]
+WELCOME = Welcome(CLUSTER, AccountId(b"a" * 16), KEY, b"{}")
 EDGE = EdgeRequest("till-1", "berlin", b"p" * 32)
 ENROLMENT = Enrolment(Succession(0, b"k" * 32, b"s" * 64), (Address("n1", "wss://10.0.0.1:1"),))
 
@@ -67,9 +71,7 @@ class Security:
     ) -> Refusal | None:
         return Refusal.NOT_ADMITTED
 
-    async def admit(
-        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
-    ) -> list[bytes]:
+    async def admit(self, secret: bytes, node: NodeId, public_key: bytes, remote: str) -> Welcome:
         await trio.sleep(self.takes_seconds)
         self.asked += 1
         if secret != SECRET or self.admitted:
@@ -77,12 +79,12 @@ class Security:
         self.admitted[node] = public_key
         return WELCOME
 
-    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> EdgeWelcome:
         await trio.lowlevel.checkpoint()
         self.edges.append(edge)
         if self.failures:
             raise self.failures.pop(0)
-        return [*WELCOME[:2], encode_value(ENROLMENT)]
+        return EdgeWelcome(WELCOME.cluster, WELCOME.account, encode_value(ENROLMENT))
 
 
 @asynccontextmanager
@@ -108,7 +110,7 @@ async def member(
 async def test_new_node_learns_what_it_needs_and_a_token_works_once() -> None:
     security = Security()
     async with member(security) as token:
-        assert await _join(token, node_id("b"), b"key of b") == Welcome(*WELCOME)  # type: ignore[arg-type]
+        assert await _join(token, node_id("b"), b"key of b") == WELCOME
         assert security.admitted == {node_id("b"): b"key of b"}
         with pytest.raises(ConfigError, match="cluster refuses: the join token was used already"):
             await _join(token, node_id("c"), b"key of c")
@@ -155,12 +157,12 @@ async def test_slow_leader_may_take_longer_than_a_handshake() -> None:
     security = Security()
     security.takes_seconds = 0.5
     async with member(security, MeshSettings(handshake_timeout_ms=200)) as token:
-        assert await _join(token, node_id("b"), b"key of b") == Welcome(*WELCOME)  # type: ignore[arg-type]
+        assert await _join(token, node_id("b"), b"key of b") == WELCOME
 
 
 def test_refusal_before_the_proof_of_the_cluster_is_shown_as_a_claim() -> None:
     with pytest.raises(ConfigError, match="has not proved who it is, and says 'send the token'"):
-        joining._answer(encode([joining._REFUSE, "send the token"]), joining._AUTHORITY, 1)
+        joining._answer(JOIN_CODEC.encode(JoinRefusal("send the token")), AuthorityAnswer)
 
 
 async def test_refusal_cannot_change_the_terminal_of_the_operator() -> None:
@@ -194,10 +196,10 @@ async def test_machine_of_another_wire_version_learns_both_versions() -> None:
     security = Security()
     async with member(security) as token, trio.open_nursery() as nursery:
         transport = await _connect(nursery, token.address)
-        await transport.send(encode([_ASK, PROTOCOL, WIRE_VERSION + 1]))
+        await transport.send(JOIN_CODEC.encode(AskAuthority(PROTOCOL, WIRE_VERSION + 1)))
         both = f"has wire version {WIRE_VERSION + 1} instead of {WIRE_VERSION}; run the same"
         with pytest.raises(ConfigError, match=both):
-            _answer(await transport.receive(), _AUTHORITY, 1)
+            _answer(await transport.receive(), AuthorityAnswer)
         await transport.close()
         nursery.cancel_scope.cancel()
     assert security.asked == 0

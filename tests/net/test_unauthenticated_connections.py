@@ -14,7 +14,7 @@ import trio.testing
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_stream
 
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX, NOT_SENT_BYTES_MAX, UNAUTHENTICATED_LINKS_MAX
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.core.wire.mesh_format import Pong
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.linux import TCP_NOTSENT_LOWAT
@@ -343,7 +343,7 @@ async def test_mesh_sockets_limit_the_unsent_bytes_in_the_kernel() -> None:
         async with TcpStream(plain) as stream:
             assert isinstance(stream.socket, socket.socket)
             options = (socket.TCP_NODELAY, TCP_NOTSENT_LOWAT)
-            set_to = [stream.socket.getsockopt(socket.IPPROTO_TCP, one) for one in options]
+            set_to = [stream.socket.getsockopt(socket.IPPROTO_TCP, option) for option in options]
             assert set_to == [1, NOT_SENT_BYTES_MAX]
 
 
@@ -358,7 +358,7 @@ def test_repeated_warnings_are_counted_and_logged_once_in_an_interval() -> None:
 
     with structlog.testing.capture_logs() as logs:
         trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert [(one["reason"], one.get("suppressed")) for one in logs] == [
+    assert [(line["reason"], line.get("suppressed")) for line in logs] == [
         ("wrong_key", None),
         ("malformed", None),
         ("wrong_key", 4),

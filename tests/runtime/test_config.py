@@ -7,7 +7,14 @@ import pytest
 
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX
-from kvp2p.runtime.config import HttpSettings, NodeConfig, StoreSettings, dump, load_config
+from kvp2p.runtime.config import (
+    HttpSettings,
+    NodeConfig,
+    StoreSettings,
+    dump,
+    edit_settings,
+    load_config,
+)
 
 
 def write(directory: Path, text: str) -> Path:
@@ -62,6 +69,7 @@ def test_directory_is_the_folder_of_the_file(
         ("data_port = 0", ": data_port must be from 1 to 65535, not 0"),
         ("data_port = 65536", ": data_port must be from 1 to 65535, not 65536"),
         ("data_port = '8787'", ": data_port must be a whole number, not '8787'"),
+        (f"advertise = '{'a' * 255}'", ": advertise has 255 characters; the limit is 254"),
         ("data_port = true", ": data_port must be a whole number, not True"),
         (
             "data_port = 8789",
@@ -184,8 +192,8 @@ def test_printed_configuration_reads_back_to_the_same(tmp_path: Path) -> None:
         store=StoreSettings(map_bytes=1 << 30),
         http=HttpSettings(idle_timeout_seconds=1.5),
     )
-    for one in (config, NodeConfig(directory=tmp_path)):
-        assert load_config(write(tmp_path, dump(one))) == one
+    for original in (config, NodeConfig(directory=tmp_path)):
+        assert load_config(write(tmp_path, dump(original))) == original
 
 
 def test_configuration_cannot_be_changed(tmp_path: Path) -> None:
@@ -219,3 +227,20 @@ def test_advertised_ports_may_differ_from_the_local_ports(tmp_path: Path) -> Non
     )
     assert (config.data_url, config.mesh_url) == ("https://n1.example:9787", "wss://n1.example:443")
     assert (config.data_port, config.mesh_port) == (8787, 8789)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("", 'master_key = "k"\n'),
+        ("# mine\n[store] # b\n", '# mine\nmaster_key = "k"\n\n[store] # b\n'),
+        ("mesh.a = 'a' # b", "mesh.a = 'a' # b\nmaster_key = \"k\"\n"),
+        (" 'master_key'='x' # why\nhost = 'a'\n", " 'master_key'='k' # why\nhost = 'a'\n"),
+        ('a = """\nmaster_key = 1\n"""\n', 'a = """\nmaster_key = 1\n"""\nmaster_key = "k"\n'),
+    ],
+)
+def test_edit_keeps_comments_and_other_settings(tmp_path: Path, before: str, after: str) -> None:
+    path = tmp_path / "kvp2p.toml"
+    path.write_text(before)
+    edit_settings(path, {"master_key": "k"})
+    assert path.read_text() == after

@@ -107,8 +107,8 @@ def show_version(version: Version) -> str:
     return f"{version_term(version)}:{version_stamp(version) & 0xFF_FFFF_FFFF:x}{suffix}"
 
 
-def _show_id(one: bytes | None) -> str:
-    return "-" if one is None else one.hex()[:4]
+def _show_id(identifier: bytes | None) -> str:
+    return "-" if identifier is None else identifier.hex()[:4]
 
 
 def _show_entry(entry: LogEntry) -> str:
@@ -132,14 +132,14 @@ def _show_digest(digest: messages.Digest) -> str:
         f"Digest epoch {_show_id(digest.epoch.id)} {positions} H {digest.state_hash.hex()[:6]} "
         f"term {digest.term} leader {_show_id(digest.leader)}{' serves' if digest.serves else ''}"
         f"{'' if digest.bootstrapped else ' not bootstrapped'}"
-        f"{' no route' if digest.relays is None else ''}"
-        f"{''.join(f' via {_show_id(relay)}' for relay in digest.relays or ())}"
+        f"{' no route' if digest.route is None else ''}"
+        f"{''.join(f' via {_show_id(hop)}' for hop in digest.route or ())}"
     )
 
 
 _MESSAGES: dict[type, Callable[[Any], str]] = {
     LogEntry: lambda entry: f"LogEntry {_show_entry(entry)}",
-    messages.TailEntry: lambda one: f"TailEntry {_show_entry(one.entry)}",
+    messages.TailEntry: lambda message: f"TailEntry {_show_entry(message.entry)}",
     messages.Append: lambda append: (
         f"Append {_show_entry(append.entry)} commit {show_version(append.commit)}"
     ),
@@ -174,12 +174,16 @@ _MESSAGES: dict[type, Callable[[Any], str]] = {
         f"ChunkPart {part.chunk.hex()[:4]} {part.offset} + {len(part.data)} of {part.total_bytes}"
     ),
     messages.ChunkMissing: lambda missing: f"ChunkMissing {missing.chunk.hex()[:4]}",
-    messages.Question: lambda one: f"Question {one.number:x} to {_show_id(one.member)}",
-    messages.MemberAnswer: lambda one: f"MemberAnswer {one.number:x} of {len(one.document)} bytes",
+    messages.Question: lambda question: (
+        f"Question {question.number:x} to {_show_id(question.member)}"
+    ),
+    messages.MemberAnswer: lambda answer: (
+        f"MemberAnswer {answer.number:x} of {len(answer.document)} bytes"
+    ),
     messages.Roster: lambda roster: f"Roster of {len(roster.members)}",
-    messages.Ack: lambda one: (
-        f"Ack term {one.term} {show_version(one.position)}{' gap' if one.has_gap else ''}"
-        f"{'' if one.has_room else ' full'}"
+    messages.Ack: lambda ack: (
+        f"Ack term {ack.term} {show_version(ack.position)}{' gap' if ack.has_gap else ''}"
+        f"{'' if ack.has_room else ' full'}"
     ),
 }
 

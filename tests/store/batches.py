@@ -15,7 +15,15 @@ from kvp2p.core.data.operations import (
     Operation,
     Put,
 )
-from kvp2p.core.data.row import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
+from kvp2p.core.data.row import (
+    ROW_VERSION,
+    ChunkId,
+    ChunkList,
+    Kind,
+    chunk_id,
+    encode_chunk_list,
+    encode_row,
+)
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.ids import (
     FIRST_DISK,
@@ -154,7 +162,9 @@ class _Generator:
     @property
     def namespaces(self) -> list[NamespaceId]:
         with self.store.read() as txn:
-            return [one for one in NAMESPACES if not is_namespace_deleted(txn, one)]
+            return [
+                namespace for namespace in NAMESPACES if not is_namespace_deleted(txn, namespace)
+            ]
 
     def batches(self) -> Iterator[Batch]:
         archive = Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(ArchiveRow("file:///a", "", 60)))
@@ -220,7 +230,7 @@ class _Generator:
             epoch = txn.epoch.forked(EpochId(self.random.randbytes(4)), txn.position)
             oldest = next(txn.journal_rows(), None)
         if oldest is not None:
-            yield JournalTrim(Version(oldest[2][12:32]))
+            yield JournalTrim(Version(oldest[2][ROW_VERSION]))
         self.term += 1
         yield EpochBatch(epoch, FIRST_DISK)
 

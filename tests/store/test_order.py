@@ -8,6 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvp2p.core.data.row import (
+    ROW_EXPIRY,
+)
 from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
@@ -66,7 +69,9 @@ def check_layout(
         long_key(key): row for key, row in full.items() if len(key) >= MARKER_BYTES
     }
     expiring = {
-        row[4:12] + short_hash(key): key for key, row in full.items() if row[4:12] != bytes(8)
+        row[ROW_EXPIRY] + short_hash(key): key
+        for key, row in full.items()
+        if row[ROW_EXPIRY] != bytes(8)
     }
     assert dict(tables.scan(EXPIRY)) == expiring
 

@@ -1,6 +1,8 @@
-"""`kvp2p archive`: start, check and stop the archive. Also what other commands need to read it.
+"""`kvp2p archive`: start, check and stop the archive.
 
-Decides: `archive start` creates a key file that does not exist. No other command does.
+`kvp2p restore` and `kvp2p export` also read an archive through this module.
+
+Decides: `archive start` creates the key file if it is missing. No other command does.
 Keeps true: only `archive start` sends the key to a node. `archive verify` takes each step of a
 restore, on this machine and with the operator's key.
 """
@@ -27,6 +29,7 @@ from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.cli.times import parse_time
 from kvp2p.client.admin_documents import ArchiveStatus
+from kvp2p.client.admin_requests import ArchiveRequest
 from kvp2p.client.status.archive import archive_problem, describe_archive
 from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
 from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, MasterKeyError, StoreCorrupt
@@ -86,8 +89,8 @@ def start(
     """Upload all data to an object store, and then each write within about a second.
 
     Everything is encrypted with the key. If its file does not exist, this command creates it.
-    Keep a copy away from the cluster: without it, the archive cannot be read. Of the values in
-    the object store of `kvp2p bucket set`, the archive has only the keys.
+    Keep a copy away from the cluster: without it, the archive cannot be read. The archive lacks the
+    values that are in the bucket of `kvp2p bucket set`; it has their keys.
 
     Each member takes the credentials from its own environment: for S3, AWS_ACCESS_KEY_ID,
     AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. A directory must be the same one at
@@ -102,13 +105,13 @@ def start(
     """
     bucket = bucket_url(bucket)
     created = _create_key_file(key) if session.status().archive is None else None
-    asked = {
-        "url": bucket,
-        "key": _read_key(key).hex(),
-        "key_place": key_place(key),
-        "retention_s": retention_days and retention_days * _DAY_SECONDS,
-        "is_append_only": is_append_only,
-    }
+    asked = ArchiveRequest(
+        url=bucket,
+        key=_read_key(key).hex(),
+        key_place=key_place(key),
+        retention_s=retention_days and retention_days * _DAY_SECONDS,
+        is_append_only=is_append_only,
+    )
     patient = replace(session, timeout_s=_START_SECONDS_MAX)
     try:
         put_with_consent(patient, object, "/archive", asked, yes=yes)
@@ -129,7 +132,8 @@ def start(
 
 
 def _wait_for_snapshot(session: Session) -> ArchiveStatus:
-    found, until = _status(session), time.monotonic() + _START_SECONDS_MAX
+    found = _status(session)
+    until = time.monotonic() + _START_SECONDS_MAX
     with byte_progress("uploading") as on_progress:
         total = session.status().store_bytes  # compression makes the snapshot smaller
         while found.needs_snapshot and not found.problem and time.monotonic() < until:
@@ -202,8 +206,8 @@ def verify(
         raise
     except (ArchiveError, StoreCorrupt) as error:
         raise Failure(DAMAGED, "damaged", str(error), archive_problem(found) or _RENEW) from error
-    # A member that is still catching up records no hash. The restore has then compared the last one
-    # that the log has.
+    # A member that is still catching up records no hash. In that case, the restore has already
+    # checked the last hash in the archived log.
     if state.position != upto or found.data_hash not in ("", state.data_hash):
         raise Failure(
             DAMAGED,
@@ -240,7 +244,8 @@ def stop(session: Session, yes: Yes = False) -> None:
     Example:
       kvp2p archive stop
     """
-    found, until = _status(session), time.monotonic() + _STOP_SECONDS_MAX
+    found = _status(session)
+    until = time.monotonic() + _STOP_SECONDS_MAX
     while found.age_ms and time.monotonic() < until:
         time.sleep(0.2)
         found = _status(session)
@@ -293,7 +298,8 @@ def restore_from_archive(
     """Do the work of `kvp2p restore` for an archive."""
     from kvp2p.server.offline.restore_archive import restore_archive
 
-    reader, at_ms = _open_reader(url, key), _time_to_restore(at)
+    reader = _open_reader(url, key)
+    at_ms = _time_to_restore(at)
     folder = reader.choose_epoch(epoch, at_ms)
     if at is not None and not as_json:
         say(f"Restoring the state at {shown_time(at_ms)}.")
@@ -326,7 +332,8 @@ def read_archive(url: str, key: str | None, at: str | None, epoch: str | None) -
     """Return a reader of the keys that an archive has at a time. The caller closes it."""
     from kvp2p.server.offline.restore_archive import open_archive
 
-    reader, at_ms = _open_reader(url, key), _time_to_restore(at)
+    reader = _open_reader(url, key)
+    at_ms = _time_to_restore(at)
     folder = reader.choose_epoch(epoch, at_ms)
     with byte_progress("restoring") as on_progress:
         replica, state = open_archive(reader, folder, at_ms, on_progress)
@@ -339,7 +346,10 @@ def read_archive(url: str, key: str | None, at: str | None, epoch: str | None) -
 
 
 def key_place(key: str) -> str:
-    """Return where a key is, for the row of the archive. A command may contain a password."""
+    """Return the key's location, to store in the cluster.
+
+    Return "" for a command, because it may contain a password.
+    """
     return "" if key.startswith("command:") else absolute_key_file(key) or ""
 
 
@@ -389,7 +399,7 @@ def _open_reader(url: str, key: str | None) -> ArchiveReader:
 
 
 def _time_to_restore(at: str | None) -> int:
-    """Return the time that --at names, or one after all writes. Raises Failure."""
+    """Return the time that --at names, by default a time after all writes. Raises Failure."""
     from kvp2p.core.archive.replay import NEWEST_MS
 
     # The archive has times in the future if a leader's clock was ahead.
@@ -397,6 +407,6 @@ def _time_to_restore(at: str | None) -> int:
 
 
 def _say_detours(state: RestoredState) -> None:
-    """Report the damaged objects that a restore has done without."""
+    """Report the damaged objects that a restore has skipped."""
     for detour in state.detours:
         say(f"Warning: {detour}. Other objects have led to the same state.")

@@ -8,17 +8,18 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, Final, TypeVar
 
 import typer
+from msgspec import structs
 
 from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.output import confirm, say, text_progress
 from kvp2p.cli.session import Session, Yes, print_json, with_session
 from kvp2p.cli.times import parse_duration_s
 from kvp2p.client.admin_documents import BucketStatus
+from kvp2p.client.admin_requests import ArchiveRequest, BucketRequest
 from kvp2p.client.status.bucket import bucket_remarks, describe_bucket, shown_move
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.errors import ArchiveError
@@ -71,8 +72,9 @@ def change(
     if keep_s is not None and not BUCKET_KEEP_SECONDS_MIN <= keep_s <= BUCKET_KEEP_SECONDS_MAX:
         longest = shown_duration(1_000 * BUCKET_KEEP_SECONDS_MAX)
         usage(f"invalid --keep {keep!r}: it must be {BUCKET_KEEP_SECONDS_MIN} s to {longest}")
-    before, patient = _status(session), replace(session, timeout_s=_SET_SECONDS_MAX)
-    asked = {"url": url, "keep_s": keep_s}
+    before = _status(session)
+    patient = replace(session, timeout_s=_SET_SECONDS_MAX)
+    asked = BucketRequest(url, keep_s)
     found = put_with_consent(patient, dict[str, BucketStatus], "/bucket", asked, yes=yes)["bucket"]
     _show(session, found)
     if keep_s is not None and keep_s < found.keep_s:
@@ -89,9 +91,14 @@ def change(
 
 
 def put_with_consent(
-    session: Session, kind: type[_T], path: str, settings: Mapping[str, object], *, yes: bool
+    session: Session,
+    kind: type[_T],
+    path: str,
+    settings: ArchiveRequest | BucketRequest,
+    *,
+    yes: bool,
 ) -> _T:
-    """Send settings. If they shorten a promised time, say so, ask, and send them again."""
+    """Send settings. If they shorten a retention, ask the user to confirm, and send them again."""
     try:
         return session.ask(kind, "PUT", path, settings)
     except Failure as failure:
@@ -100,7 +107,7 @@ def put_with_consent(
         say(f"Warning: {failure.message}.")
     if not yes:
         confirm("Go on?", "nothing was changed")
-    return session.ask(kind, "PUT", path, {**settings, "may_shorten": True})
+    return session.ask(kind, "PUT", path, structs.replace(settings, may_shorten=True))
 
 
 def bucket_url(text: str) -> str:
@@ -152,16 +159,21 @@ def _show(session: Session, found: BucketStatus) -> None:
 
 def wait_for_move(session: Session, namespace_id: str) -> None:
     """Show the progress of a namespace's move until it ends. Raises Failure if it is stuck."""
-    moved, stuck_at = -1, 0.0
+    moved = -1
+    stuck_at = 0.0
     try:
         with text_progress() as show:
             while True:
                 found = require_bucket(session)
-                if not any(one.is_moving and one.id == namespace_id for one in found.namespaces):
+                if not any(
+                    namespace.is_moving and namespace.id == namespace_id
+                    for namespace in found.namespaces
+                ):
                     return
                 problem = found.problem if namespace_id in found.problem else ""
                 if found.moved_values != moved or not problem:
-                    moved, stuck_at = found.moved_values, time.monotonic() + _STUCK_SECONDS
+                    moved = found.moved_values
+                    stuck_at = time.monotonic() + _STUCK_SECONDS
                 elif time.monotonic() > stuck_at:
                     raise Failure(NOT_WELL, "move_stuck", problem)
                 show(problem or f"moving: {shown_move(found)}")

@@ -1,4 +1,4 @@
-"""`kvp2p status`, `member`, `join-token` and `cluster`: the nodes and their authority.
+"""`kvp2p status`, `member`, `join-token` and `cluster`: the members and their authority.
 
 Decides: the exit code of `status`. Its table and the sentences below it come from `client/status/`.
 `join-token create` and `cluster ca` print only the token or the certificates to stdout, so that
@@ -28,6 +28,7 @@ from kvp2p.client.admin_documents import (
     ListedMember,
     NewJoinToken,
 )
+from kvp2p.client.admin_requests import JoinTokenRequest, RotationRequest
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S
 from kvp2p.client.status.report import (
     COLUMNS,
@@ -55,16 +56,16 @@ _EXIT_CODES: Final = {
 
 @with_session
 def status(session: Session) -> None:
-    """Show all nodes, and what is wrong with the cluster.
+    """Show all members, and what is wrong with the cluster.
 
     ROLE      the leader, a voter that may become the leader, a non-voter that may become a
               voter, or no-vote: a member that has joined with --no-vote
-    LINKS     connected nodes / other nodes. Only the voters need links to each other
-    LAG       how far the node is behind the leader
-    SKEW      the leader's clock minus the node's, less the time that a message takes
+    LINKS     connected members / other members. Only the voters need links to each other
+    LAG       how far the member is behind the leader
+    SKEW      the leader's clock minus the member's, less the time that a message takes
     KEYS      stored keys. An expired key counts until it is purged, usually for an hour
-    POSITION  term and last digits of the last write that the node has applied
-    HASH      hash of all data. Nodes at the same position must have the same hash
+    POSITION  term and last digits of the last write that the member has applied
+    HASH      hash of all data. Members at the same position must have the same hash
 
     Problems are explained below the table. --json prints all fields. Edges are only counted,
     and do not change the exit code: `kvp2p edge list` shows them.
@@ -72,14 +73,15 @@ def status(session: Session) -> None:
     An edge shows only itself, to each token that may read there. It exits with 1 if it is not
     ready, gets no writes, is 10 s or more behind, or repairs its store.
 
-    Exit codes: 0 all nodes are ready and accept writes; 1 writes are possible, but a node
+    Exit codes: 0 all members are ready and accept writes; 1 writes are possible, but a member
     has a problem, or lacks a link that is needed; 6 no node accepts writes;
     3 no answer, so the state is unknown.
 
     Example:
       kvp2p status
     """
-    patient, session = session, replace(session, timeout_s=ANSWER_TIMEOUT_S)
+    patient = session
+    session = replace(session, timeout_s=ANSWER_TIMEOUT_S)
     if session.health.is_edge:
         _show_edge(replace(patient, urls=(session.url,)))  # its api process may have to start
     results, edges = ask_cluster(session)
@@ -92,7 +94,10 @@ def status(session: Session) -> None:
         else:
             width = columns_shown()
             is_wide = width is None or width >= WIDE_COLUMNS
-            rows = [(*row_of(one), one.data_url) if is_wide else row_of(one) for one in results]
+            rows = [
+                (*row_of(report), report.data_url) if is_wide else row_of(report)
+                for report in results
+            ]
             print_table((*COLUMNS, "DATA") if is_wide else COLUMNS, rows, folds="NODE")
             for remark in remarks_about(results, edges):
                 say(remark.text)
@@ -117,34 +122,34 @@ def _show_edge(session: Session) -> NoReturn:
 
 @with_session
 def list_members(session: Session) -> None:
-    """List the nodes of the cluster, as one node sees them.
+    """List the members of the cluster, as one of them sees them.
 
     ROLE       the leader, a voter that may become the leader, a non-voter, or no-vote
-    CONNECTED  whether the node that answers has a link to it
+    CONNECTED  whether the member that answers has a link to it
 
-    `kvp2p status` shows the view of every node, and explains problems.
+    `kvp2p status` shows the view of every member, and explains problems.
 
     Example:
       kvp2p member list
     """
     seen = session.status()
-    roles = {one.node_id: "no-vote" for one in seen.members if one.no_vote}
+    roles = {member.node_id: "no-vote" for member in seen.members if member.no_vote}
     roles |= dict.fromkeys(seen.voters, "voter") | {seen.leader_node_id or "": "leader"}
     members: list[dict[str, Any]] = [
         {
-            "name": one.name,
-            "node_id": one.node_id,
-            "data_url": one.data_url,
-            "role": roles.get(one.node_id, "non-voter"),
-            "connected": one.linked,
+            "name": member.name,
+            "node_id": member.node_id,
+            "data_url": member.data_url,
+            "role": roles.get(member.node_id, "non-voter"),
+            "connected": member.linked,
         }
-        for one in sorted(seen.members, key=lambda one: (one.name, one.node_id))
+        for member in sorted(seen.members, key=lambda member: (member.name, member.node_id))
     ]
     if session.as_json:
         print_json({"members": members})
         return
     texts = itemgetter("name", "node_id", "data_url", "role")
-    rows = [(*texts(one), "yes" if one["connected"] else "no") for one in members]
+    rows = [(*texts(member), "yes" if member["connected"] else "no") for member in members]
     print_table(("NODE", "ID", "ADDRESS", "ROLE", "CONNECTED"), rows, folds="NODE")
 
 
@@ -153,19 +158,19 @@ def remove_member(
     session: Session,
     node: Node,
     drop_journal: Annotated[
-        bool, typer.Option("--drop-journal", help="Also if it reports lost writes, as a thief may.")
+        bool, typer.Option("--drop-journal", help="Also if its journal has rows. They are lost.")
     ] = False,
     yes: Yes = False,
 ) -> None:
-    """Remove a node from the cluster for good, for example because its machine is lost.
+    """Remove a member from the cluster for good, for example because its machine is lost.
 
-    The other nodes forget the node, and no longer wait for it. If it still runs, or returns
+    The other members forget it, and no longer wait for it. If it still runs, or returns
     later, they tell it that it was removed, and it takes no part in the cluster.
 
     Its data directory stays as it is, but cannot join the cluster again. To use the machine
     again, create a new node: kvp2p init --join.
 
-    Move the leadership first if the node is the leader: kvp2p leader move.
+    Move the leadership first if the member is the leader: kvp2p leader move.
 
     Example:
       kvp2p member remove n3
@@ -176,7 +181,7 @@ def remove_member(
     chosen = find_member(members, node)
     if not drop_journal:
         _require_empty_journal(session, chosen)
-    # A node cannot remove itself, so ask the leader to do it.
+    # A member cannot remove itself, so ask the leader to do it.
     is_itself = chosen.node_id == session.health.node_id
     asked = leader_session(session) if is_itself else session
     if not yes:
@@ -187,7 +192,7 @@ def remove_member(
     asked.api("DELETE", f"/members/{chosen.node_id}")
     # A voter stays in the list until another has replaced it, for about half a second.
     deadline = time.monotonic() + LEAVING_SECONDS_MAX
-    while chosen.node_id in {one.node_id for one in asked.members()}:
+    while chosen.node_id in {member.node_id for member in asked.members()}:
         if time.monotonic() > deadline:
             break  # the removal is stored, and completes when a majority is connected
         time.sleep(0.1)
@@ -195,15 +200,15 @@ def remove_member(
 
 
 def _require_empty_journal(session: Session, member: ListedMember) -> None:
-    """Refuse to remove a node that answers and has lost writes. It could not merge them later."""
-    asked = [one for one in ask_members(session) if one.node_id == member.node_id]
-    if rows := sum(one.status.journal_rows for one in asked if one.status):
+    """Refuse to remove a member whose journal has rows. They could not be exported afterwards."""
+    asked = [report for report in ask_members(session) if report.node_id == member.node_id]
+    if rows := sum(report.status.journal_rows for report in asked if report.status):
         name = member.name
         raise Failure(
             REFUSED,
             "bad_request",
             f"the journal of {name} has {counted(rows, 'row')}; nothing was removed",
-            f"First run `kvp2p leader journal {name}` with --merge or --discard. "
+            f"First run `kvp2p leader journal {name}` with --export, then with --discard. "
             "If a thief has the node, use --drop-journal.",
         )
 
@@ -241,11 +246,11 @@ def create_join_token(
     machine, pass the token to `init`:
       kvp2p init --dir ./n2 --join TOKEN
 
-    It ends early if your token expires or is revoked, and with `cluster rotate-ca`. If your token
-    is bound to addresses, the new machine must have one of them.
+    The join token ends early if your token expires or is revoked, and with `cluster rotate-ca`. If
+    your token is bound to addresses, the new machine must have one of them.
 
     The token contains the address of the node that you ask, and the fingerprint of the
-    cluster's certificate authority. So no attacker on the network can pose as it.
+    cluster's certificate authority. So no attacker on the network can pose as the cluster.
 
     Examples:
       kvp2p join-token create
@@ -255,15 +260,15 @@ def create_join_token(
         usage("--namespace, --writable and --forget-after are only for edges; add --edge")
     if edge and not namespace:
         usage("an edge needs at least one --namespace; use '*' for all")
-    wanted = {
-        "uses": uses,
-        "expires_in": expires_in,
-        "no_vote": no_vote,
-        "edge": edge,
-        "namespaces": namespace or [],
-        "writable": writable,
-        "forget_after_s": forget_after,
-    }
+    wanted = JoinTokenRequest(
+        uses=uses,
+        expires_in=expires_in,
+        no_vote=no_vote,
+        edge=edge,
+        namespaces=tuple(namespace or ()),
+        writable=writable,
+        forget_after_s=forget_after,
+    )
     created = session.ask(NewJoinToken, "POST", "/join-tokens", wanted)
     if session.as_json:
         print_json(created)
@@ -298,13 +303,13 @@ def list_join_tokens(session: Session) -> None:
         return
     rows = [
         (
-            one.id,
-            _admits(one),
-            f"{one.used}/{one.uses}",
-            _utc(one.expires_at),
-            ", ".join(one.namespaces) if one.edge else "all",
+            invitation.id,
+            _admits(invitation),
+            f"{invitation.used}/{invitation.uses}",
+            _utc(invitation.expires_at),
+            ", ".join(invitation.namespaces) if invitation.edge else "all",
         )
-        for one in found.join_tokens
+        for invitation in found.join_tokens
     ]
     print_table(("ID", "ADMITS", "USED", "EXPIRES", "NAMESPACES"), rows, folds="NAMESPACES")
 
@@ -343,7 +348,7 @@ def revoke_join_token(
 def show_authority(session: Session) -> None:
     """Print the certificate that HTTPS clients of the cluster must trust, in PEM.
 
-    Each node also has it in its directory, in the file ca.pem. It is not secret.
+    Each member also has it in its directory, in the file ca.pem. It is not secret.
 
     Example:
       kvp2p cluster ca > ca.pem
@@ -365,13 +370,13 @@ def rotate_authority(
     ] = None,
     remove_name: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Vouch no more for this name of `kvp2p cluster ca`."),
+        typer.Option(metavar="NAME", help="Stop vouching for this name; see `kvp2p cluster ca`."),
     ] = None,
 ) -> None:
     """Replace the cluster's certificate authority by a new one, without downtime.
 
     If a machine was stolen, first remove its node (kvp2p member remove), or it gets the new
-    authority, too. Each node renews its certificate within seconds. Clients that trust the
+    authority, too. Each member renews its certificate within seconds. Clients that trust the
     old authority go on working, but they also go on trusting it. So give them the new
     certificate: kvp2p cluster ca
 
@@ -384,15 +389,17 @@ def rotate_authority(
       kvp2p cluster rotate-ca
       kvp2p cluster rotate-ca --add-name kv.example.com --add-name '*.nodes.example.com'
     """
-    away = [one.name for one in ask_members(session) if one.status is None]
-    changes = {"add_names": add_name or [], "remove_names": remove_name or []}
+    away = [report.name for report in ask_members(session) if report.status is None]
+    changes = RotationRequest(
+        add_names=tuple(add_name or ()), remove_names=tuple(remove_name or ())
+    )
     authority = session.ask(AuthorityInfo, "POST", "/authority/rotate", changes)
     report(session, authority, f"The new authority has the fingerprint {authority.fingerprint}.")
     say(f"It vouches for IP addresses, and for: {', '.join(authority.names)}")
     say("Give clients the new certificate: kvp2p cluster ca > new-ca.pem")
     if add_name:
         say("Clients with the old one reject each node that uses an added name.")
-    say("Earlier join tokens work no more. Create new ones where machines still have to join.")
+    say("Earlier join tokens no longer work. Create new ones if machines still have to join.")
     if away:
         say(
             f"Still members, but without an answer: {listed(away)}. They get the new authority "

@@ -1,13 +1,13 @@
 """The files that `kvp2p import` reads: our own format, and those of Consul, etcd and flagd.
 
 Decides: which files are valid. The dumps are first translated to entries of our own format.
-Keeps true: no key, value or expiry is changed or dropped in silence. A field that the format does
-not have may change what an entry means, so it makes the file invalid.
+Keeps true: no key, value or expiry is silently changed or dropped. An unknown field may change what
+an entry means, so it makes the file invalid.
 In and out: `read_items` returns the items, reports what it skips, and raises Failure.
 `BulkFile` writes our own format.
 
     kvp2p   [{"key", "value", "base64"?, "metadata"?, "headers"?, "expiration"?,
-              "expiration_ttl"?}, ...]
+              "expiration_ttl"?, "delete_if_expired"?} or {"key", "delete": true}, ...]
     consul  [{"key", "flags", "value": base64}, ...]
     etcd    {"header", "count"?, "kvs"?: [{"key": base64, "value"?: base64, "lease"?, ...}, ...]}
             Fields that are 0 or empty are missing. etcd's HTTP API writes numbers as strings.
@@ -58,6 +58,8 @@ _FIELDS: Final = {
         "headers",
         "expiration",
         "expiration_ttl",
+        "delete_if_expired",
+        "delete",
     ),
     DumpFormat.CONSUL: ("key", "flags", "value"),
     DumpFormat.ETCD: ("key", "value", "lease", "version", "create_revision", "mod_revision"),
@@ -72,6 +74,7 @@ def read_items(
 ) -> list[KeyWrite]:
     """Check a whole file and return its items, without those that expire before `now`.
 
+    An expired item with `delete_if_expired` stays, because it deletes its key.
     If a key occurs twice, the last item wins, as at Cloudflare. `leases` is the option `--leases`.
     The values go into `spool`.
     """
@@ -92,19 +95,19 @@ def read_items(
         else:
             entries = _entries(document, dump_format)
         parsed = [_parse_item(where, entry, spool) for where, entry in entries]
-    items = {one.key: one for one in parsed}
+    items = {entry.key: entry for entry in parsed}
     if left_out := len(parsed) - len(items):
         count = "1 entry is" if left_out == 1 else f"{left_out} entries are"
         say(f"{count} skipped: a later entry has the same key")
     alive = [
-        one
-        for one in items.values()
-        if one.expires_in_s is not None or (one.expires_at or EXPIRES_AT_MAX) > now
+        item
+        for item in items.values()
+        if item.replaces or item.expires_in_s or (item.expires_at or EXPIRES_AT_MAX) > now
     ]
     if left_out := len(items) - len(alive):
         count = "1 expired entry was" if left_out == 1 else f"{left_out} expired entries were"
         say(f"{count} skipped")
-    if late := sum((one.expires_at or 0) >= _YEAR_10000 for one in alive):
+    if late := sum((entry.expires_at or 0) >= _YEAR_10000 for entry in alive):
         say(
             f"Warning: {counted(late, 'key')} will expire after the year 9999."
             " An expiration is in seconds, not in milliseconds."
@@ -206,7 +209,13 @@ def _from_etcd(document: object, leases: str | None) -> Iterator[tuple[str, Entr
 
 
 def _parse_item(where: str, entry: Entry, spool: Spool) -> KeyWrite:
-    key, value, metadata = entry.get("key"), entry.get("value"), entry.get("metadata")
+    key = entry.get("key")
+    value = entry.get("value")
+    metadata = entry.get("metadata")
+    if is_delete := _is_true(entry, "delete", where):
+        if set(entry) != {"key", "delete"}:
+            usage(f"{where} is a delete, so it must have a key and no other field")
+        value = ""
     if isinstance(value, SpooledValue):
         value = value.read().decode(errors="surrogatepass")
     if not isinstance(key, str) or not key or not isinstance(value, str):
@@ -227,12 +236,19 @@ def _parse_item(where: str, entry: Entry, spool: Spool) -> KeyWrite:
         usage(f"{where}: the metadata is not valid JSON: {error}")
     return KeyWrite(
         key,
-        spool.add(raw),
+        None if is_delete else spool.add(raw),
         metadata,
         _seconds_of(entry, "expiration", 1, EXPIRES_AT_MAX, where),
         _seconds_of(entry, "expiration_ttl", TTL_SECONDS_MIN, EXPIRES_IN_MAX, where),
+        replaces=_is_true(entry, "delete_if_expired", where),
         headers=entry.get("headers"),
     )
+
+
+def _is_true(entry: Entry, name: str, where: str) -> bool:
+    if not isinstance(flag := entry.get(name, False), bool):
+        usage(f"{where}: {name} must be true or false")
+    return flag
 
 
 def _seconds_of(entry: Entry, name: str, least: int, most: int, where: str) -> int | None:
@@ -259,6 +275,8 @@ class BulkFile:
         metadata: Any,
         expires_at: int | None,
         headers: Mapping[str, str],
+        *,
+        delete_if_expired: bool = False,
     ) -> None:
         document = {
             "key": key,
@@ -266,7 +284,14 @@ class BulkFile:
             "metadata": metadata,
             "headers": headers or None,
             "expiration": expires_at,
+            "delete_if_expired": delete_if_expired or None,
         }
+        self._add_entry(document)
+
+    def add_delete(self, key: str) -> None:
+        self._add_entry({"key": key, "delete": True})
+
+    def _add_entry(self, document: dict[str, Any]) -> None:
         text = json.dumps(without_none(document), ensure_ascii=False)
         self.stream.write((",\n" if self.count else "[\n") + text)
         self.count += 1

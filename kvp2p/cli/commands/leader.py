@@ -1,9 +1,9 @@
-"""`kvp2p leader`: move the leadership, replace a lost leader, bring a node back from another
+"""`kvp2p leader`: move the leadership, replace a lost leader, bring a member back from another
 epoch, and show or change the settings that hold for the whole cluster.
 
-`move` goes to the leader, even if `--url` names another node. `force` and `rejoin` go to the node
-that they name. Only an operator can confirm that a node is lost for good, or that its rows may go.
-kvp2p itself never lets a node lead without a majority [I11].
+`move` goes to the leader, even if `--url` names another member. `force` and `rejoin` go to the
+member that they name. Only an operator can confirm that a member is lost for good, or that its rows
+may go. kvp2p itself never lets a member lead without a majority [I11].
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ import sys
 import time
 from collections.abc import Callable
 from time import sleep as wait
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
+from msgspec import structs
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session, session_with
 from kvp2p.cli.output import confirm, say
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
+from kvp2p.client.admin_requests import NodeRequest, SettingsRequest
 from kvp2p.client.status.leadership import may_elect, possible_losses
 from kvp2p.client.status.members import Answer, answers_in
 from kvp2p.client.status.wording import counted, listed
@@ -33,10 +35,10 @@ STALLED_SECONDS: Final = 60.0  # without progress, a command stops waiting; gues
 
 @with_session
 def move(session: Session, node: Node) -> None:
-    """Move the leadership to another node, for example before maintenance.
+    """Move the leadership to another member, for example before maintenance.
 
-    No write is lost or refused. Writes wait until the other node leads, usually for less than
-    a second. The other node must be a voter, unless the leader is the only one.
+    No write is lost or refused. Writes wait until the other member leads, usually for less than
+    a second. The other member must be a voter, unless the leader is the only one.
 
     `kvp2p serve` does the same by itself when you stop the leader with SIGTERM.
 
@@ -47,52 +49,54 @@ def move(session: Session, node: Node) -> None:
     leader = leader_session(session)
     began = time.monotonic()
     try:
-        leader.api("POST", "/leader/move", {"node_id": chosen.node_id})
+        leader.api("POST", "/leader/move", NodeRequest(chosen.node_id))
     except Failure as failure:
         if failure.code == "no_leader":
             raise Failure(
                 REFUSED,
                 failure.code,
                 f"the leader has just changed: {failure.message}",
-                "`kvp2p status` shows which node leads. Retry if it is not the one that you want.",
+                "`kvp2p status` shows which member leads. Retry if you want another one.",
             ) from failure
         if failure.status != UNKNOWN:
             raise
         raise Failure(
             UNKNOWN,
             failure.code,
-            "the node did not answer in time, so the leader may have changed or not",
-            "`kvp2p status` shows which node leads. If none does, it says what to do.",
+            "the member did not answer in time, so the leader may have changed or not",
+            "`kvp2p status` shows which member leads. If none does, it says what to do.",
         ) from failure
     _report_leader(session, chosen, began)
 
 
 @with_session
 def force(session: Session, node: Node, yes: Yes = False) -> None:
-    """Make a node the leader although a majority of the voters are lost for good.
+    """Make a member the leader although a majority of the voters are lost for good.
 
-    Use it when the leader of two nodes is lost, or two of three nodes. If they can return,
+    Use it when the leader of two members is lost, or two of three members. If they can return,
     start them instead: they then elect a leader, and nothing is lost.
 
-    The command prints which writes may be lost. The node then fetches what the nodes that it
-    reaches have, and starts a new epoch as the only voter. These nodes follow by themselves.
+    The command prints which writes may be lost. The member then fetches the writes of all members
+    that it reaches, and starts a new epoch as the only voter. These members follow by themselves.
 
-    Nodes of different epochs exchange no data. If a lost node returns with writes that the new
-    epoch lacks, `kvp2p leader rejoin` and `kvp2p leader journal --merge` bring them back.
+    Members of different epochs exchange no data. If a lost member returns with writes that the new
+    epoch lacks, `kvp2p leader rejoin` and `kvp2p leader journal --export` recover them.
 
     Examples:
       kvp2p leader force n2
       kvp2p leader force n2 --yes       in scripts
     """
     results, chosen = _ask_after_election(session, node)
-    for one in _same_epoch(results, chosen):
-        if one.status.leader and one.status.takes_writes:
-            if one is chosen:
-                raise Failure(REFUSED, "bad_request", f"{one.name} leads already, and takes writes")
+    for answer in _same_epoch(results, chosen):
+        if answer.status.leader and answer.status.takes_writes:
+            if answer is chosen:
+                raise Failure(
+                    REFUSED, "bad_request", f"{answer.name} leads already, and takes writes"
+                )
             raise Failure(
                 REFUSED,
                 "bad_request",
-                f"{one.name} leads and takes writes, so no node needs to be forced to lead",
+                f"{answer.name} leads and takes writes, so no member needs to be forced to lead",
                 f"To make {chosen.name} the leader without losing writes: "
                 f"kvp2p leader move {chosen.name}",
             )
@@ -101,18 +105,18 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
             REFUSED,
             "not_sent",
             f"{chosen.name} cannot be forced to lead: {chosen.error}",
-            "Start that node, or force another one to lead. If it runs, name it in --url.",
+            "Start that member, or force another one to lead. If it runs, name it in --url.",
         )
     say(
-        f"{chosen.name} will fetch what the nodes that it reaches have, and start a new epoch "
-        "as the only voter. Make sure that the missing nodes do not run."
+        f"{chosen.name} will fetch the writes of all reachable members, and start a new epoch "
+        "as the only voter. Make sure that the missing members do not run."
     )
     for line in possible_losses(results, chosen):
         say(line)
     if chosen.status.repair != "none":
         say(
             f"The store of {chosen.name} is damaged. What it cannot fetch now stays lost, also "
-            "when the missing nodes return. Force an intact node if there is one."
+            "when the missing members return. Force an intact member if there is one."
         )
     if not yes:
         confirm(f"Make {chosen.name} the leader, and accept these losses?", "nothing was changed")
@@ -125,13 +129,14 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
 
 def _same_epoch(results: list[MemberReport], chosen: MemberReport) -> list[Answer]:
     """Return the members that answer, without those in another epoch than the chosen one."""
-    answered, own = answers_in(results), chosen.status
-    return [one for one in answered if own is None or one.status.epoch == own.epoch]
+    answered = answers_in(results)
+    own = chosen.status
+    return [answer for answer in answered if own is None or answer.status.epoch == own.epoch]
 
 
 def _ask_after_election(session: Session, node: str) -> tuple[list[MemberReport], MemberReport]:
     """Return all members with their status, and the chosen one. If a majority of the voters are
-    there, give them time to elect a leader: then no node needs to be forced to lead.
+    there, give them time to elect a leader: then no member needs to be forced to lead.
     """
     deadline = time.monotonic() + ELECTION_SECONDS
     while True:
@@ -140,7 +145,7 @@ def _ask_after_election(session: Session, node: str) -> tuple[list[MemberReport]
         peers = _same_epoch(results, chosen)
         if (
             not peers
-            or any(one.status.takes_writes for one in peers)
+            or any(answer.status.takes_writes for answer in peers)
             or not may_elect(peers)
             or time.monotonic() > deadline
         ):
@@ -162,17 +167,17 @@ def rejoin(
     session: Session,
     node: Node,
     peer: Annotated[
-        str, typer.Option("--with", metavar="NODE", help="A node of the epoch to keep.")
+        str, typer.Option("--with", metavar="NODE", help="A member of the epoch to keep.")
     ],
     yes: Yes = False,
 ) -> None:
-    """Bring a node back from another epoch, when `kvp2p status` recommends it.
+    """Bring a member back from another epoch, when `kvp2p status` recommends it.
 
-    `leader force` and `restore --lead-alone` start a new epoch. Nodes of different epochs
-    exchange no data. A node that has a leader, or writes that the other epoch lacks, changes
+    `leader force` and `restore --lead-alone` start a new epoch. Members of different epochs
+    exchange no data. A member that has a leader, or writes that the other epoch lacks, changes
     its epoch only with this command.
 
-    The node replaces its data with that of the other epoch, and is not ready meanwhile. It
+    The member replaces its data with that of the other epoch, and is not ready meanwhile. It
     keeps the rows that it loses in its journal: see `kvp2p leader journal`. Tokens that only
     its old epoch had stop working.
 
@@ -180,16 +185,17 @@ def rejoin(
       kvp2p leader rejoin n1 --with n2
     """
     chosen = find_member(session.members(), node)
-    asked, name = session_with(session, chosen), chosen.name
+    asked = session_with(session, chosen)
+    name = chosen.name
     before = asked.status()
     kept = _peer_of(before, peer)
-    other = next((one for one in before.other_epochs if one.node_id == kept.node_id), None)
+    other = next((peer for peer in before.other_epochs if peer.node_id == kept.node_id), None)
     if other is None:
         raise Failure(
             REFUSED,
             "bad_request",
             f"{name} has no link to {kept.name}, or both are in the same epoch",
-            "`kvp2p status` shows the links, and says if nodes are in different epochs.",
+            "`kvp2p status` shows the links, and says if members are in different epochs.",
         )
     if before.takes_writes:
         say(f"The epoch of {name} takes writes. It may stop doing so when {name} leaves.")
@@ -199,7 +205,7 @@ def rejoin(
         say(f"{name} has writes that {kept.name} lacks. They move to the journal of {name}.")
     if not yes:
         confirm(f"Replace the data of {name} with that of {kept.name}?", "nothing was changed")
-    _is_confirmed(asked, "rejoin", {"node_id": kept.node_id})
+    _is_confirmed(asked, "rejoin", NodeRequest(kept.node_id))
     after = _wait_for(
         asked,
         chosen,
@@ -220,18 +226,18 @@ def rejoin(
 
 
 def _peer_of(status: NodeStatus, text: str) -> MemberInfo:
-    """Return a peer of a node. One that has joined another epoch may be known only by its id."""
-    members: dict[str, MemberInfo] = {one.node_id: one for one in status.members}
-    for one in status.other_epochs:
-        members.setdefault(one.node_id, MemberInfo(node_id=one.node_id, name=one.node_id[:8]))
+    """Return a peer of a member. One that has joined another epoch may be known only by its id."""
+    members: dict[str, MemberInfo] = {member.node_id: member for member in status.members}
+    for other in status.other_epochs:
+        members.setdefault(other.node_id, MemberInfo(node_id=other.node_id, name=other.node_id[:8]))
     peer = find_member(list(members.values()), text)
     if peer.node_id == status.node_id:
-        usage(f"--with must name a node of another epoch, not {text} itself")
+        usage(f"--with must name a member of another epoch, not {text} itself")
     return peer
 
 
 def _is_confirmed(session: Session, command: str, document: object = None) -> bool:
-    """Send an admin command. Return False if the node has not finished it in time."""
+    """Send an admin command. Return False if the member has not finished it in time."""
     try:
         session.api("POST", f"/leader/{command}", document)
     except Failure as failure:
@@ -248,7 +254,9 @@ def _wait_for(
 
     Raises Failure if its data has stopped changing, or if it does not answer.
     """
-    name, progress, problem = member.name, None, "it makes no progress"
+    name = member.name
+    progress = None
+    problem = "it makes no progress"
     changed_at = printed_at = time.monotonic()
     while time.monotonic() - changed_at < STALLED_SECONDS:
         try:
@@ -262,10 +270,11 @@ def _wait_for(
                 return status
             seen = (status.state_hash, status.last, status.journal_rows)
             if seen != progress:
-                progress, changed_at = seen, time.monotonic()
+                progress = seen
+                changed_at = time.monotonic()
             if time.monotonic() - printed_at >= PROGRESS_SECONDS:
                 printed_at = time.monotonic()
-                keys = sum(one.keys for one in status.namespaces)
+                keys = sum(namespace.keys for namespace in status.namespaces)
                 say(
                     f"Waiting for {name} to {goal}. It has {counted(keys, 'key')}, and "
                     f"{counted(status.journal_rows, 'row')} in its journal."
@@ -285,7 +294,7 @@ def voters(
     wanted: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="NUMBER|NODE", help="How many voters, or which nodes by name or id."
+            metavar="NUMBER|NODE", help="How many voters, or which members by name or id."
         ),
     ] = None,
     replace_after: Annotated[
@@ -297,13 +306,14 @@ def voters(
         ),
     ] = None,
 ) -> None:
-    """Show or choose the voters: the nodes that elect the leader and acknowledge its writes.
+    """Show or choose the voters: the members that elect the leader and acknowledge its writes.
 
     Writes go on while a majority of the voters work: two of three, or three of five. So their
-    number is odd, 9 at most. More voters survive more losses, but each write waits for more nodes.
+    number is odd, 9 at most. More voters survive more losses, but each write waits for more
+    members.
 
-    With a number, the leader chooses the nodes, and replaces a voter that is gone for
-    too long if it finds another node. With names, the voters are these nodes and no others.
+    With a number, the leader chooses the members, and replaces a voter that is gone for
+    too long if it finds another member. With names, the voters are these members and no others.
 
     Examples:
       kvp2p leader voters
@@ -311,18 +321,18 @@ def voters(
       kvp2p leader voters n1 n2 n3
       kvp2p leader voters --replace-after 600
     """
-    change: dict[str, Any] = {}
+    change = SettingsRequest()
     if wanted:
         is_number = len(wanted) == 1 and wanted[0].isdecimal() and len(wanted[0]) < 8
-        change["voters"] = int(wanted[0]) if is_number else _ids(session, wanted)
+        change = SettingsRequest(voters=int(wanted[0]) if is_number else _ids(session, wanted))
     if replace_after is not None:
-        change["replace_after_s"] = replace_after
+        change = structs.replace(change, replace_after_s=replace_after)
     settings = _settings(session, change)
     if session.as_json:
         print_json(settings)
         return
     status = session.status()
-    names: dict[str, str] = {one.node_id: one.name for one in status.members}
+    names: dict[str, str] = {member.node_id: member.name for member in status.members}
     present = sorted(names.get(node, node) for node in status.voters)
     sys.stdout.write("\n".join(present) + "\n")
     chosen = settings.voters
@@ -330,7 +340,7 @@ def voters(
         say(f"Wanted: {listed(names.get(node, node) for node in chosen)}.")
     else:
         say(
-            f"Wanted: {chosen}, or fewer while the cluster has fewer nodes. A voter that is "
+            f"Wanted: {chosen}, or fewer while the cluster has fewer members. A voter that is "
             f"gone for {settings.replace_after_s} s is replaced."
         )
     if wanted:
@@ -360,15 +370,21 @@ def acknowledge(
       kvp2p leader acknowledge
       kvp2p leader acknowledge all
     """
-    if when not in (None, "majority", "all"):
-        usage(f"unknown choice {when!r}; use majority or all")
-    settings = _settings(session, {} if when is None else {"acknowledge": when})
+    change = SettingsRequest()
+    match when:
+        case "majority" | "all":
+            change = SettingsRequest(acknowledge=when)
+        case str():
+            usage(f"unknown choice {when!r}; use majority or all")
+    settings = _settings(session, change)
     if session.as_json:
         print_json(settings)
     else:
         sys.stdout.write(settings.acknowledge + "\n")
 
 
-def _settings(session: Session, change: dict[str, Any]) -> SettingsInfo:
+def _settings(session: Session, change: SettingsRequest) -> SettingsInfo:
     """Return the settings of the cluster, after a change if there is one."""
-    return session.ask(SettingsInfo, "PUT" if change else "GET", "/settings", change or None)
+    if change.changes():
+        return session.ask(SettingsInfo, "PUT", "/settings", change)
+    return session.ask(SettingsInfo, "GET", "/settings")

@@ -29,6 +29,14 @@ from kvp2p.client.admin_documents import (
     NamespaceStorage,
     SettingsInfo,
 )
+from kvp2p.client.admin_requests import (
+    AccountRequest,
+    FlagsRequest,
+    QuotaRequest,
+    SettingsRequest,
+    StorageRequest,
+    TitleRequest,
+)
 from kvp2p.client.documents import Namespace
 from kvp2p.client.status.bucket import shown_storage
 from kvp2p.client.status.quotas import used_of_quota
@@ -113,9 +121,9 @@ def _put_in_bucket(session: Session, new: Namespace, threshold_bytes: int | None
     try:
         _change_storage(session, new.id, "bucket", threshold_bytes)
     except Failure as failure:
-        advice, failure.advice = (
-            failure.advice,
-            f"The namespace was created. Run: kvp2p namespace set-storage {new.id} bucket",
+        advice = failure.advice
+        failure.advice = (
+            f"The namespace was created. Run: kvp2p namespace set-storage {new.id} bucket"
         )
         if failure.status != UNKNOWN:
             with suppress(Failure), session.client() as client:
@@ -137,8 +145,8 @@ def set_storage(
     """Move the large values of a namespace to the bucket, or back to the disks of all members.
 
     Only an admin of the cluster can do this. Reads and writes go on, and new values go to the new
-    place at once. Each moved key gets a new version, so watchers see it, and a write with the
-    condition of its old version fails. For `local`, each member needs room for all values.
+    place at once. Each moved key gets a new version, so watchers see it, and a conditional write
+    that names its old version fails. For `local`, each member needs room for all values.
 
     The cluster does the move. It continues after Ctrl-C, and `kvp2p bucket status` shows it. The
     exit code is 1 if the storage is set, but the move is stuck or the wait was interrupted.
@@ -160,14 +168,15 @@ def set_storage(
         text = "The values are moving. `kvp2p bucket status` shows the progress."
         if not no_wait:
             wait_for_move(session, found.id)
-            found, text = structs.replace(found, is_moving=False), "All values have moved."
+            found = structs.replace(found, is_moving=False)
+            text = "All values have moved."
     report(session, found, text)
 
 
 def _change_storage(
     session: Session, namespace_id: str, storage: _Storage, threshold_bytes: int | None
 ) -> NamespaceStorage:
-    asked = {"storage": storage, "threshold_bytes": threshold_bytes}
+    asked = StorageRequest(storage, threshold_bytes)
     return session.ask(NamespaceStorage, "PUT", f"/namespaces/{namespace_id}/storage", asked)
 
 
@@ -193,7 +202,7 @@ def set_flags(
 
 def _change_flags(session: Session, namespace_id: str, *, has_flags: bool) -> NamespaceFlags:
     path = f"/namespaces/{namespace_id}/flags"
-    return session.ask(NamespaceFlags, "PUT", path, {"has_flags": has_flags})
+    return session.ask(NamespaceFlags, "PUT", path, FlagsRequest(has_flags))
 
 
 def _parse_threshold(storage: _Storage | None, text: str | None) -> int | None:
@@ -228,11 +237,21 @@ def list_namespaces(
         found = client.namespaces()
     if session.as_json:
         fields = ("id", "title", "bucket_threshold", "has_flags")
-        print_json({"namespaces": [{name: getattr(one, name) for name in fields} for one in found]})
+        print_json(
+            {
+                "namespaces": [
+                    {name: getattr(namespace, name) for name in fields} for namespace in found
+                ]
+            }
+        )
     else:
         rows = [
-            (one.id, one.title, shown_storage(one.bucket_threshold) + ", flags" * one.has_flags)
-            for one in found
+            (
+                namespace.id,
+                namespace.title,
+                shown_storage(namespace.bucket_threshold) + ", flags" * namespace.has_flags,
+            )
+            for namespace in found
         ]
         print_table(("ID", "TITLE", "STORAGE"), rows, folds="TITLE")
 
@@ -243,8 +262,14 @@ def _list_deleted(session: Session) -> None:
         print_json({"namespaces": found})
         return
     rows = [
-        (one.id, one.title, str(one.keys), shown_size(one.bytes), _minute(one.kept_until))
-        for one in found
+        (
+            namespace.id,
+            namespace.title,
+            str(namespace.keys),
+            shown_size(namespace.bytes),
+            _minute(namespace.kept_until),
+        )
+        for namespace in found
     ]
     print_table(("ID", "TITLE", "KEYS", "SIZE", "KEPT UNTIL"), rows, folds="TITLE")
 
@@ -278,7 +303,9 @@ def delete(
         version = client.delete_namespace(namespace)
     kept = None
     with suppress(Failure):  # the delete has worked, even if this client may not administer
-        kept = next((one for one in _deleted(session) if one.version == version), None)
+        kept = next(
+            (namespace for namespace in _deleted(session) if namespace.version == version), None
+        )
     text = "Deleted."
     if kept is not None:
         until = _minute(kept.kept_until)
@@ -314,9 +341,9 @@ def undelete(
       kvp2p namespace undelete settings --title old-settings
     """
     found = _choose(namespace, _deleted(session), "deleted namespace")
-    fields = {} if title is None else {"title": title}
+    asked = TitleRequest() if title is None else TitleRequest(title)
     try:
-        document = session.api("POST", f"/namespaces/{found.id}/undelete", fields)
+        document = session.api("POST", f"/namespaces/{found.id}/undelete", asked)
     except Failure as failure:
         if failure.code == "title_taken":
             failure.advice = f"Choose another one: kvp2p namespace undelete {found.id} --title NEW"
@@ -333,17 +360,18 @@ def keep_deleted(
 ) -> None:
     """Show or choose for how long a deleted namespace can be undeleted. Default: seven days.
 
-    This is a setting of the cluster. It holds for later deletes. With 0, each delete is forever.
+    This is a setting of the cluster. It applies to later deletes. With 0, they are final.
 
     Examples:
       kvp2p namespace keep-deleted
       kvp2p namespace keep-deleted '30 days'
     """
-    change = None if duration is None else {"keep_deleted_s": parse_duration_s(duration)}
-    if change and change["keep_deleted_s"] > KEEP_DELETED_S_MAX:
+    keep_s = None if duration is None else parse_duration_s(duration)
+    if keep_s is not None and keep_s > KEEP_DELETED_S_MAX:
         usage(
             f"{duration!r} is too long; the limit is {shown_duration(1_000 * KEEP_DELETED_S_MAX)}"
         )
+    change = None if keep_s is None else SettingsRequest(keep_deleted_s=keep_s)
     settings = session.ask(SettingsInfo, "PUT" if change else "GET", "/settings", change)
     if session.as_json:
         print_json(settings)
@@ -358,11 +386,15 @@ def _deleted(session: Session) -> list[DeletedNamespace]:
 
 def _choose(name: str, namespaces: Sequence[_Named], kind: str) -> _Named:
     """Return the only namespace with this id or title. Deleted ones may share a title."""
-    found = [one for one in namespaces if name.lower() == one.id or name == one.title]
+    found = [
+        namespace
+        for namespace in namespaces
+        if name.lower() == namespace.id or name == namespace.title
+    ]
     if not found:
         raise refused("namespace_not_found", f"there is no {kind} with the id or title {name!r}")
     if len(found) > 1:
-        choices = "".join(f"\n  {one.id}  {_state(one)}" for one in found)
+        choices = "".join(f"\n  {namespace.id}  {_state(namespace)}" for namespace in found)
         message = f"{len(found)} {kind}s have the title {name!r}; nothing was changed"
         raise Failure(REFUSED, "ambiguous_title", message, f"Use one of these ids:{choices}")
     return found[0]
@@ -390,7 +422,7 @@ def create_account(
       kvp2p account create shop
       kvp2p token create ops -p admin --account ID
     """
-    created = session.ask(AccountInfo, "POST", "/accounts", {"name": name})
+    created = session.ask(AccountInfo, "POST", "/accounts", AccountRequest(name))
     if session.as_json:
         print_json(created)
         return
@@ -413,7 +445,10 @@ def list_accounts(session: Session) -> None:
 
 
 def _print_accounts(accounts: list[AccountInfo]) -> None:
-    rows = [(one.id, one.name, *(used_of_quota(one, name) for name in _QUOTAS)) for one in accounts]
+    rows = [
+        (account.id, account.name, *(used_of_quota(account, name) for name in _QUOTAS))
+        for account in accounts
+    ]
     print_table(("ID", "NAME", *map(str.upper, _QUOTAS)), rows, folds="NAME")
 
 
@@ -444,15 +479,17 @@ def change_quota(
     given = zip(_QUOTAS, (size, keys, tokens, namespaces), strict=True)
     changes = {name: _parse_amount(name, text) for name, text in given if text is not None}
     accounts = session.ask(AccountList, "GET", "/accounts").accounts
-    found = [one for one in accounts if one.id == account]
-    found = found or [one for one in accounts if one.name == account]
+    found = [candidate for candidate in accounts if candidate.id == account]
+    found = found or [candidate for candidate in accounts if candidate.name == account]
     if not found:
         raise refused("account_not_found", f"no account has the name or id {account!r}")
     if len(found) > 1:
         usage(f"{len(found)} accounts have this name; use an id from `kvp2p account list`")
     info = found[0]
     if changes:
-        info = session.ask(AccountInfo, "PUT", f"/accounts/{info.id}/quota", changes)
+        info = session.ask(
+            AccountInfo, "PUT", f"/accounts/{info.id}/quota", QuotaRequest(**changes)
+        )
     if session.as_json:
         print_json(info)
     else:

@@ -16,7 +16,7 @@ import socket
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, cast
 from urllib.parse import quote
 
 import typer
@@ -28,11 +28,13 @@ from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, us
 from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
 from kvp2p.cli.session import Json, Session, print_json, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
+from kvp2p.client.admin_requests import TokenRequest
 from kvp2p.client.status.wording import counted
 from kvp2p.core import limits
 
 if TYPE_CHECKING:
     from kvp2p.core.data.operations import Outcome
+    from kvp2p.core.data.system_rows import Permission
 
 CONNECT_SECONDS: Final = 5.0
 # The shortest time for which a token can be valid. A guess: a node whose clock is ahead by more
@@ -95,7 +97,7 @@ def create(
     A token that is limited to namespaces cannot administer the cluster.
 
     Your own token becomes the parent. The new token inherits its expiry, addresses and rates,
-    and can only have less. A parent and all its descendants share the parent's rates.
+    and can only narrow them. A parent and all its descendants share the parent's rates.
 
     Examples:
       kvp2p token create web -p read -n settings
@@ -104,17 +106,17 @@ def create(
       kvp2p token create till-7 -p read -p write -n orders --prefix till-7/
       kvp2p token create shop -p read --requests-per-second 100 --address 10.0.0.0/8
     """
-    document = {
-        "name": name,
-        "permissions": sorted(set(permission)),
-        "namespaces": namespace or None,
-        "prefixes": prefix or None,
-        "account": account,
-        "expires_at": None if expires_in is None else int(time.time()) + expires_in,
-        "requests_per_second": requests_per_second,
-        "bytes_per_second": bytes_per_second,
-        "addresses": address or None,
-    }
+    document = TokenRequest(
+        name=name,
+        permissions=cast("list[Permission]", sorted(set(permission))),  # the node checks them
+        namespaces=namespace or None,
+        prefixes=prefix or None,
+        account=account,
+        expires_at=None if expires_in is None else int(time.time()) + expires_in,
+        requests_per_second=requests_per_second,
+        bytes_per_second=bytes_per_second,
+        addresses=address or None,
+    )
     created = session.ask(TokenInfo, "POST", "/tokens", document)
     with undone_if_not_printed(lambda: _revoke_unseen(session, created.id)):
         if session.as_json:
@@ -155,18 +157,19 @@ def list_tokens(session: Session) -> None:
         print_json(document)
         return
     width = columns_shown()
-    is_brief, is_wide = width is not None, width is None or width >= WIDE_COLUMNS
+    is_brief = width is not None
+    is_wide = width is None or width >= WIDE_COLUMNS
     rows = [
         (
-            one.id,
-            one.name,
-            ",".join(one.permissions),
-            _namespaces(one.namespaces, is_brief=is_brief),
-            "never" if one.expires_at is None else _date(one.expires_at, is_brief=is_brief),
-            *([_parent(one, is_brief=is_brief)] if is_wide else []),
-            _limits(one),
+            token.id,
+            token.name,
+            ",".join(token.permissions),
+            _namespaces(token.namespaces, is_brief=is_brief),
+            "never" if token.expires_at is None else _date(token.expires_at, is_brief=is_brief),
+            *([_parent(token, is_brief=is_brief)] if is_wide else []),
+            _limits(token),
         )
-        for one in document.tokens
+        for token in document.tokens
     ]
     parent = ["PARENT"] if is_wide else []
     columns = ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", *parent, "LIMITS")
@@ -189,8 +192,8 @@ def revoke(
     for a token that is revoked already. If your own token descends from the revoked one, it
     stays, with its own descendants.
 
-    Members, edges, an archive and a bucket that these tokens have added or changed go on. This
-    command lists them, with the command that ends each one.
+    Members, edges, an archive and a bucket that these tokens have added or changed keep their
+    access. This command lists them, with the command that ends each one.
 
     The last admin token of the cluster cannot be revoked. Create another one first.
     Examples:
@@ -199,15 +202,15 @@ def revoke(
     """
     tokens = session.ask(TokenList, "GET", "/tokens").tokens
     _refuse_last_admin(token_id, tokens)
-    before = [one for one in tokens if token_id in one.ancestors]
+    before = [token for token in tokens if token_id in token.ancestors]
     query = "?with_children=true" if with_children else ""
     session.api("DELETE", f"/tokens/{quote(token_id, safe='')}{query}")
     left = [] if with_children else before
     with contextlib.suppress(Failure):  # this command's own token may be revoked now
         tokens = session.ask(TokenList, "GET", "/tokens").tokens
-        left = [one for one in tokens if token_id in one.ancestors]
-    left_ids = {one.id for one in left}
-    taken = [one for one in before if with_children and one.id not in left_ids]
+        left = [token for token in tokens if token_id in token.ancestors]
+    left_ids = {token.id for token in left}
+    taken = [token for token in before if with_children and token.id not in left_ids]
     lines = [f"Revoked, with {_named(taken)}" if taken else "Revoked."]
     if left:
         lines.append(f"Not revoked: {_named(left)}")
@@ -217,8 +220,8 @@ def revoke(
     lines += describe_left(grants, token_id)
     document = {
         "revoked": token_id,
-        "descendants_revoked": [one.id for one in taken],
-        "descendants_left": [one.id for one in left],
+        "descendants_revoked": [token.id for token in taken],
+        "descendants_left": [token.id for token in left],
         "access_left": grants,
     }
     if session.as_json:
@@ -229,7 +232,7 @@ def revoke(
 
 
 def _named(descendants: list[TokenInfo]) -> str:
-    names = [f"{one.name} ({one.id})" for one in descendants[:NAMED_MAX]]
+    names = [f"{token.name} ({token.id})" for token in descendants[:NAMED_MAX]]
     more = ", and others" if len(descendants) > NAMED_MAX else ""
     return f"{counted(len(descendants), 'descendant')}: {', '.join(names)}{more}."
 
@@ -289,11 +292,11 @@ def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
     """Raise Failure if the token is the last admin token of the cluster."""
     now = time.time()
     admins = {
-        one.id
-        for one in tokens
-        if "admin" in one.permissions
-        and one.namespaces is None
-        and (one.expires_at is None or one.expires_at > now)
+        token.id
+        for token in tokens
+        if "admin" in token.permissions
+        and token.namespaces is None
+        and (token.expires_at is None or token.expires_at > now)
     }
     if admins == {token_id}:
         raise Failure(
@@ -320,7 +323,7 @@ def _limits(token: TokenInfo) -> str:
     """Return the limits, prefixes and address ranges of a token, or "none"."""
     rates = {"requests": token.requests_per_second, "bytes": token.bytes_per_second}
     texts = [f"{rate} {unit}/s" for unit, rate in rates.items() if rate]
-    texts += [f"prefix {one!r}" for one in token.prefixes]
+    texts += [f"prefix {prefix!r}" for prefix in token.prefixes]
     return ",".join(texts + token.addresses) or "none"
 
 
@@ -371,7 +374,7 @@ def _send(directory: Path, token_hash: bytes, *, is_undone: bool = False) -> Non
 
     log_output.configure("error", "console", "token-recover")
     _require_node(directory)
-    # The path of a socket may have 107 bytes. So use its name, which is relative.
+    # The path of a socket is limited to 107 bytes, so use a relative path.
     with contextlib.chdir(directory):
         outcome = trio.run(_admin_command, token_hash, is_undone)
     if outcome.ending is Ending.UNKNOWN:

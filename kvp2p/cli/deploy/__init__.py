@@ -1,6 +1,6 @@
 """Files for running and watching nodes: systemd, containers, Kubernetes, Prometheus and Grafana.
 
-`kvp2p deploy` prints them. docs/deployment.md says how to use them.
+`kvp2p deploy` prints them. docs/guides/run/deployment.md says how to use them.
 """
 
 from pathlib import Path
@@ -14,11 +14,15 @@ FILES: Final = {
     "alerts.yml": "alert rules for Prometheus",
     "prometheus.yml": "lets Prometheus scrape three nodes",
     "dashboard.json": "dashboard for Grafana",
-    "deployment.md": "how to use these files, and how far they were tried",
+    "deployment.md": "how to use these files",
     "metrics.md": "all metrics, with their units and alerts",
+}
+_PAGES: Final = {
+    "deployment.md": "docs/guides/run/deployment.md",
+    "metrics.md": "docs/reference/metrics.md",
 }
 
 
 def path_of(name: str) -> Path:
     """Return where the package has one of FILES. The two pages are among the other documents."""
-    return FOLDER.parents[1] / "docs" / name if name.endswith(".md") else FOLDER / name
+    return FOLDER.parents[1] / _PAGES[name] if name in _PAGES else FOLDER / name

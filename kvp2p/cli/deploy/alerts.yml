@@ -118,8 +118,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost writes when it changed its epoch"
           description: >-
-            `kvp2p leader journal` lists them. Write them again with `--merge`, or drop them with
-            `--discard`. Merge soon: later, deletes are forgotten, and rows are too old to judge.
+            `kvp2p leader journal` lists them. Save them with `--export DIR`, then drop them with
+            `--discard`. Export soon: later, deletes are forgotten, and more keys are conflicts.
 
       - alert: Kvp2pArchiveBehind
         # A member that is cut off knows neither the newest writes nor the newest uploads.

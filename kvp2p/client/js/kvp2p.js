@@ -4,7 +4,7 @@
 // A read shows the earlier writes of the same client, also at another node, unless a recovery of
 // the cluster has dropped them.
 // A watch yields the events of an atomic write only when all of them have arrived.
-// A mirror shows only states that the log has had.
+// A mirror shows only committed states of the cluster.
 
 const SILENCE_MS_MAX = 25_000; // nodes send a heartbeat every 10 s
 const PAUSE_MS_MIN = 100;
@@ -454,7 +454,7 @@ export class Client {
     if (typeof token !== "string") throw new TypeError("the token must be a string");
     const isForUrl = token.startsWith("kvu_");
     const parameters = present({ ...query, token: isForUrl && token }).flatMap(([name, value]) =>
-      [value].flat().map((one) => (one === true ? name : `${name}=${encodeURIComponent(one)}`)),
+      [value].flat().map((part) => (part === true ? name : `${name}=${encodeURIComponent(part)}`)),
     );
     const fields = present({ ...headers, Authorization: !isForUrl && `Bearer ${token}` });
     // With "no-store", fetch adds a Cache-Control to the request, and the value would keep it.
@@ -551,7 +551,7 @@ class Mirror {
       }
       draft.isQuiet = true;
     };
-    // A watch that has begun retries for ever, but a start must end.
+    // A running watch retries for ever, but the start of a mirror has a time limit.
     const onFailure = (error) => {
       this.error = error;
       deadline = Math.min(deadline, performance.now() + retryMs);
@@ -841,7 +841,7 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
   });
 }
 
-// While titles are swapped, this lasts for a moment.
+// A namespace is also missing briefly while titles are swapped.
 function isMissingNamespace({ code }) {
   return code === "namespace_not_found" || code === "namespace_not_held";
 }
@@ -862,7 +862,7 @@ function connectionError(url, cause, isWrite, settleSeconds) {
   return new KvError("unreachable", message, { retryable: true, cause });
 }
 
-// The further time for a large value. A node may let it wait for 70 s, and then takes 2 s a MiB.
+// The extra time for a large value. A node may let it wait for 70 s, and then takes 2 s a MiB.
 function largeMs(bytes) {
   return bytes > 32_768 ? 70_000 + Math.ceil(bytes / 2 ** 20) * 2_000 : 0;
 }

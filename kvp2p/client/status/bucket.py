@@ -26,7 +26,7 @@ def bucket_remarks(bucket: BucketStatus) -> Iterator[tuple[str, bool]]:
         copied = counted(bucket.copied_objects, "object")
         text = f"This epoch still copies the objects that it has inherited: {copied} so far."
         yield f"{text} Keep the folders of earlier epochs in {bucket.url}.", False
-    if moving := [repr(one.title) for one in bucket.namespaces if one.is_moving]:
+    if moving := [repr(namespace.title) for namespace in bucket.namespaces if namespace.is_moving]:
         yield f"The values of {listed(moving)} are moving: {shown_move(bucket)}.", False
 
 
@@ -40,6 +40,6 @@ def describe_bucket(bucket: BucketStatus) -> Iterator[tuple[str, str]]:
         yield "stored", f"{counted(bucket.objects, 'object')}, {shown_size(bucket.stored_bytes)}"
         unused = counted(bucket.unused_objects, "object")
         yield "unused", f"{unused}, {shown_size(bucket.unused_bytes)}"
-    for one in bucket.namespaces:
-        state = ", moving" if one.is_moving else ""
-        yield "namespace", f"{one.title!r}: {shown_storage(one.threshold_bytes)}{state}"
+    for namespace in bucket.namespaces:
+        state = ", moving" if namespace.is_moving else ""
+        yield "namespace", f"{namespace.title!r}: {shown_storage(namespace.threshold_bytes)}{state}"

@@ -1,4 +1,4 @@
-"""What is to say about the edges.
+"""The texts that `status` and `edge list` print about the edges.
 
 Decides: the cells of `kvp2p edge list`, and the sentences of `kvp2p status` about edges.
 Keeps true: a silent edge is no problem of the cluster, because shops close at night.

@@ -1,8 +1,8 @@
-"""Which node leads, how many losses writes survive, and which members are in which epoch.
+"""Which member leads, how many losses writes survive, and which members are in which epoch.
 
 Decides: whether writes are possible, and how to describe the leader, the voters and their
 possible losses in one or two lines. With several epochs: which one is recommended for keeping, and
-which commands make the nodes one cluster again.
+which commands make the members one cluster again.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.ids import Version, version_stamp
 from kvp2p.core.limits import VOTERS_MAX
 
-_SET_JOIN: Final = "set `join` in the kvp2p.toml of the other nodes"
+_SET_JOIN: Final = "set `join` in the kvp2p.toml of the other members"
 
 
 def are_writes_possible(answered: Sequence[Answer]) -> bool:
-    """Return whether any node takes writes, and the voters have room for them.
+    """Return whether any member takes writes, and the voters have room for them.
 
     A follower only passes writes on. It does not count if its leader says that it takes none.
     """
@@ -36,94 +36,101 @@ def are_writes_possible(answered: Sequence[Answer]) -> bool:
 
 
 def has_moved(answered: Sequence[Answer]) -> bool:
-    """Return whether a node has a new address, and has reached no other node from there.
+    """Return whether a member has a new address, and has reached no other member from there.
 
-    Then the nodes that do not answer have probably moved too, and are not lost.
+    Then the members that do not answer have probably moved too, and are not lost.
     """
-    return any(one.status.moved_from for one in answered)
+    return any(answer.status.moved_from for answer in answered)
 
 
 def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) -> Iterator[str]:
-    """Yield the lines about the leader and the voters, and about nodes that take no writes.
+    """Yield the lines about the leader and the voters, and about members that take no writes.
 
     `names` has the names of all members by their ids.
     """
     if not answered:
         return
     main = epochs_of(answered)[0]
-    # A leader that takes writes knows best.
+    # Prefer the status of a leader that takes writes.
     best = max(main.answered, key=_knowledge_of_leader, default=None)
     if best is not None and best.status.takes_writes:
         yield _what_writes_survive(best.status, main.answered, names)
     elif main.answered and not main.has_leader:
         yield from _why_no_node_leads(main.answered, names)
     refusals: defaultdict[str, list[str]] = defaultdict(list)
-    for one in answered:
-        refusal = one.status.write_refusal
-        if refusal and refusal != one.status.ready_reason:
-            refusals[refusal].append(one.name)
+    for answer in answered:
+        refusal = answer.status.write_refusal
+        if refusal and refusal != answer.status.ready_reason:
+            refusals[refusal].append(answer.name)
     for refusal, refusing in refusals.items():
         verb = "takes" if len(refusing) == 1 else "take"
         yield f"{listed(refusing)} {verb} no writes: {refusal}."
 
 
-def _knowledge_of_leader(one: Answer) -> tuple[bool, bool, int]:
-    status = one.status
+def _knowledge_of_leader(answer: Answer) -> tuple[bool, bool, int]:
+    status = answer.status
     return status.takes_writes, status.leader, status.spare_voters
 
 
 def may_elect(members: Sequence[Answer]) -> bool:
-    """Return whether a node reaches a majority of the voters. All `members` have one epoch."""
-    # The node with the newest log knows the voters best. They may have changed in its tail.
+    """Return whether a member reaches a majority of the voters. All `members` have one epoch."""
+    # The member with the newest log knows the voters best. They may have changed in its tail.
     voters = _newest(members).status.voters
-    statuses = [one.status for one in members]
+    statuses = [member.status for member in members]
     return any(
-        one.takes_writes or (one.voters == voters and one.spare_voters >= 0) for one in statuses
+        status.takes_writes or (status.voters == voters and status.spare_voters >= 0)
+        for status in statuses
     )
 
 
 def _newest(members: Sequence[Answer]) -> Answer:
-    return max(members, key=lambda one: (one.status.bootstrapped, one.status.last))
+    return max(members, key=lambda member: (member.status.bootstrapped, member.status.last))
 
 
 def _why_no_node_leads(members: Sequence[Answer], names: Mapping[str, str]) -> Iterator[str]:
     """Yield what the operator must do, unless the voters can elect a leader by themselves."""
     newest = _newest(members)
-    status, force = newest.status, f"run `kvp2p leader force {newest.name}`"
+    status = newest.status
+    force = f"run `kvp2p leader force {newest.name}`"
     if may_elect(members) or not status.voters:
         return
     voters = [names.get(node, node[:8]) for node in status.voters]
-    restored = [one.name for one in members if one.status.restored]
-    running = {one.node_id for one in members if not one.status.restored} & set(status.voters)
+    restored = [member.name for member in members if member.status.restored]
+    running = {member.node_id for member in members if not member.status.restored} & set(
+        status.voters
+    )
     if 2 * len(running) > len(voters) > 1 and not status.next_voters:
         yield (
-            "No node can lead, because the voters lack links to each other. A majority of them "
+            "No member can lead, because the voters lack links to each other. A majority of them "
             "runs, so repair the links. Then they elect a leader, and nothing is lost."
         )
     elif has_moved(members):
-        yield f"No node can lead until the nodes find each other. The voters are {listed(voters)}."
+        yield (
+            f"No member can lead until the members find each other. "
+            f"The voters are {listed(voters)}."
+        )
     elif len(voters) == 1 and restored == voters:
         yield (
             f"{voters[0]} is the only voter, but its data directory was restored or copied. It "
-            f"leads when it reaches another node. If all others are lost for good, {force}."
+            f"leads when it reaches another member. If all others are lost for good, {force}."
         )
     elif len(voters) == 1:
         yield (
-            f"No node can lead without {voters[0]}, the only voter. Start it. If it has a new "
+            f"No member can lead without {voters[0]}, the only voter. Start it. If it has a new "
             f"address, {_SET_JOIN}. If it is lost for good, {force}."
         )
     else:
         successors = [names.get(node, node[:8]) for node in status.next_voters or ()]
         change = f", during a change to {listed(successors)}" if successors else ""
         yield (
-            "No node can lead, because too few voters can vote. The voters are "
+            "No member can lead, because too few voters can vote. The voters are "
             f"{listed(voters)}{change}. Start the missing ones. If they have new addresses, "
             f"{_SET_JOIN}. If they are lost for good, or were restored from a backup, {force}."
         )
 
 
 def _losses_survived(leader: NodeStatus, answered: Sequence[Answer]) -> int:
-    """Return how many voters may be lost. One of the others must then reach a majority."""
+    """Return how many voters can be lost while a remaining one still has links to a majority."""
     missing = unlinked_pairs(answered)
     voters = leader.next_voters or leader.voters
     able = set(voters[:VOTERS_MAX]) - set(leader.late_voters)
@@ -139,7 +146,11 @@ def _losses_survived(leader: NodeStatus, answered: Sequence[Answer]) -> int:
 def _what_a_loss_does(
     status: NodeStatus, answered: Sequence[Answer], names: Mapping[str, str]
 ) -> str:
-    """`status` is that of the leader, if it answers and takes writes. Only the leader gets acks."""
+    """Return a clause that says whether writes survive the loss of a voter.
+
+    `status` is the leader's, if the leader answers and takes writes. Only the leader knows which
+    voters ack in time.
+    """
     if status.needs_all_voters:
         return "each write waits for all of them, so writes stop if one is lost"
     if not status.leader:
@@ -171,27 +182,29 @@ def _what_writes_survive(
     able = members - sum(member.no_vote for member in status.members)
     if able > 2:
         return f"{leader} leads, and is the only voter: writes stop if it is lost."
-    third = "a third node" if able == 2 else "three nodes"
+    third = "a third member" if able == 2 else "three members"
     third += " that may vote" if able < members else ""
     return f"{leader} leads. Writes stop if it is lost; with {third}, they would go on."
 
 
 def possible_losses(results: Sequence[MemberReport], chosen: Answer) -> Iterator[str]:
-    """Yield what may be lost if the chosen node is forced to lead, and what it fetches first."""
-    name, own = chosen.name, chosen.status
+    """Yield what may be lost if the chosen member is forced to lead, and what it fetches first."""
+    name = chosen.name
+    own = chosen.status
     linked = {member.node_id for member in own.members if member.linked}
-    for one in results:
-        other, status = one.name, one.status
+    for report in results:
+        other = report.name
+        status = report.status
         if status is None:
             yield (
-                f"{other} ({one.node_id[:8]}) does not answer. "
+                f"{other} ({report.node_id[:8]}) does not answer. "
                 f"Writes that only {other} has may be lost."
             )
         elif status.epoch != own.epoch:
             yield f"{other} is in another epoch, so {name} gets no writes from it."
         elif status.last <= own.last:
             continue
-        elif one.node_id in linked:
+        elif report.node_id in linked:
             yield f"{other} has writes that {name} lacks. {name} fetches them first."
         else:
             yield (
@@ -212,20 +225,21 @@ class EpochMembers:
 
 
 def epochs_of(answered: Sequence[Answer]) -> list[EpochMembers]:
-    """Return the epochs: first those with a leader, then with more nodes, then with newer data.
+    """Return the epochs: first those with a leader, then with more members, then with newer data.
 
     A member counts even if it does not answer, as long as a peer reports its epoch. This matters
     because the operator's token may be valid in one epoch only.
     """
     epochs: dict[str, EpochMembers] = {}
-    seen = {one.node_id for one in answered}
-    for one in answered:
-        status = one.status
+    seen = {answer.node_id for answer in answered}
+    for answer in answered:
+        status = answer.status
         own = epochs.setdefault(status.epoch, EpochMembers(status.epoch))
-        own.nodes.append(one.node_id)
-        own.answered.append(one)
+        own.nodes.append(answer.node_id)
+        own.answered.append(answer)
         if status.takes_writes:
-            own.has_leader, own.leader = True, status.leader_node_id
+            own.has_leader = True
+            own.leader = status.leader_node_id
         for peer in status.other_epochs:
             if peer.node_id not in seen:
                 seen.add(peer.node_id)
@@ -234,12 +248,17 @@ def epochs_of(answered: Sequence[Answer]) -> list[EpochMembers]:
                 other.has_leader = other.has_leader or peer.has_leader
     return sorted(
         epochs.values(),
-        key=lambda one: (not one.has_leader, -len(one.nodes), -_newest_stamp(one), one.id),
+        key=lambda epoch: (
+            not epoch.has_leader,
+            -len(epoch.nodes),
+            -_newest_stamp(epoch),
+            epoch.id,
+        ),
     )
 
 
 def _newest_stamp(epoch: EpochMembers) -> int:
-    positions = (Version(bytes.fromhex(one.status.position)) for one in epoch.answered)
+    positions = (Version(bytes.fromhex(answer.status.position)) for answer in epoch.answered)
     return max(map(version_stamp, positions), default=0)
 
 
@@ -250,16 +269,18 @@ def describe_epochs(answered: Sequence[Answer], names: Mapping[str, str]) -> Ite
         return
 
     def name_of(node: str) -> str:
-        # A command needs the id of a node whose name is not unique.
+        # A command needs the id of a member whose name is not unique.
         name = names.get(node)
         return name if name and list(names.values()).count(name) == 1 else node[:8]
 
     def describe(epoch: EpochMembers) -> str:
-        leader = name_of(epoch.leader) if epoch.leader else "a node" if epoch.has_leader else "none"
+        leader = (
+            name_of(epoch.leader) if epoch.leader else "a member" if epoch.has_leader else "none"
+        )
         return f"Epoch {epoch.id} has {listed(map(name_of, epoch.nodes))}; {leader} leads."
 
     parts = " ".join(map(describe, epochs))
-    yield f"The nodes are in {len(epochs)} different epochs, which exchange no data. {parts}"
+    yield f"The members are in {len(epochs)} different epochs, which exchange no data. {parts}"
 
     def how_to_keep(kept: EpochMembers) -> str:
         peer = name_of(kept.leader or kept.nodes[0])
@@ -274,17 +295,17 @@ def describe_epochs(answered: Sequence[Answer], names: Mapping[str, str]) -> Ite
     choices = [epoch for epoch in epochs if epoch.has_leader] or epochs[:1]
     advice = "More than one epoch takes writes, so clients see different data. Choose one. "
     yield (
-        f"{advice if len(choices) > 1 else ''}{''.join(map(how_to_keep, choices))}A node keeps the "
-        "rows that it loses in its journal, from which you can merge them."
+        f"{advice if len(choices) > 1 else ''}{''.join(map(how_to_keep, choices))}"
+        "A member keeps the rows that it loses in its journal, from which you can export them."
     )
 
 
 def describe_journals(answered: Sequence[Answer]) -> Iterator[str]:
-    """Yield a line for each node whose journal has rows."""
-    for one in answered:
-        if rows := one.status.journal_rows:
+    """Yield a line for each member whose journal has rows."""
+    for answer in answered:
+        if rows := answer.status.journal_rows:
             yield (
-                f"The journal of {one.name} has {counted(rows, 'row')} that it lost when it "
-                "changed its epoch. `kvp2p leader journal` lists them, `--merge` writes them "
-                "again, and `--discard` drops them."
+                f"The journal of {answer.name} has {counted(rows, 'row')} that it lost when it "
+                "changed its epoch. `kvp2p leader journal` lists them, `--export DIR` saves them "
+                "for `kvp2p import`, and `--discard` drops them."
             )

@@ -40,7 +40,7 @@ def with_status(member: ListedMember, answer: NodeStatus | str) -> MemberReport:
 
 def answers_in(reports: Iterable[MemberReport]) -> list[Answer]:
     """Return the reports that have a status."""
-    return [one for one in reports if isinstance(one, Answer)]
+    return [report for report in reports if isinstance(report, Answer)]
 
 
 def missing_links(node_status: NodeStatus) -> list[dict[str, str]]:
@@ -63,11 +63,11 @@ def unlinked_pairs(answered: Sequence[Answer]) -> set[Pair]:
 
     It is enough that one of the two has noticed it. That takes at most `link_timeout_ms`.
     """
-    nodes = {one.node_id for one in answered}
+    nodes = {answer.node_id for answer in answered}
     return {
-        frozenset((one.node_id, other["node_id"]))
-        for one in answered
-        for other in one.no_link_to or ()
+        frozenset((answer.node_id, other["node_id"]))
+        for answer in answered
+        for other in answer.no_link_to or ()
         if other["node_id"] in nodes
     }
 
@@ -78,13 +78,16 @@ def needed_links(answered: Sequence[Answer]) -> set[Pair]:
     """
     missing = unlinked_pairs(answered)
     suffering = {
-        one.node_id for one in answered if not (one.status.ready and one.status.takes_writes)
+        answer.node_id
+        for answer in answered
+        if not (answer.status.ready and answer.status.takes_writes)
     }
     needed = {pair for pair in missing if pair & suffering}
-    for leader in (one for one in answered if one.status.leader):
+    for leader in (answer for answer in answered if answer.status.leader):
         voters = leader.status.voters
         needed |= {pair for pair in missing if leader.node_id in pair and pair <= set(voters)}
-        # Any majority may be all that is left. One of its voters must then reach all the others.
+        # Failures may leave any majority of the voters. One of these must then reach all the
+        # others.
         for left in map(set, combinations(voters[: 2 * VOTERS_MAX], len(voters) // 2 + 1)):
             between = {pair for pair in missing if pair <= left}
             if all(any(voter in pair for pair in between) for voter in left):
@@ -97,18 +100,18 @@ def link_problems(answered: Sequence[Answer], harmless: AbstractSet[Pair]) -> It
     with a member share a line.
     """
     dialling: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
-    for one in answered:
-        for member in one.status.members:
-            is_harmless = frozenset((one.node_id, member.node_id)) in harmless
+    for answer in answered:
+        for member in answer.status.members:
+            is_harmless = frozenset((answer.node_id, member.node_id)) in harmless
             if member.link_problem and not (member.linked or is_harmless):
-                dialling[member.name, member.mesh_url, member.link_problem].append(one.name)
+                dialling[member.name, member.mesh_url, member.link_problem].append(answer.name)
     for (name, url, problem), nodes in sorted(dialling.items()):
         yield f"{listed(nodes)} cannot open a link to {name} at {url}: {problem}."
 
 
 def cuts(answered: Sequence[Answer], pairs: AbstractSet[Pair]) -> Iterator[str]:
-    """Yield lines such as "a and b have no link to c.", each pair once, in as few as possible."""
-    names = {one.node_id: one.name for one in answered}
+    """Yield the fewest lines that name each pair once, such as "a and b have no link to c"."""
+    names = {answer.node_id: answer.name for answer in answered}
     lacks = {
         node: others
         for node in names

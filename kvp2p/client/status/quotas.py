@@ -19,7 +19,7 @@ def used_of_quota(account: AccountInfo, field: str) -> str:
     """Return one field of an account, such as "12 of 500", or "12" without a limit."""
     numbers = (account.usage.get(field, 0), account.quota.get(field))
     show = shown_size if field == "bytes" else str
-    return " of ".join(show(one) for one in numbers if one is not None)
+    return " of ".join(show(number) for number in numbers if number is not None)
 
 
 def describe_quotas(accounts: Sequence[AccountInfo]) -> Iterator[tuple[str, bool]]:
@@ -27,8 +27,8 @@ def describe_quotas(accounts: Sequence[AccountInfo]) -> Iterator[tuple[str, bool
 
     An account without a quota of bytes or keys is named only if it needs attention.
     """
-    named = [one for one in accounts if _fields_to_show(one)]
-    named.sort(key=lambda one: -max(_shares(one).values()))
+    named = [account for account in accounts if _fields_to_show(account)]
+    named.sort(key=lambda account: -max(_shares(account).values()))
     for account in named[:NAMED_MAX]:
         parts = [
             used_of_quota(account, field) + ("" if field == "bytes" else f" {field}")
@@ -44,7 +44,7 @@ def describe_quotas(accounts: Sequence[AccountInfo]) -> Iterator[tuple[str, bool
 
 
 def _shares(account: AccountInfo) -> dict[str, float]:
-    """Return the used share of each limit. A limit of 0 is meant to be reached."""
+    """Return the used share of each limit. A limit of 0 causes no warning."""
     return {
         field: account.usage.get(field, 0) / limit if limit else 0.0
         for field, limit in account.quota.items()
@@ -54,4 +54,4 @@ def _shares(account: AccountInfo) -> dict[str, float]:
 
 def _fields_to_show(account: AccountInfo) -> list[str]:
     shares = _shares(account)
-    return [one for one in shares if one in {"bytes", "keys"} or shares[one] >= NEARLY_FULL]
+    return [name for name in shares if name in {"bytes", "keys"} or shares[name] >= NEARLY_FULL]

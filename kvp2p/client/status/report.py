@@ -1,7 +1,7 @@
-"""What is to say about a cluster, and what needs attention.
+"""The report of `kvp2p status`: the state of a cluster, and what needs attention.
 
-Decides: the table of nodes, the sentences below it, their order, which of them describe a problem,
-and the state of the whole cluster. Commands in a sentence stand between backticks.
+Decides: the table of members, the sentences below it, their order, which of them describe a
+problem, and the state of the whole cluster. Commands in a sentence stand between backticks.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from kvp2p.client.status.members import (
 )
 from kvp2p.client.status.quotas import describe_quotas
 from kvp2p.client.status.wording import counted, listed, shown_duration
+from kvp2p.core.ids import Version, version_stamp, version_term
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.net.addresses import is_loopback
 
@@ -38,17 +39,17 @@ from kvp2p.net.addresses import is_loopback
 EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
 COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
 EDGE_COLUMNS: Final = ("NODE", "ROLE", "SITE", "READY", "UPSTREAM", "LAG", "KEYS", "POSITION")
-_REMOVAL: Final = " To remove a node that is lost for good, run `kvp2p member remove NODE`."
+_REMOVAL: Final = " To remove a member that is lost for good, run `kvp2p member remove NODE`."
 _DAMAGE: Final = frozenset(("value_damaged", "store_salvaged", "store_failed", "store_unreadable"))
 
 
 class State(StrEnum):
     """The state of a whole cluster."""
 
-    WELL = "well"  # all nodes are ready and accept writes
-    NOT_WELL = "not_well"  # writes are possible, but a node has a problem, or lacks a link
+    WELL = "well"  # all members are ready and accept writes
+    NOT_WELL = "not_well"  # writes are possible, but a member has a problem, or lacks a link
     READ_ONLY = "read_only"  # no node accepts writes
-    UNKNOWN = "unknown"  # no node answers
+    UNKNOWN = "unknown"  # no member answers
 
 
 class Remark(NamedTuple):
@@ -70,14 +71,14 @@ def state_of(results: Sequence[MemberReport]) -> State:
     if not are_writes_possible(answered):
         return State.READ_ONLY
     are_well = len(answered) == len(results) and all(
-        one.status.takes_writes
-        and one.status.ready
-        and not one.status.disk_full
-        and not one.status.diverged
-        and one.status.repair == "none"
-        and not one.status.copied_nodes
-        and not one.status.encryption.problem
-        for one in answered
+        answer.status.takes_writes
+        and answer.status.ready
+        and not answer.status.disk_full
+        and not answer.status.diverged
+        and answer.status.repair == "none"
+        and not answer.status.copied_nodes
+        and not answer.status.encryption.problem
+        for answer in answered
     )
     are_one = len(epochs_of(answered)) == 1 and not _are_different(_hashes(answered))
     return State.WELL if are_well and are_one and not needed_links(answered) else State.NOT_WELL
@@ -88,16 +89,17 @@ def remarks_about(
 ) -> Iterator[Remark]:
     """Yield all remarks about the cluster."""
     answered = answers_in(results)
-    names = {one.node_id: one.name for one in results}
-    originals = [one for one in answered if not _is_refused_copy(one.status)]
+    names = {report.node_id: report.name for report in results}
+    originals = [answer for answer in answered if not _is_refused_copy(answer.status)]
     needed = needed_links(answered)
-    missing, harmless = list(cuts(answered, needed)), unlinked_pairs(answered) - needed
+    missing = list(cuts(answered, needed))
+    harmless = unlinked_pairs(answered) - needed
     copied = {
         node: f"{text[:1].upper()}{text[1:]}."
-        for one in answered
-        for node, text in one.status.copied_nodes.items()
+        for answer in answered
+        for node, text in answer.status.copied_nodes.items()
     }
-    unseen = sorted({node for one in answered for node in one.status.unseen_members})
+    unseen = sorted({node for answer in answered for node in answer.status.unseen_members})
     yield from _answers(results, answered, lacks_links=bool(missing))
     yield from map(
         Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
@@ -107,19 +109,19 @@ def remarks_about(
         yield _fact(f"{' '.join(cuts(answered, harmless))} The cluster does not need these links.")
     yield from _releases(answered)
     yield from map(Remark, leadership.describe_epochs(answered, names))
-    are_writes_at_risk = any(_are_writes_at_risk(one.status) for one in answered)
+    are_writes_at_risk = any(_are_writes_at_risk(answer.status) for answer in answered)
     for line in leadership.describe_leadership(answered, names):
         yield Remark(line, is_problem=are_writes_at_risk)
-    for one in originals:
-        yield from map(Remark, _remarks_of(one.name, one.status))
+    for answer in originals:
+        yield from map(Remark, _remarks_of(answer.name, answer.status))
     yield from map(Remark, leadership.describe_journals(answered))
-    for one in sorted(answered, key=lambda one: one.status.position)[-1:]:
-        yield from (Remark(*line) for line in describe_quotas(one.status.accounts))
-        if (archive := one.status.archive) is not None:
+    for answer in sorted(answered, key=lambda answer: answer.status.position)[-1:]:
+        yield from (Remark(*line) for line in describe_quotas(answer.status.accounts))
+        if (archive := answer.status.archive) is not None:
             problem = archive_problem(archive)
             age = f"is {shown_duration(archive.age_ms)} behind" if archive.age_ms else "is current"
             yield Remark(problem or f"The archive in {archive.url} {age}.", bool(problem))
-        if (bucket := one.status.bucket) is not None:
+        if (bucket := answer.status.bucket) is not None:
             yield from (Remark(*line) for line in bucket_remarks(bucket))
     yield from _disk_encryption(answered)
     yield from map(_fact, _next_expiry(answered))
@@ -132,18 +134,21 @@ def remarks_about(
 def _answers(
     results: Sequence[MemberReport], answered: Sequence[Answer], *, lacks_links: bool
 ) -> Iterator[Remark]:
-    """Yield remarks that say which nodes answer."""
-    for one in results:
-        if one.error is not None:
-            where = f", {one.data_url}" if one.error == ANOTHER else ""
-            yield Remark(f"{one.name} ({one.node_id[:8]}): {one.error}{where}.")
+    """Yield remarks that say which members answer."""
+    for report in results:
+        if report.error is not None:
+            where = f", {report.data_url}" if report.error == ANOTHER else ""
+            yield Remark(f"{report.name} ({report.node_id[:8]}): {report.error}{where}.")
     silent = len(results) - len(answered)
-    nodes = counted(len(results), "node")
+    nodes = counted(len(results), "member")
     if silent:
         linked = {
-            member.node_id for one in answered for member in one.status.members if member.linked
+            member.node_id
+            for answer in answered
+            for member in answer.status.members
+            if member.linked
         }
-        runs = [one.name for one in results if not one.status and one.node_id in linked]
+        runs = [report.name for report in results if not report.status and report.node_id in linked]
         is_lost = len(runs) < silent and are_writes_possible(answered) and not has_moved(answered)
         yield Remark(
             f"{silent} of {nodes} {'does' if silent == 1 else 'do'} not answer."
@@ -151,11 +156,11 @@ def _answers(
         )
         if runs:
             yield Remark(
-                f"Other nodes have links to {listed(runs)}. So that node runs, but one of its "
+                f"Other members have links to {listed(runs)}. So that member runs, but one of its "
                 "processes hangs, or its line is overloaded. See its log."
             )
     elif len(results) == 1:
-        yield _fact("The only node answers.")
+        yield _fact("The only member answers.")
     elif lacks_links:
         yield Remark(f"All {nodes} answer, but some links are missing.")
     else:
@@ -163,17 +168,17 @@ def _answers(
 
 
 def _releases(answered: Sequence[Answer]) -> Iterator[Remark]:
-    """Yield which nodes run which release, if they differ."""
+    """Yield which members run which release, if they differ."""
     nodes: defaultdict[tuple[int, str], list[str]] = defaultdict(list)
-    for one in answered:
-        nodes[one.status.wire_version, one.status.version].append(one.name)
+    for answer in answered:
+        nodes[answer.status.wire_version, answer.status.version].append(answer.name)
     if len(nodes) > 1:
         parts = "; ".join(
             f"{release} with wire version {wire} on {listed(names)}"
             for (wire, release), names in sorted(nodes.items())
         )
         is_problem = len({wire for wire, _ in nodes}) > 1
-        yield Remark(f"The nodes run different releases: {parts}.", is_problem)
+        yield Remark(f"The members run different releases: {parts}.", is_problem)
 
 
 def _are_writes_at_risk(node_status: NodeStatus) -> bool:
@@ -191,8 +196,8 @@ def _is_refused_copy(node_status: NodeStatus) -> bool:
 
 def _next_expiry(answered: Sequence[Answer]) -> Iterator[str]:
     """Yield a line that says when the first certificate expires."""
-    ends = [(one.status.certificate_expires_at or 0, one.name) for one in answered]
-    expires_at, name = min((one for one in ends if one[0]), default=(0, ""))
+    ends = [(answer.status.certificate_expires_at or 0, answer.name) for answer in answered]
+    expires_at, name = min((end for end in ends if end[0]), default=(0, ""))
     if expires_at:
         yield (
             f"The certificate of {name} expires first, on {_day(expires_at)}. Certificates of the "
@@ -206,7 +211,7 @@ def _day(seconds: int) -> str:
 
 def _disk_encryption(answered: Sequence[Answer]) -> Iterator[Remark]:
     """Yield remarks about encrypted stores, if there are any."""
-    states = {one.name: one.status.encryption for one in answered}
+    states = {answer.name: answer.status.encryption for answer in answered}
     encrypted = [name for name, state in states.items() if state.is_encrypted]
     plain = states.keys() - encrypted
     if encrypted:
@@ -232,13 +237,13 @@ def _unseen(node: str) -> str:
 
 
 def _namesakes(results: Sequence[MemberReport]) -> Iterator[str]:
-    """Yield a line for each name that several nodes have."""
+    """Yield a line for each name that several members have."""
     ids: defaultdict[str, set[str]] = defaultdict(set)
-    for one in results:
-        ids[one.name].add(one.node_id[:8])
+    for report in results:
+        ids[report.name].add(report.node_id[:8])
     for name, same in ids.items():
         if len(same) > 1:
-            yield f"{len(same)} nodes have the name {name}: {', '.join(sorted(same))}."
+            yield f"{len(same)} members have the name {name}: {', '.join(sorted(same))}."
 
 
 def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
@@ -286,7 +291,7 @@ def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:
 
 
 def _new_address(name: str, node_status: NodeStatus) -> Iterator[str]:
-    """Yield how the other nodes can find a node that has moved."""
+    """Yield how the other members can find a member that has moved."""
     if not node_status.moved_from or len(node_status.members) < 2:
         return
     for member in node_status.members:
@@ -300,7 +305,7 @@ def _new_address(name: str, node_status: NodeStatus) -> Iterator[str]:
         else:
             yield (
                 f"{name} has moved from {node_status.moved_from} to {member.mesh_url}, and has "
-                "reached no node since. If the others have moved too, set "
+                "reached no member since. If the others have moved too, set "
                 f'`join = ["{member.mesh_url}"]` in their kvp2p.toml, and restart them.'
             )
 
@@ -323,47 +328,51 @@ def _traffic_encryption(name: str, node_status: NodeStatus) -> Iterator[str]:
 
 
 def _hashes(answered: Sequence[Answer]) -> dict[tuple[str, str], set[str]]:
-    """Return the state hashes of the nodes, by their epochs and positions."""
+    """Return the state hashes of the members, by their epochs and positions."""
     hashes: dict[tuple[str, str], set[str]] = {}
-    for one in answered:
-        status = one.status
-        # The rows of a node that is catching up are not those of any position.
+    for answer in answered:
+        status = answer.status
+        # The rows of a member that is catching up are not those of any position.
         is_covered = status.bootstrapped and not status.uncovered
-        place = (status.epoch, status.position if is_covered else one.node_id)
+        place = (status.epoch, status.position if is_covered else answer.node_id)
         hashes.setdefault(place, set()).add(status.state_hash)
     return hashes
 
 
 def _are_different(hashes: dict[tuple[str, str], set[str]]) -> bool:
-    """Return whether nodes at the same position have different data."""
+    """Return whether members at the same position have different data."""
     return any(len(same_position) > 1 for same_position in hashes.values())
 
 
 def _comparison(answered: Sequence[Answer], *, are_all: bool) -> Iterator[Remark]:
-    """Yield a remark that says whether the nodes have the same data."""
+    """Yield a remark that says whether the members have the same data."""
     hashes = _hashes(answered)
     if _are_different(hashes):
         yield Remark(
-            "Nodes at the same POSITION have a different HASH: run `kvp2p scrub` at each node."
+            "Members at the same POSITION have a different HASH: run `kvp2p scrub` at each member."
         )
     elif len(epochs_of(answered)) > 1:
         return
     elif len(hashes) > 1:
-        yield _fact("The nodes are not equal at this moment. LAG shows which ones are behind.")
-    elif are_all and len(answered) > 1 and not any(one.status.pending_values for one in answered):
-        yield _fact("All nodes have the same data.")
+        yield _fact("The members are not equal at this moment. LAG shows which ones are behind.")
+    elif (
+        are_all
+        and len(answered) > 1
+        and not any(answer.status.pending_values for answer in answered)
+    ):
+        yield _fact("All members have the same data.")
 
 
-def row_of(one: MemberReport) -> tuple[str, ...]:
+def row_of(report: MemberReport) -> tuple[str, ...]:
     """Return the cells of a member, in the order of COLUMNS."""
-    node_status = one.status
-    short_id = one.node_id[:8]
+    node_status = report.status
+    short_id = report.node_id[:8]
     if node_status is None:
-        why = "other node" if one.error == ANOTHER else "no answer"
-        return (one.name, short_id, "?", why, *("-" * 6))
+        why = "other node" if report.error == ANOTHER else "no answer"
+        return (report.name, short_id, "?", why, *("-" * 6))
     keys = sum(namespace.keys for namespace in node_status.namespaces)
     return (
-        one.name,
+        report.name,
         short_id,
         _role(node_status),
         "yes" if node_status.ready else "no",
@@ -379,8 +388,16 @@ def row_of(one: MemberReport) -> tuple[str, ...]:
 def row_of_edge(edge: NodeStatus) -> tuple[str, ...]:
     """Return the cells of an edge that has answered itself, in the order of EDGE_COLUMNS."""
     keys = sum(namespace.keys for namespace in edge.namespaces)
-    state = ("yes" if edge.ready else "no", edge.upstream or "-", _milliseconds(edge.lag_ms))
-    return (edge.name, edge.role, edge.site or "-", *state, str(keys), _position(edge.position))
+    return (
+        edge.name,
+        edge.role,
+        edge.site or "-",
+        "yes" if edge.ready else "no",
+        edge.upstream or "-",
+        _milliseconds(edge.lag_ms),
+        str(keys),
+        _position(edge.position),
+    )
 
 
 def is_edge_well(edge: NodeStatus) -> bool:
@@ -420,7 +437,7 @@ def _role(node_status: NodeStatus) -> str:
     if node_status.node_id in node_status.voters:
         return "voter"
     has_no_vote = any(
-        one.no_vote and one.node_id == node_status.node_id for one in node_status.members
+        member.no_vote and member.node_id == node_status.node_id for member in node_status.members
     )
     return "no-vote" if has_no_vote else "non-voter"
 
@@ -430,6 +447,7 @@ def _milliseconds(value: object) -> str:
 
 
 def _position(position: str) -> str:
-    term, stamp = int(position[:8], 16), position[8:24]
+    version = Version(bytes.fromhex(position))
+    term, stamp = version_term(version), f"{version_stamp(version):016x}"
     # Show only the last digits of the stamp, because the first digits hardly change.
     return f"{term}:{stamp[-8:]}" if term else "-"

@@ -10,9 +10,9 @@ const LEGEND =
 
 // Return the contents of the section. There are none without a bucket.
 export function bucketSection(members) {
-  const answered = members.filter((one) => one.status?.bucket);
+  const answered = members.filter((member) => member.status?.bucket);
   if (answered.length === 0) return [];
-  const { bucket } = (answered.find((one) => one.status.leader) ?? answered[0]).status;
+  const { bucket } = (answered.find((member) => member.status.leader) ?? answered[0]).status;
   const objects = (amount, bytes) =>
     bucket.swept_ms > 0 && `${count(amount, "object")}, ${size(bytes)}`;
   return [
@@ -34,7 +34,8 @@ export function bucketSection(members) {
 function stateOf({ problem, is_copying: isCopying, namespaces }) {
   if (problem) return badge("stuck", "bad");
   if (isCopying) return badge("copying inherited objects", "warn");
-  return namespaces.some((one) => one.is_moving) ? badge("moving values", "accent") : "in use";
+  const isMoving = namespaces.some((namespace) => namespace.is_moving);
+  return isMoving ? badge("moving values", "accent") : "in use";
 }
 
 function cacheTable(caches) {
@@ -44,9 +45,9 @@ function cacheTable(caches) {
   return table("Caches", caches, {
     Node: ({ name }) => el("strong", {}, name),
     "Hit ratio": ratio,
-    Hits: (one) => withSize(one.hits, one.hit_bytes),
-    Misses: (one) => withSize(one.misses, one.miss_bytes),
-    "Failed reads": (one) => number(one.failed_reads),
-    Cached: (one) => `${size(one.bytes)} of ${size(one.limit_bytes)}`,
+    Hits: (cache) => withSize(cache.hits, cache.hit_bytes),
+    Misses: (cache) => withSize(cache.misses, cache.miss_bytes),
+    "Failed reads": (cache) => number(cache.failed_reads),
+    Cached: (cache) => `${size(cache.bytes)} of ${size(cache.limit_bytes)}`,
   });
 }

@@ -11,8 +11,8 @@ import { trafficSection } from "./traffic.js";
 
 export const CLUSTER_POLL_MS = 2_000;
 const STATES = {
-  well: ["good", "All nodes are ready and accept writes"],
-  not_well: ["warn", "Writes are possible, but a node has a problem"],
+  well: ["good", "All members are ready and accept writes"],
+  not_well: ["warn", "Writes are possible, but a member has a problem"],
   read_only: ["bad", "No node accepts writes"],
   unknown: ["bad", "No answer, so the state is unknown"],
 };
@@ -45,8 +45,8 @@ export function clusterPage(root, signal) {
 }
 
 function summaryOf({ state, remarks }) {
-  const problems = remarks.filter((one) => one.is_problem);
-  const others = remarks.filter((one) => !one.is_problem);
+  const problems = remarks.filter((remark) => remark.is_problem);
+  const others = remarks.filter((remark) => !remark.is_problem);
   const [kind, words] = STATES[state];
   const needsLook = state === "well" && problems.length > 0;
   const item = ({ text }) => el("li", {}, withCode(text));
@@ -64,10 +64,10 @@ export function roleOf({ cells }) {
 }
 
 function nodeTable(members) {
-  const ofStatus = (cell) => (one) => (one.status ? cell(one.status) : "-");
+  const ofStatus = (cell) => (member) => (member.status ? cell(member.status) : "-");
   const links = ({ cells, lacks_needed_link: isFault }) =>
     isFault ? badge(cells.LINKS, "warn") : cells.LINKS;
-  const keys = ({ namespaces }) => number(namespaces.reduce((sum, one) => sum + one.keys, 0));
+  const keys = ({ namespaces }) => number(namespaces.reduce((sum, space) => sum + space.keys, 0));
   const disk = (status) => {
     const free = `${size(status.disk_free_bytes)} free`;
     return [size(status.store_bytes), " ", status.disk_full ? badge("full", "bad") : dim(free)];

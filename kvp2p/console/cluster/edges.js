@@ -68,7 +68,7 @@ function sitePage(root, signal, site) {
     const query = new URLSearchParams({ site: site === NO_SITE ? "" : site, limit: DRAWN_MAX });
     const answer = await admin("GET", `edges?${query}`, { signal });
     const { edges, matches, members, sites, summary } = answer;
-    const totals = sites.find((one) => (one.name ?? NO_SITE) === site);
+    const totals = sites.find((listed) => (listed.name ?? NO_SITE) === site);
     if (!totals) return patch(content, empty("This site has no edges"));
     patch(
       content,

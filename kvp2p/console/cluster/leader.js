@@ -16,8 +16,8 @@ const ACKNOWLEDGE = {
 
 // A deposed leader may not know yet that it was deposed. The newest term wins.
 export function leaderOf(members) {
-  const leaders = members.filter((one) => one.status?.leader);
-  return leaders.sort((one, other) => other.status.term - one.status.term)[0];
+  const leaders = members.filter((member) => member.status?.leader);
+  return leaders.sort((first, second) => second.status.term - first.status.term)[0];
 }
 
 // The successor must be a voter, unless the leader is the only one.
@@ -44,16 +44,16 @@ export async function forceLeader({ node_id: at, name, losses_if_forced: accepte
   const isForced = await ask({
     title: `Make ${name} the leader, and accept these losses?`,
     body: [
-      el("p", {}, `${name} fetches what the nodes that it reaches have, and starts a new epoch.`),
+      el("p", {}, `${name} fetches the writes of all reachable members, and starts a new epoch.`),
       el("ul", {}, accepted.map((line) => el("li", {}, line))),
-      el("p", {}, "If the missing nodes can return, start them instead. Then nothing is lost."),
+      el("p", {}, "If the missing members can return, start them instead. Then nothing is lost."),
     ],
     action: "Force to lead",
     isDangerous: true,
     async submit() {
       // The dialog may have been open for long, so ask the nodes again.
       const { members } = await admin("GET", "cluster");
-      const losses = members.find((one) => one.node_id === at)?.losses_if_forced;
+      const losses = members.find((report) => report.node_id === at)?.losses_if_forced;
       if (String(losses) !== String(accepted)) {
         throw new Error("the state of the cluster has changed. Cancel, and look again");
       }
@@ -65,8 +65,8 @@ export async function forceLeader({ node_id: at, name, losses_if_forced: accepte
 
 // Return a linked member of another epoch that has a leader, if there is one.
 export function peerToRejoin({ status }, members) {
-  const peer = status?.other_epochs.find((one) => one.has_leader);
-  const name = members.find((one) => one.node_id === peer?.node_id)?.name;
+  const peer = status?.other_epochs.find((other) => other.has_leader);
+  const name = members.find((member) => member.node_id === peer?.node_id)?.name;
   return peer && { ...peer, name: name ?? peer.node_id.slice(0, 8) };
 }
 
@@ -88,7 +88,7 @@ export async function rejoin(member, members) {
 }
 
 export function leaderSection(members, settings, refresh) {
-  const nameOf = (id) => members.find((one) => one.node_id === id)?.name ?? id.slice(0, 8);
+  const nameOf = (id) => members.find((member) => member.node_id === id)?.name ?? id.slice(0, 8);
   const { voters, acknowledge, replace_after_s: seconds } = settings;
   return [
     heading(
@@ -100,7 +100,7 @@ export function leaderSection(members, settings, refresh) {
     facts({
       Voters: Array.isArray(voters)
         ? voters.map(nameOf).sort().join(", ")
-        : `${voters}, or fewer while the cluster has fewer nodes. A voter that is gone ` +
+        : `${voters}, or fewer while the cluster has fewer members. A voter that is gone ` +
           `for ${number(seconds)} s is replaced.`,
       Acknowledge: `${acknowledge}: ${ACKNOWLEDGE[acknowledge]}.`,
     }),
@@ -112,7 +112,7 @@ async function changeSettings(members, settings) {
   const counts = [1, 3, 5, 7, 9].map((count) => [count, `${count}, chosen by the leader`]);
   const wanted = select(
     { name: "count", onchange: () => (nodes.hidden = wanted.value !== "") },
-    [...counts, ["", "these nodes and no others"]],
+    [...counts, ["", "these members and no others"]],
     named ? "" : settings.voters,
   );
   const box = ({ node_id: value, name }) =>
@@ -151,25 +151,22 @@ function showJournal(members) {
   const problem = problemArea();
   const list = el("div");
   const about =
-    "Rows that nodes lost when they changed their epoch, with the result that a merge would " +
-    "have. `kvp2p leader journal` lists all of them, and merges or discards them.";
+    "Rows that members lost when they changed their epoch. A conflict is a key that the cluster " +
+    "may have written since. `kvp2p leader journal` lists all rows, and exports or discards them.";
   const columns = {
-    Time: (one) => el("time", {}, dateTime(one.time_ms)),
-    Namespace: (one) => shown(one.namespace ?? one.namespace_id?.slice(0, 8) ?? "(cluster)"),
-    Key: (one) => el("span.mono", {}, shown(one.key ?? "(the namespace)")),
-    Write: (one) => (one.deleted ? "delete" : "put"),
-    Result: ({ result, reason }) =>
-      el("span.breaks", {}, result.replace("_", " "), reason && `: ${shown(reason)}`),
+    Time: (row) => (row.time_ms === null ? "unknown" : el("time", {}, dateTime(row.time_ms))),
+    Namespace: (row) => shown(row.namespace ?? row.namespace_id?.slice(0, 8) ?? "(cluster)"),
+    Key: (row) => el("span.mono", {}, shown(row.key ?? "(the namespace)")),
+    Write: (row) => (row.deleted ? "delete" : "put"),
+    Note: ({ conflict, note: text }) =>
+      el("span.breaks", {}, shown([conflict && "conflict", text].filter(Boolean).join("; "))),
   };
   async function firstRows({ node_id: at, name }) {
-    let step;
-    // The node returns no rows until it has read its whole journal once.
-    do step = await admin("GET", "leader/journal", { at });
-    while (step.more && !step.rows.length);
+    const step = await admin("GET", "leader/journal", { at });
     const count = `${name}: ${number(step.rows.length)} of ${number(step.journal_rows)} rows`;
     return el("div", {}, el("p", {}, count), table(`Journal of ${name}`, step.rows, columns));
   }
-  Promise.all(members.filter((one) => one.status?.journal_rows).map(firstRows)).then(
+  Promise.all(members.filter((member) => member.status?.journal_rows).map(firstRows)).then(
     (tables) => fill(list, tables.length ? tables : el("p", {}, "No journal has rows.")),
     problem.show,
   );

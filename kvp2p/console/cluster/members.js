@@ -38,29 +38,30 @@ export function membersPage(root, signal) {
 }
 
 function memberTable(members, refresh) {
-  const own = members.find((one) => one.node_id === session.node.node_id)?.status;
-  const linked = own?.members.filter((one) => one.linked).map((one) => one.node_id) ?? [];
+  const own = members.find((member) => member.node_id === session.node.node_id)?.status;
+  const linked =
+    own?.members.filter((member) => member.linked).map((member) => member.node_id) ?? [];
   // These machines have used a join token, but their nodes have not started.
-  const unseen = [...new Set(members.flatMap((one) => one.status?.unseen_members ?? []))].map(
+  const unseen = [...new Set(members.flatMap((member) => member.status?.unseen_members ?? []))].map(
     (id) => ({ node_id: id, name: "the unknown node", cells: { ROLE: "not started" } }),
   );
-  const actions = (one) => {
+  const actions = (member) => {
     const act = (text, run) =>
-      rowButton(text, one.name, () => run(one, members).then(refresh));
-    const isLeader = one.leader || one === leaderOf(members);
+      rowButton(text, member.name, () => run(member, members).then(refresh));
+    const isLeader = member.leader || member === leaderOf(members);
     return [
-      mayLead(one, members) && act("Make leader", moveLeader),
-      one.losses_if_forced && act("Force to lead", forceLeader),
-      peerToRejoin(one, members) && act("Rejoin", rejoin),
+      mayLead(member, members) && act("Make leader", moveLeader),
+      member.losses_if_forced && act("Force to lead", forceLeader),
+      peerToRejoin(member, members) && act("Rejoin", rejoin),
       !isLeader && act("Remove", remove),
     ];
   };
   return table("Members", [...members, ...unseen], {
     Node: ({ name }) => el("strong", {}, name),
-    ID: (one) => el("span.id", { title: one.node_id }, one.node_id.slice(0, 8)),
-    Address: (one) => one.data_url ?? "-",
+    ID: (member) => el("span.id", { title: member.node_id }, member.node_id.slice(0, 8)),
+    Address: (member) => member.data_url ?? "-",
     Role: roleOf,
-    Connected: (one) => (linked.includes(one.node_id) ? "yes" : badge("no", "bad")),
+    Connected: (member) => (linked.includes(member.node_id) ? "yes" : badge("no", "bad")),
     "": actions,
   });
 }
@@ -72,9 +73,9 @@ async function remove(member, members) {
   const isRemoved = await ask({
     title: `Remove ${member.name} (${member.node_id.slice(0, 8)}) from the cluster for good?`,
     body: [
-      el("p", {}, "The other nodes forget the node, and no longer wait for it."),
+      el("p", {}, "The other members forget it, and no longer wait for it."),
       el("p", {}, "Its data directory stays as it is, but cannot join the cluster again."),
-      isItself && el("p", {}, "This node serves the console. Go on at another node afterwards."),
+      isItself && el("p", {}, "This node serves the console. Go on at another member afterwards."),
     ],
     action: "Remove",
     isDangerous: true,
@@ -119,11 +120,11 @@ function authoritySection({ certificate, fingerprint }, members, refresh) {
 }
 
 async function rotate(members) {
-  const away = members.filter((one) => !one.status).map((one) => one.name);
+  const away = members.filter((member) => !member.status).map((member) => member.name);
   const isRotated = await ask({
     title: "Replace the certificate authority?",
     body: [
-      el("p", {}, "Each node renews its certificate within seconds, without downtime."),
+      el("p", {}, "Each member renews its certificate within seconds, without downtime."),
       el("p", {}, "If a machine was stolen, first remove its node, or it gets the new authority."),
       away.length > 0 && el("p", {}, `Still members, but without an answer: ${away.join(", ")}.`),
     ],

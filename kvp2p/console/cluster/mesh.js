@@ -20,7 +20,7 @@ export function siteLink(site, attributes, ...content) {
   return el("a", { href: `#/edges/${site ?? NO_SITE}`, ...attributes }, content);
 }
 
-// A site hangs on each member that feeds it.
+// A site is drawn below each member that feeds it.
 export function meshPicture({ members, sites, summary }) {
   const columns = members.map((name) => {
     const own = sites.filter((site) => site.upstreams.includes(name));
@@ -53,7 +53,7 @@ function worstState({ states }) {
 function siteItems(sites) {
   const rank = (site) =>
     4 * (site.states.behind > 0) + 2 * (site.problems > 0) + (worstState(site) !== "current");
-  const sorted = sites.toSorted((one, other) => rank(other) - rank(one));
+  const sorted = sites.toSorted((first, second) => rank(second) - rank(first));
   const named = sorted.slice(0, sites.length > NAMED_MAX + 2 ? NAMED_MAX : undefined);
   const others = sites.filter((site) => !named.includes(site));
   const more = [el("span.note", {}, `${number(others.length)} more`), others.map(siteDot)];
@@ -84,10 +84,12 @@ function siteDot(site) {
   return siteLink(site.name, attributes);
 }
 
-// Each edge hangs on its upstream. Reports are of different ages, and an edge may lie. So an
+// Each edge is drawn below its upstream. Reports are of different ages, and an edge may lie. So an
 // upstream may be missing, and upstreams may form a circle.
 export function treePicture(edges, members, actionsOf) {
-  const sorted = edges.toSorted((one, other) => one.name.localeCompare(other.name, "en", NUMERIC));
+  const sorted = edges.toSorted((first, second) =>
+    first.name.localeCompare(second.name, "en", NUMERIC),
+  );
   const below = Map.groupBy(sorted, (edge) => edge.upstream);
   const left = new Set(sorted);
   const items = (some = []) => some.filter((edge) => left.delete(edge)).map(item);

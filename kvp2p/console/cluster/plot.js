@@ -37,7 +37,8 @@ export function plot(title, names, format) {
   function choose(index) {
     if (points.length === 0) return;
     chosen = index === null ? null : Math.max(0, Math.min(index, points.length - 1));
-    const point = points[chosen] ?? points.findLast((one) => one.values) ?? points.at(-1);
+    const point =
+      points[chosen] ?? points.findLast((candidate) => candidate.values) ?? points.at(-1);
     const time = dateTime(point.end * 1000).slice(-8);
     const texts = names.map((name, line) => {
       const value = point.values ? format(point.values[line]) : "-";
@@ -54,14 +55,14 @@ export function plot(title, names, format) {
 
   function draw(newPoints) {
     points = newPoints;
-    const known = points.flatMap((one) => one.values ?? []);
+    const known = points.flatMap((point) => point.values ?? []);
     const top = roundUp(Math.max(0, ...known));
     const path = (_, line) => el(`path.line${line}`, { d: pathOf(points, line, top) });
     const minutes = Math.round((points.at(-1).end - points[0].end) / 60);
     const labels = [`${minutes} min ago`, `${minutes / 2} min ago`, "now"];
     fill(times, labels.map((text) => el("span", {}, text)));
     blank.hidden = known.length > 0;
-    fill(axis, known.length > 0 && [top, top / 2, 0].map((one) => el("span", {}, format(one))));
+    fill(axis, known.length > 0 && [top, top / 2, 0].map((tick) => el("span", {}, format(tick))));
     lines.setAttribute("viewBox", `0 0 ${points.length - 1} ${HEIGHT}`);
     fill(lines, names.map(path).reverse());
     choose(chosen);

@@ -1,5 +1,5 @@
 // Reads, writes and their latency during the last hour. Each node keeps its own numbers
-// (http/api/metrics.py). This module adds them up.
+// (http/api/traffic_history.py). This module adds them up.
 
 import { el, patch } from "../dom.js";
 import { latency, rounded } from "../format.js";
@@ -33,20 +33,20 @@ export function trafficSection(signal) {
     {},
     heading(2, "The last hour", chosen),
     problem.element,
-    el("div.plots", {}, plots.map(([, one]) => one.element)),
+    el("div.plots", {}, plots.map(([, chart]) => chart.element)),
     remark,
   );
 
   function setMembers(present) {
     members = present;
-    const option = (one) => el("option", { value: one.node_id }, one.name);
-    patch(chosen, el("option", { value: "" }, "All nodes"), members.map(option));
+    const option = (member) => el("option", { value: member.node_id }, member.name);
+    patch(chosen, el("option", { value: "" }, "All members"), members.map(option));
     refresh ??= poll(load, POLL_MS, problem, signal);
   }
 
   async function load() {
     const asked = members;
-    const results = await Promise.allSettled(asked.map((one) => loadNode(one.node_id)));
+    const results = await Promise.allSettled(asked.map((member) => loadNode(member.node_id)));
     silent = asked.filter((_, index) => results[index].status === "rejected");
     draw();
   }
@@ -68,10 +68,10 @@ export function trafficSection(signal) {
     const span = intervals.some(({ end }) => end <= last - YOUNG_S) ? HOUR_S : YOUNG_S;
     const ends = [];
     for (let end = last; end > last - span; end -= scale.interval_s) ends.unshift(end);
-    for (const [kind, one, valuesOf] of plots) {
+    for (const [kind, chart, valuesOf] of plots) {
       const sums = added(intervals, kind);
       const pointAt = (end) => ({ end, values: sums.has(end) ? valuesOf(sums.get(end)) : null });
-      one.draw(ends.map(pointAt));
+      chart.draw(ends.map(pointAt));
     }
     const names = silent.map(({ name }) => name).join(", ");
     const about = `Reads and writes of keys, in intervals of ${scale.interval_s} s.`;

@@ -13,7 +13,7 @@ const NAMES_SHOWN_MAX = 8;
 const GONE = "Keys that no longer exist were skipped.";
 
 export function summaryOf(selection) {
-  const prefixes = selection.filter((one) => one.isPrefix).length;
+  const prefixes = selection.filter((entry) => entry.isPrefix).length;
   const keys = selection.length - prefixes;
   if (selection[0].name === "") return "all keys";
   const ofPrefixes = `${number(prefixes)} ${prefixes === 1 ? "prefix" : "prefixes"}`;
@@ -66,10 +66,10 @@ export async function restoreKeys(namespace, selection) {
       let cursor = null;
       do {
         if (job.stopped.aborted) return;
-        // A key is the first of all keys that begin with it.
+        // In a list with the key as its prefix, the key itself comes first.
         const query = { prefix, cursor, limit: isPrefix ? null : 1 };
         const page = await client.listDeleted(namespace.id, query);
-        const own = page.keys.find((one) => one.name === prefix) ?? { name: prefix };
+        const own = page.keys.find((key) => key.name === prefix) ?? { name: prefix };
         for (const { name, version } of isPrefix ? page.keys : [own]) {
           job.showFound(found.push({ key: name, version }));
         }

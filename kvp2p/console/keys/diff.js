@@ -1,4 +1,4 @@
-// Shows the lines in which two values differ. JSON is indented first, so each member has a line.
+// Shows the lines in which two values differ. JSON is indented first, so each field has a line.
 //
 // Source: the table of longest common subsequences; Wagner and Fischer, *The String-to-String
 // Correction Problem* (1974).

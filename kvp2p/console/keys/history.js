@@ -28,18 +28,18 @@ export function historyView(namespace, key, refresh, signal) {
       versions.push(...page.versions);
       cursor = page.cursor;
     } while (cursor && versions.length <= wanted); // one more, for the diff of the last row
-    const open = (one) => {
-      const label = `Show the version of ${dateTime(one.time_ms)}`;
-      const before = versions[versions.indexOf(one) + 1];
-      return button("Show", () => showVersion(one, before, present), { kind: "quiet", label });
+    const open = (past) => {
+      const label = `Show the version of ${dateTime(past.time_ms)}`;
+      const before = versions[versions.indexOf(past) + 1];
+      return button("Show", () => showVersion(past, before, present), { kind: "quiet", label });
     };
     const columns = {
-      Time: (one) => el("time", {}, dateTime(one.time_ms)),
-      Event: (one) => [one.event, " ", one.current && badge("current", "accent")],
-      Size: (one) => (one.size === undefined ? "-" : size(one.size)),
-      By: versions.some((one) => one.by) && ((one) => one.by?.token ?? "-"),
-      "": (one) =>
-        one.event === "put" && (one.has_value ? open(one) : el("span.note", {}, "not kept")),
+      Time: (past) => el("time", {}, dateTime(past.time_ms)),
+      Event: (past) => [past.event, " ", past.current && badge("current", "accent")],
+      Size: (past) => (past.size === undefined ? "-" : size(past.size)),
+      By: versions.some((past) => past.by) && ((past) => past.by?.token ?? "-"),
+      "": (past) =>
+        past.event === "put" && (past.has_value ? open(past) : el("span.note", {}, "not kept")),
     };
     const more = () => {
       wanted *= 3;

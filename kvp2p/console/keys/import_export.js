@@ -1,4 +1,4 @@
-// `kvp2p import` and `export`, with the same files: a JSON array of
+// `kvp2p import` and `export`, with the same files, except for entries that delete: a JSON array of
 // {"key", "value", "base64"?, "metadata"?, "headers"?, "expiration"?, "expiration_ttl"?}.
 //
 // Keeps true: the whole file is checked before the first write. An incomplete export is not saved.
@@ -58,7 +58,7 @@ async function readPrefix(namespace, prefix, lines, job) {
       const isExact = bytes && !mayBeRounded(metadata);
       lines.set(key, isExact ? lineOf(key, bytes, { metadata, headers, expiresAt }) : null);
     } else if (type === "reset") {
-      for (const one of lines.keys()) if (one.startsWith(prefix)) lines.delete(one);
+      for (const name of lines.keys()) if (name.startsWith(prefix)) lines.delete(name);
     } else if (type !== "skipped") {
       lines.delete(key);
     }
@@ -95,9 +95,9 @@ export async function importKeys(namespace) {
   await runJob("Import", "written", async (job) => {
     job.notes.push(...parsed.notes);
     // The values of an atomic write never go to the bucket.
-    const own = (await client.namespaces()).find((one) => one.id === namespace.id);
+    const own = (await client.namespaces()).find((listed) => listed.id === namespace.id);
     const bytesMax = Math.min(BATCHED_BYTES_MAX, own?.bucket_threshold ?? Infinity);
-    await job.each(batchesOf(parsed.puts, (one) => bytesInBatch(one, bytesMax)), async (batch) => {
+    await job.each(batchesOf(parsed.puts, (put) => bytesInBatch(put, bytesMax)), async (batch) => {
       const [first] = batch;
       if (batch.length > 1) await client.write(namespace.id, batch);
       else await client.put(namespace.id, first.key, first.value, first);
@@ -157,7 +157,7 @@ function putOf(entry, index) {
   };
   const unknown = Object.keys(entry).find((name) => !FIELDS.includes(name));
   if (unknown !== undefined) {
-    const advice = "For dumps of Consul and etcd, use `kvp2p import --format`";
+    const advice = "For deletes, and for dumps of Consul and etcd, use `kvp2p import`";
     reject(`unknown field ${shown(unknown.slice(0, 80).toWellFormed())}. ${advice}`);
   }
   if (!key.isWellFormed() || !value.isWellFormed()) {

@@ -112,7 +112,7 @@ class Job {
   }
 
   #ended() {
-    return Object.values(this.#tally).reduce((sum, one) => sum + one);
+    return Object.values(this.#tally).reduce((sum, count) => sum + count);
   }
 
   report() {
@@ -143,8 +143,8 @@ export async function keysOf(namespace, selection, stopped, onFound) {
 
 // Return the parts of a selection that the token may use.
 export function allowedParts(selection) {
-  return selection.flatMap((one) =>
-    one.isPrefix ? allowedPrefixes(one.name).map((name) => ({ name, isPrefix: true })) : one,
+  return selection.flatMap((entry) =>
+    entry.isPrefix ? allowedPrefixes(entry.name).map((name) => ({ name, isPrefix: true })) : entry,
   );
 }
 

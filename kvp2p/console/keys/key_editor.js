@@ -113,7 +113,7 @@ function valueEditor(present, onEdit) {
   const file = el("input", { type: "file", onchange: chooseFile });
   const printable = { class: "mono", pattern: "[ -~]*", title: "Only ASCII characters" };
   const headers = HEADERS.map((name) => input({ name: name.toLowerCase(), ...printable }));
-  for (const one of headers) one.defaultValue = present?.headers[one.name] ?? "";
+  for (const box of headers) box.defaultValue = present?.headers[box.name] ?? "";
   const typed = isEditable
     ? el("div", {}, field("Value", area), el("div.verdict", {}, verdict, format))
     : note(`This value (${size(bytes.length)}) cannot be edited here. A file can replace it.`);
@@ -150,7 +150,7 @@ function valueEditor(present, onEdit) {
 
   check();
   const fields = el("div.headers", {}, HEADERS.map((name, at) => field(name, headers[at])));
-  const pairs = () => headers.filter((one) => one.value).map((one) => [one.name, one.value]);
+  const pairs = () => headers.filter((box) => box.value).map((box) => [box.name, box.value]);
   return {
     element: [typed, field("Value from a file", file), fields],
     content,

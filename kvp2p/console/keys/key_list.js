@@ -27,7 +27,8 @@ export class KeyList {
     Object.assign(this, options);
     this.#levels = [new Level(this, this.prefix, this.signal)];
     if (this.prefix) this.#levels.push(new Level(this, "", this.signal, this.prefix));
-    this.element = el("div.keys", { onkeydown: moveFocus }, this.#levels.map((one) => one.element));
+    const elements = this.#levels.map((level) => level.element);
+    this.element = el("div.keys", { onkeydown: moveFocus }, elements);
   }
 
   // Select the prefix, and the other keys that are shown. Or select nothing.
@@ -57,8 +58,8 @@ export class KeyList {
   }
 
   select(entry, isSelected) {
-    for (const [id, one] of this.#selected) {
-      if (id === idOf(entry) || contains(entry, one)) this.#selected.delete(id);
+    for (const [id, selected] of this.#selected) {
+      if (id === idOf(entry) || contains(entry, selected)) this.#selected.delete(id);
     }
     if (isSelected) this.#selected.set(idOf(entry), entry);
     this.#mark();
@@ -68,7 +69,7 @@ export class KeyList {
   // Show in a checkbox whether an entry is selected, by itself or as a part of a prefix.
   markSelected(checkbox, entry) {
     const isOwn = this.#selected.has(idOf(entry));
-    checkbox.disabled = !isOwn && this.selection.some((one) => contains(one, entry));
+    checkbox.disabled = !isOwn && this.selection.some((selected) => contains(selected, entry));
     checkbox.checked = isOwn || checkbox.disabled;
   }
 }
@@ -123,7 +124,7 @@ class Level {
     try {
       while (prefixes.length && entries.length < this.#wanted && requests++ < this.#requestsMax) {
         const page = await this.#page(prefixes[0], cursor, this.#wanted - entries.length);
-        entries.push(...page.entries.filter((one) => this.#matches(one.name)));
+        entries.push(...page.entries.filter((entry) => this.#matches(entry.name)));
         searched += page.entries.length;
         cursor = page.cursor;
         if (!cursor) prefixes.shift();

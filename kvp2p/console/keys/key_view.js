@@ -34,7 +34,7 @@ export function keyView(namespace, key, signal) {
       draw();
     }
     const versions = await history.load(value);
-    const lastPut = versions.find((one) => one.event === "put");
+    const lastPut = versions.find((past) => past.event === "put");
     if (!value && may.write && lastPut?.has_value) {
       const restore = () => restoreKeys(namespace, [{ name: key }]).then(refresh);
       content.firstChild.append(button("Restore its last value", restore));

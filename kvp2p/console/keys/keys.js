@@ -31,7 +31,7 @@ export function keysPage(root, signal, title) {
 
   async function load() {
     const { namespaces } = await admin("GET", "self", { signal });
-    const namespace = namespaces.find((one) => one.title === title);
+    const namespace = namespaces.find((listed) => listed.title === title);
     size.textContent = namespace ? count(namespace.keys, "key") : "";
     if ((namespace?.id ?? null) === shownId) return;
     shownId = namespace?.id ?? null;
@@ -136,7 +136,7 @@ function browse(namespace, { actions, content, onChange }, signal) {
     };
     // A watch has one prefix, and a browser has too few connections for several watches.
     const allowed = allowedPrefixes("");
-    const watched = allowed.find((one) => prefix.startsWith(one)) ?? allowed[0];
+    const watched = allowed.find((start) => prefix.startsWith(start)) ?? allowed[0];
     const scope = allowed.length > 1 ? ` for ${shown(watched)}` : "";
     watch(namespace.id, watched, listPart.signal, onKey, (isLive) => {
       live.textContent = isLive ? `live${scope}` : "not live";

@@ -30,7 +30,7 @@ export function namespacesPage(root, signal) {
 
   async function load() {
     ({ namespaces } = await admin("GET", "self", { signal }));
-    namespaces.sort((one, other) => one.title.localeCompare(other.title));
+    namespaces.sort((first, second) => first.title.localeCompare(second.title));
     if (may.delete_namespaces && !session.node.is_edge) {
       ({ namespaces: deleted } = await admin("GET", "deleted-namespaces", { signal }));
     }
@@ -42,11 +42,14 @@ export function namespacesPage(root, signal) {
     const wanted = filter.value.toLowerCase();
     const matches = ({ title }) => title.toLowerCase().includes(wanted);
     const rows = namespaces.filter(matches);
-    const removeButton = (one) => rowButton("Delete", shown(one.title), () => remove(one));
+    const removeButton = (namespace) =>
+      rowButton("Delete", shown(namespace.title), () => remove(namespace));
     const columns = {
       Title: ({ title }) => el("a", { href: hrefOf(title) }, clamped(shown(title))),
       Keys: ({ keys }) => number(keys),
-      Storage: namespaces.some((one) => one.bucket_threshold || one.is_moving) && storageOf,
+      Storage:
+        namespaces.some((namespace) => namespace.bucket_threshold || namespace.is_moving) &&
+        storageOf,
       ID: ({ id }) => el("span.id", {}, id),
       "": may.delete_namespaces && removeButton,
     };
@@ -61,11 +64,11 @@ export function namespacesPage(root, signal) {
       Title: ({ title }) => clamped(shown(title)),
       Keys: ({ keys }) => number(keys),
       Size: ({ bytes }) => size(bytes),
-      Deleted: (one) => dateTime(one.deleted_at * 1000),
-      "Kept until": (one) => dateTime(one.kept_until * 1000),
-      "": (one) => [
-        rowButton("Undelete", shown(one.title), () => undelete(one)),
-        rowButton("Delete forever", shown(one.title), () => removeForever(one)),
+      Deleted: (namespace) => dateTime(namespace.deleted_at * 1000),
+      "Kept until": (namespace) => dateTime(namespace.kept_until * 1000),
+      "": (namespace) => [
+        rowButton("Undelete", shown(namespace.title), () => undelete(namespace)),
+        rowButton("Delete forever", shown(namespace.title), () => removeForever(namespace)),
       ],
     };
     const section = [
@@ -85,18 +88,19 @@ export function namespacesPage(root, signal) {
     if (created) location.hash = hrefOf(created.title);
   }
 
-  function remove(one) {
-    const question = `Delete ${shown(one.title)} with all its keys?`;
+  function remove(namespace) {
+    const question = `Delete ${shown(namespace.title)} with all its keys?`;
     const text =
       "By default, it can be undeleted for seven days. If deleted namespaces exceed the quota of " +
       "their account, the oldest go forever.";
-    return confirmDelete(one, question, text, "Delete", () => client.deleteNamespace(one.id));
+    const send = () => client.deleteNamespace(namespace.id);
+    return confirmDelete(namespace, question, text, "Delete", send);
   }
 
-  function removeForever(one) {
-    const question = `Delete ${shown(one.title)} forever?`;
-    const send = () => admin("DELETE", `namespaces/${one.id}`);
-    return confirmDelete(one, question, "This cannot be undone.", "Delete forever", send);
+  function removeForever(namespace) {
+    const question = `Delete ${shown(namespace.title)} forever?`;
+    const send = () => admin("DELETE", `namespaces/${namespace.id}`);
+    return confirmDelete(namespace, question, "This cannot be undone.", "Delete forever", send);
   }
 
   async function confirmDelete({ title, keys }, question, text, action, send) {
@@ -118,7 +122,7 @@ export function namespacesPage(root, signal) {
   }
 
   async function undelete({ id, title, keys }) {
-    const isTaken = namespaces.some((one) => one.title === title);
+    const isTaken = namespaces.some((namespace) => namespace.title === title);
     const hint = isTaken && "Another namespace has this title now. Choose a new one.";
     const isBack = await ask({
       title: `Undelete ${shown(title)}?`,

@@ -42,20 +42,20 @@ export async function undoKeys(namespace, prefix) {
   const { at, keys, first } = plan;
   const since = typeof at === "string" ? "this version" : dateTime(at);
   if (keys.length === 0) return inform("Nothing to undo", note(`No key differs from ${since}.`));
-  const total = (what) => keys.filter((one) => sinceOf(one) === what).length;
+  const total = (what) => keys.filter((key) => sinceOf(key) === what).length;
   const counts = [
     `${count(total("changed"), "key")} changed`,
     `${number(total("deleted"))} deleted`,
     `${number(total("created"))} created`,
   ];
-  const expiring = keys.filter((one) => expiresSoon(one.then)).length;
+  const expiring = keys.filter((key) => expiresSoon(key.then)).length;
   const body = [
     el("p", {}, el("strong", {}, `Since ${since}: ${counts.join(", ")}.`)),
     table("First differences", first, {
-      Key: (one) => clamped(shown(one.name)),
-      Since: (one) => one.since,
-      Now: (one) => clamped(one.now),
-      "After the undo": (one) => clamped(one.then),
+      Key: (key) => clamped(shown(key.name)),
+      Since: (key) => key.since,
+      Now: (key) => clamped(key.now),
+      "After the undo": (key) => clamped(key.then),
     }),
     keys.length > first.length && note(`And ${number(keys.length - first.length)} more.`),
     expiring > 0 &&
@@ -65,11 +65,11 @@ export async function undoKeys(namespace, prefix) {
   if (!(await ask({ ...question, body, isWide: true }))) return;
   await runJob("Undo", "undone", async (job) => {
     const writes = [];
-    for (const one of keys) {
+    for (const changed of keys) {
       if (job.stopped.aborted) return;
-      const { name: key, now } = one;
+      const { name: key, now } = changed;
       const [old, replaced] = await Promise.all([
-        earlier(namespace, one),
+        earlier(namespace, changed),
         now && session.client.get(namespace.id, key, { version: now.version }),
       ]);
       job.showFound(writes.push({ key, now, old, replaced }));
@@ -87,13 +87,13 @@ export async function undoKeys(namespace, prefix) {
     const save = (which, valueOf) => {
       const name = `${namespace.title}-${which}.json`;
       const line = (key, it) => lineOf(key, it.bytes, keptOf(it));
-      saveLines(name, writes.filter(valueOf).map((one) => line(one.key, valueOf(one))));
+      saveLines(name, writes.filter(valueOf).map((write) => line(write.key, valueOf(write))));
       job.notes.push(`The history may lack the ${which} values. They are in ${shown(name)}.`);
     };
-    if (!job.isComplete) save("earlier", (one) => one.old);
+    if (!job.isComplete) save("earlier", (write) => write.old);
     await session.client.listAt(namespace.id, plan.version, { prefix: keys[0].name }).then(
       () => job.notes.push(`To undo this undo, go back to the version ${plan.version}.`),
-      () => save("replaced", (one) => one.replaced),
+      () => save("replaced", (write) => write.replaced),
     );
   });
 }
@@ -111,13 +111,13 @@ async function planOf(namespace, at, prefix) {
     version = page.version;
     cursor = page.cursor;
   } while (cursor);
-  const lacking = keys.find((one) => one.then && !one.then.has_value);
+  const lacking = keys.find((key) => key.then && !key.then.has_value);
   if (lacking) throw lacks(lacking);
-  const first = keys.slice(0, KEYS_SHOWN_MAX).map(async (one) => ({
-    name: one.name,
-    since: sinceOf(one),
-    now: await described(namespace, one.name, one.now),
-    then: expiresSoon(one.then) ? "-" : await described(namespace, one.name, one.then),
+  const first = keys.slice(0, KEYS_SHOWN_MAX).map(async (key) => ({
+    name: key.name,
+    since: sinceOf(key),
+    now: await described(namespace, key.name, key.now),
+    then: expiresSoon(key.then) ? "-" : await described(namespace, key.name, key.then),
   }));
   return { at, keys, version, first: await Promise.all(first) };
 }
@@ -156,12 +156,12 @@ async function described(namespace, key, info) {
 }
 
 // Return the earlier value of a key, or null if it had none, or if it has expired meanwhile.
-async function earlier(namespace, one) {
-  if (!one.then) return null;
-  const { version } = one.then;
-  const value = await session.client.get(namespace.id, one.name, { version });
-  if (value || expiresSoon(one.then)) return value;
-  throw lacks(one);
+async function earlier(namespace, key) {
+  if (!key.then) return null;
+  const { version } = key.then;
+  const value = await session.client.get(namespace.id, key.name, { version });
+  if (value || expiresSoon(key.then)) return value;
+  throw lacks(key);
 }
 
 async function bringBack(namespace, { key, old, now }) {

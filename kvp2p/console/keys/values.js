@@ -1,4 +1,4 @@
-// What the bytes of a value are, and JSON that keeps every digit of its numbers.
+// Detects the type of a value, and handles JSON without rounding its numbers.
 
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[{}[\],:]|[^\s{}[\],:"]+/gs;
 const INDENTS_MAX = 40; // or deeply nested JSON would grow with the square of its size
@@ -54,7 +54,7 @@ export function jsonProblem(text) {
 }
 
 // Indent valid JSON. Only white space changes: JSON.stringify would round large numbers, and drop
-// or reorder members.
+// or reorder fields.
 export function formatJson(text) {
   let depth = 0;
   const newline = () => `\n${"  ".repeat(Math.min(depth, INDENTS_MAX))}`;

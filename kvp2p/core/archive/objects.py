@@ -22,7 +22,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import field, structs
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY
 from kvp2p.core.data.epoch import Epoch
@@ -35,8 +35,10 @@ from kvp2p.core.data.row import (
     is_chunked,
     row_chunks,
     row_state_hash,
+    row_version,
 )
 from kvp2p.core.errors import StoreCorrupt
+from kvp2p.core.formats import ArrayStruct, MapStruct
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
@@ -63,7 +65,7 @@ _HOUR_MS: Final = 3_600_000
 _DAMAGED: Final = "the store has a damaged chunk; run `kvp2p scrub`"
 
 
-class Segment(Struct, array_like=True):
+class Segment(ArrayStruct, frozen=True):
     """A piece of the log. `data_hash` is that after its last entry, or "" if it is unknown."""
 
     entries: list[LogEntry]
@@ -76,7 +78,7 @@ class Segment(Struct, array_like=True):
         return chunk_bytes + sum(entry.size() for entry in self.entries)
 
 
-class RowPart(Struct, array_like=True):
+class RowPart(ArrayStruct, frozen=True):
     """All rows with keys in (after, upto], and their chunks. The last part has no `upto`."""
 
     after: RowKey | None
@@ -85,26 +87,26 @@ class RowPart(Struct, array_like=True):
     chunks: list[tuple[ChunkId, bytes]]
 
 
-class StoreOrigin(Struct):
+class StoreOrigin(MapStruct, frozen=True):
     """What a restore needs of a store besides its rows, as of the start of a snapshot."""
 
-    cluster: ClusterId
-    account: AccountId
-    cluster_key: bytes
-    epoch: Epoch
-    gc_horizon: Version
-    purged: Purged
+    cluster: ClusterId = field(name="cluster")
+    account: AccountId = field(name="account")
+    cluster_key: bytes = field(name="cluster_key")
+    epoch: Epoch = field(name="epoch")
+    gc_horizon: Version = field(name="gc_horizon")
+    purged: Purged = field(name="purged")
 
 
-class SnapshotManifest(Struct):
+class SnapshotManifest(MapStruct, frozen=True):
     """The last object of a snapshot. `parts` has the name and the stored size of each part.
 
     `data_hash` is that of the store at the end of the snapshot.
     """
 
-    origin: StoreOrigin
-    parts: list[tuple[str, int]]
-    data_hash: str = ""
+    origin: StoreOrigin = field(name="origin")
+    parts: list[tuple[str, int]] = field(name="parts")
+    data_hash: str = field(name="data_hash", default="")
 
 
 ObjectContent = Segment | RowPart | SnapshotManifest
@@ -137,7 +139,7 @@ def epoch_folder(cluster: ClusterId, epoch: EpochId) -> str:
 def epoch_folders(listing: FolderListing) -> dict[str, tuple[str, str]]:
     """Return the folders of epochs in a listing, each with its cluster and its epoch in hex."""
     found = filter(None, map(_EPOCH_FOLDER.fullmatch, sorted(listing.folders)))
-    return {one[0]: (one[1], one[2]) for one in found}
+    return {match[0]: (match[1], match[2]) for match in found}
 
 
 def hour_folder(kind: str, position: Version) -> str:
@@ -158,9 +160,9 @@ def object_name(folder: str, after: Version, position: Version, random: bytes) -
 def objects_in(listing: FolderListing) -> list[StoredObject]:
     """Return the objects of a listing in order, without those that kvp2p has not named."""
     return sorted(
-        StoredObject(Version(bytes.fromhex(one[1])), Version(bytes.fromhex(one[2])), name, size)
+        StoredObject(Version(bytes.fromhex(match[1])), Version(bytes.fromhex(match[2])), name, size)
         for name, size in listing.sizes.items()
-        if (one := _NAME.fullmatch(name))
+        if (match := _NAME.fullmatch(name))
     )
 
 
@@ -180,22 +182,23 @@ def read_segment(txn: ReadTransaction, after: Version, bytes_max: int) -> tuple[
     The segment ends before a hole, or before an entry whose chunks are missing or damaged. So it
     may be empty.
     """
-    segment, size = Segment([], [], ""), 0
+    segment = Segment([], [], "")
+    size = 0
     for entry in _pieces(txn, after):
         chunks = _chunks_of(txn, entry.rows)
         if chunks is None or size >= bytes_max:
             break
         segment.entries.append(entry)
-        segment.chunks += chunks
+        segment.chunks.extend(chunks)
         size += entry.size() + sum(len(content) for _, content in chunks)
         after = entry.position
     if after == txn.position and txn.uncovered == VERSION_ZERO and not txn.lost_ranges:
-        segment.data_hash = data_hash(txn)
+        segment = structs.replace(segment, data_hash=data_hash(txn))
     return segment, size
 
 
 def _pieces(txn: ReadTransaction, after: Version) -> Iterator[LogEntry]:
-    """Iterate over the backlog up to its first hole. Cut each entry behind each large value."""
+    """Iterate over the backlog up to its first hole. Split entries after each large value."""
     for entry in txn.backlog(after):
         if not entry.continues(after):
             return
@@ -217,7 +220,8 @@ def read_part(txn: ReadTransaction, after: RowKey | None, bytes_max: int) -> tup
     """
     if reason := why_rows_are_not_whole(txn):
         raise StoreCorrupt(f"the store {reason}")
-    part, size = RowPart(after, None, [], []), 0
+    part = RowPart(after, None, [], [])
+    size = 0
     for row_key, keyed_row in rows_of_snapshot(txn, after):
         _, key, row = keyed_row
         if row_key[1] != key:
@@ -225,12 +229,11 @@ def read_part(txn: ReadTransaction, after: RowKey | None, bytes_max: int) -> tup
         chunks = _chunks_of(txn, [keyed_row]) if is_chunked(row) else ()
         if chunks is None or size >= bytes_max:
             if not part.rows:
-                is_pending = txn.pending(Version(row[12:32])) is not None
+                is_pending = txn.pending(row_version(row)) is not None
                 raise StoreCorrupt("a large value has not arrived yet" if is_pending else _DAMAGED)
-            part.upto = part.rows[-1][:2]
-            break
+            return structs.replace(part, upto=part.rows[-1][:2]), size
         part.rows.append(keyed_row)
-        part.chunks += chunks
+        part.chunks.extend(chunks)
         size += counted_bytes(key, row)
     return part, size
 

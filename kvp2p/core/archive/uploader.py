@@ -49,11 +49,11 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version
 from kvp2p.core.limits import ARCHIVE_GAPS_MAX, ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
 from kvp2p.core.member.events import Notice
 from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
-from kvp2p.core.state.serving.snapshots import is_in_log
+from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.store_port import ReadTransaction
 
 _MS: Final = 1_000_000
-# The age of the archive is that of the first write among this many entries of the backlog.
+# To find the oldest write that is not archived, read at most this many entries of the backlog.
 _AGE_ENTRIES_MAX: Final = 64
 _PUTS: Final = (LOG, PARTS, SNAPSHOTS)
 _CHECKS_PER_LOG_CHECK: Final = 96  # once a day, because it takes a request for each hour of log
@@ -76,9 +76,10 @@ class UploaderSettings:
     check_ms: int = 900_000  # between two checks of the bucket, which take three requests; guess
     removal_delay_ms: int = 3_600_000  # added to the retention, for restores that are running
     object_bytes: int = ARCHIVE_OBJECT_BYTES
-    # A restore reads this many bytes in the time of one more request: 16 at once, 30 ms each.
+    # For a restore, one more request costs as much time as reading this many bytes. It sends 16
+    # requests at once, and each takes 30 ms.
     request_cost_bytes: int = 64 * 1024
-    replay_bytes_min: int = 64 * 1024 * 1024  # less takes a few seconds, and needs no snapshot
+    replay_bytes_min: int = 64 * 1024 * 1024  # a shorter log replays in a few seconds
 
 
 class PutObject(NamedTuple):
@@ -200,9 +201,14 @@ class ArchiveUploader:
         """Handle an event. `txn` is a new read transaction of the member's store."""
         archive = archive_of(txn) if txn.bootstrapped else None
         if archive is None:
-            self._tasks, self._tasks_are_for, self.is_uploader = {}, None, False
+            self._tasks = {}
+            self._tasks_are_for = None
+            self.is_uploader = False
             return []
-        self._txn, self._now, self._archive, self._effects = txn, now, archive, []
+        self._txn = txn
+        self._now = now
+        self._archive = archive
+        self._effects = []
         self._follow_row()
         if isinstance(event, UploaderTick):
             self._is_stopping = event.is_stopping
@@ -221,9 +227,10 @@ class ArchiveUploader:
             self._effects.append(UploaderRequest(self._requests, self._archive, action))
 
     def _follow_row(self) -> None:
-        """Start the tasks of this member's role anew if the role or the settings have changed."""
+        """Restart the tasks if this member's role or the settings have changed."""
         txn, archive = self._txn, self._archive
-        version, recorded = _row_version(txn), progress_of(txn, archive)
+        version = _row_version(txn)
+        recorded = progress_of(txn, archive)
         self._first_seen_ms = self._first_seen_ms or (version_ms(version), self._mono_ms)
         if version != self._seen:
             self._seen = version
@@ -239,8 +246,11 @@ class ArchiveUploader:
             return
         if is_uploader != self.is_uploader:
             self._notice("archive_upload_began" if is_uploader else "archive_upload_ended")
-        self._tasks_are_for, self.is_uploader, self.progress = purpose, is_uploader, recorded
-        self._failures, self._needed = {}, VERSION_ZERO
+        self._tasks_are_for = purpose
+        self.is_uploader = is_uploader
+        self.progress = recorded
+        self._failures = {}
+        self._needed = VERSION_ZERO
         self._must_resign = self._has_no_leader = False
         tasks = [self._stand_by(), self._upload_log()]
         if is_uploader:
@@ -254,7 +264,7 @@ class ArchiveUploader:
         """Claim the role when the uploader has resigned or is silent."""
         takeover_ms = self.settings.takeover_ms
         while True:
-            # The leader comes first, because it has all chunks. Chance orders the others.
+            # The leader comes first, because it has all chunks. The others wait a random time.
             jitter_ms = takeover_ms * (1 + self._random.random()) / 4
             while not self._is_time_to_claim(jitter_ms):
                 yield None
@@ -272,7 +282,8 @@ class ArchiveUploader:
         row = self._txn.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY)
         leader = row and system_rows.decode_leader(row[row_value_at(row) :])
         is_first = leader == self._txn.identity.node and not self._has_resigned
-        settings, is_vacant = self.settings, not (self._archive.uploader and self.progress.position)
+        settings = self.settings
+        is_vacant = not (self._archive.uploader and self.progress.position)
         waited_ms = self._mono_ms - self._stalled_since_ms
         is_idle = self._mono_ms - self._seen_at_ms > settings.check_ms
         if is_first and is_idle and not self._has_hole():
@@ -282,8 +293,8 @@ class ArchiveUploader:
         )
         if self._is_stopping or waited_ms < 0:
             return False
-        # A member that has failed comes later. One that would leave a gap comes after all of them,
-        # because its claim makes the others drop their backlogs.
+        # A member that has resigned waits longer. A member with a hole waits longest, because its
+        # claim makes the others drop their backlogs.
         if waited_ms >= 4 * settings.takeover_ms:
             return True
         return (waited_ms >= 2 * settings.takeover_ms or not self._has_resigned) and (
@@ -301,7 +312,7 @@ class ArchiveUploader:
         settings = self.settings
         while True:
             since_ms, problem = min(self._failures.values(), default=(self._mono_ms, ""))
-            # The next member would begin the snapshot again, so only failed PUTs are a reason.
+            # Resign only for failed PUTs: the next uploader has to restart the snapshot.
             puts = [self._failures[kind][0] for kind in _PUTS if kind in self._failures]
             failed_ms = self._mono_ms - min(puts, default=self._mono_ms)
             has_peers = len(self._txn.members) > 1
@@ -337,7 +348,8 @@ class ArchiveUploader:
         )
 
     def _upload_log(self) -> _Task[None]:
-        settings, lacked = self.settings, 0
+        settings = self.settings
+        lacked = 0
         while True:
             yield from self._wait(lambda: self.has_log_to_upload(self._txn))
             after, began_ms = self.progress.uploaded, self._mono_ms
@@ -376,7 +388,8 @@ class ArchiveUploader:
 
     def _follow_log(self, start: Version) -> _Task[Version]:
         """Return how far the listed segments lead from a position. Report those of another log."""
-        reached, first = start, self._folder + hour_folder(LOG, start)
+        reached = start
+        first = self._folder + hour_folder(LOG, start)
         hours = hour_folders((yield from self._list(self._folder + LOG)))
         for hour in [hour for hour in hours if hour >= first]:
             for position, after, _, _ in objects_in((yield from self._list(hour))):
@@ -404,17 +417,28 @@ class ArchiveUploader:
         """Upload all rows, each part from another transaction. The log completes them."""
         txn, replayed = self._txn, self.progress.replay_bytes
         identity, after = txn.identity, txn.position
-        state = (txn.epoch, txn.gc_horizon, txn.purged)
-        origin = StoreOrigin(identity.cluster, identity.account, self._cluster_key, *state)
-        manifest, total, key, end = SnapshotManifest(origin, []), 0, None, after
+        origin = StoreOrigin(
+            cluster=identity.cluster,
+            account=identity.account,
+            cluster_key=self._cluster_key,
+            epoch=txn.epoch,
+            gc_horizon=txn.gc_horizon,
+            purged=txn.purged,
+        )
+        manifest = SnapshotManifest(origin, [])
+        total = 0
+        key = None
+        end = after
         while key is not None or not manifest.parts:
             try:
                 part, size = objects.read_part(self._txn, key, self.settings.object_bytes)
             except StoreCorrupt as error:
                 yield from self._fail(PARTS, str(error))
                 continue
-            key, total, end = part.upto, total + size, self._txn.position
-            manifest.data_hash = data_hash(self._txn)
+            key = part.upto
+            total = total + size
+            end = self._txn.position
+            manifest = replace(manifest, data_hash=data_hash(self._txn))
             manifest.parts.append((yield from self._put(PARTS, after, after, part)))
             del part
         self._needed = end
@@ -442,7 +466,7 @@ class ArchiveUploader:
         while True:
             newest = self.progress.snapshot
             snapshots = objects_in((yield from self._list(self._folder + SNAPSHOTS)))
-            if newest and not any(one.after.hex() >= newest for one in snapshots):
+            if newest and not any(snapshot.after.hex() >= newest for snapshot in snapshots):
                 self._notice("archive_snapshot_missing", "warning", url=self._archive.url)
                 since_ms = self.progress.gap_since_ms or version_ms(self.progress.uploaded)
                 self._advance(gap_since_ms=since_ms, gaps=(), earliest_ms=0, snapshot="")
@@ -458,10 +482,14 @@ class ArchiveUploader:
 
         def floor_at(now_ms: int) -> str:
             cutoff_ms = now_ms - 1_000 * self._archive.retention_s - self.settings.removal_delay_ms
-            old = [one.after.hex() for one in snapshots if version_ms(one.position) <= cutoff_ms]
+            old = [
+                snapshot.after.hex()
+                for snapshot in snapshots
+                if version_ms(snapshot.position) <= cutoff_ms
+            ]
             return max([self.progress.floor, *old])
 
-        # All clocks may jump ahead together. So this one runs at most twice as fast as real time.
+        # All clocks may jump ahead together. So limit this time to twice the monotonic speed.
         assert self._first_seen_ms is not None
         row_ms, seen_at_ms = self._first_seen_ms
         now_ms = min(self._now.wall_ms, row_ms + 2 * (self._mono_ms - seen_at_ms))
@@ -470,7 +498,9 @@ class ArchiveUploader:
             # The leader's clock must agree. A write of the row shows it.
             yield from self._write(self._archive.uploader)
             floor = floor_at(min(now_ms, version_ms(self._seen)))
-        kept = [version_ms(one.position) for one in snapshots if one.after.hex() >= floor]
+        kept = [
+            version_ms(snapshot.position) for snapshot in snapshots if snapshot.after.hex() >= floor
+        ]
         earliest_ms = max(min(kept, default=0), self.progress.earliest_ms)
         gaps = tuple(gap for gap in self.progress.gaps if gap[1] > earliest_ms)
         self._advance(floor=floor, earliest_ms=earliest_ms, gaps=gaps)
@@ -478,13 +508,13 @@ class ArchiveUploader:
 
     def _remove_before(self, floor: Version, snapshots: list[StoredObject]) -> _Task[None]:
         # Manifests go first, so that no restore chooses a snapshot that lacks parts.
-        yield from self._delete([one for one in snapshots if one.after < floor])
+        yield from self._delete([snapshot for snapshot in snapshots if snapshot.after < floor])
         for kind in (LOG, PARTS):
             last = self._folder + hour_folder(kind, floor)
             for folder in hour_folders((yield from self._list(self._folder + kind))):
                 if folder <= last:
                     found = objects_in((yield from self._list(folder)))
-                    yield from self._delete([one for one in found if one.position < floor])
+                    yield from self._delete([stored for stored in found if stored.position < floor])
 
     # --- requests to the bucket
 
@@ -496,10 +526,11 @@ class ArchiveUploader:
         self, kind: str, after: Version, position: Version, content: ObjectContent
     ) -> _Task[tuple[str, int]]:
         """Store an object. Return its name and its stored size."""
-        folder, name = kind if kind == SNAPSHOTS else hour_folder(kind, position), ""
+        folder = kind if kind == SNAPSHOTS else hour_folder(kind, position)
+        name = ""
 
         def attempt() -> PutObject:
-            # A PUT that has failed may be stored all the same, so each one has a new name [A1].
+            # A PUT that has failed may still be stored, so each attempt has a new name [A1].
             nonlocal name
             random = self._random.randbytes(objects.RANDOM_BYTES)
             name = objects.object_name(self._folder + folder, after, position, random)
@@ -515,8 +546,10 @@ class ArchiveUploader:
 
     def _delete(self, old: list[StoredObject]) -> _Task[None]:
         if old:
-            yield from self._request("delete", lambda: DeleteObjects([one.name for one in old]))
-            left = self.progress.stored_bytes - sum(one.size for one in old)
+            yield from self._request(
+                "delete", lambda: DeleteObjects([stored.name for stored in old])
+            )
+            left = self.progress.stored_bytes - sum(stored.size for stored in old)
             self._advance(stored_bytes=max(0, left))
 
     def _request(self, kind: str, attempt: Callable[[], BucketAction]) -> _Task[Any]:
@@ -532,7 +565,7 @@ class ArchiveUploader:
         return result
 
     def _fail(self, kind: str, reason: str) -> _Task[None]:
-        """Note a failure. Then wait for as long as such requests have failed, within limits."""
+        """Record a failure, and back off. The pause grows while such requests keep failing."""
         since_ms, _ = self._failures.get(kind, (self._mono_ms, ""))
         if kind not in self._failures:
             self._notice("archive_request_failed", "warning", reason=reason)

@@ -15,8 +15,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from dataclasses import replace
 from typing import Final
+
+from msgspec import structs
 
 from kvp2p.core.bucket.keeper_state import (
     CopyObject,
@@ -55,7 +56,9 @@ class _RowWork(ABC):
     """A request for each row that needs one. `task` is the name of the work in a problem."""
 
     def __init__(self, state: KeeperState, task: str, namespace: NamespaceId | None) -> None:
-        self._state, self._task, self._namespace = state, task, namespace
+        self._state = state
+        self._task = task
+        self._namespace = namespace
         self._failed: list[RowKey] = []
         self._has_problem = False
 
@@ -73,9 +76,13 @@ class _RowWork(ABC):
 
     def _work(self) -> KeeperTask[None]:
         """Return when all rows are done, or when that is no longer wanted."""
-        state, pause_ms, must_scan = self._state, 0, True
+        state = self._state
+        pause_ms = 0
+        must_scan = True
         while self._is_wanted():
-            retried, self._failed, self._has_problem = self._failed, [], False
+            retried = self._failed
+            self._failed = []
+            self._has_problem = False
             try:
                 yield from (
                     state.scan(self._visit, self._namespace) if must_scan else self._do(retried)
@@ -94,10 +101,13 @@ class _RowWork(ABC):
         state.report(self._task, "")
 
     def _visit(self, rows: list[KeyedRow]) -> KeeperTask[None]:
-        return self._do([one[:2] for one in rows if self._needs_work(one[0], one[2])])
+        return self._do(
+            [keyed_row[:2] for keyed_row in rows if self._needs_work(keyed_row[0], keyed_row[2])]
+        )
 
     def _do(self, row_keys: list[RowKey]) -> KeeperTask[None]:
-        state, waiting = self._state, deque(row_keys)
+        state = self._state
+        waiting = deque(row_keys)
         while waiting and self._is_wanted():
             state.batches.append(self)
             try:
@@ -115,7 +125,10 @@ class _RowWork(ABC):
             raise WorkStopped
 
     def _next_batch(self, waiting: deque[RowKey]) -> list[tuple[RowKey, bytes, KeeperAction]]:
-        state, settings, batch, size = self._state, self._state.settings, [], 0
+        state = self._state
+        settings = self._state.settings
+        batch = []
+        size = 0
         state.check_store()
         for _ in range(min(len(waiting), settings.batch_values_max)):
             row_key = waiting.popleft()
@@ -128,7 +141,7 @@ class _RowWork(ABC):
         return batch
 
     def _take(self, row_key: RowKey, row: bytes, result: Outcome | ArchiveError | None) -> bool:
-        """Take the result for a row. Return whether it is a failure that other rows may share."""
+        """Handle the result for a row. Return whether it failed in a way that others may too."""
         if isinstance(result, ObjectDamaged):
             self._fail(row_key, f"an object {result}; {_DAMAGE_ADVICE}")
         elif isinstance(result, ArchiveError):
@@ -177,7 +190,8 @@ class InheritedCopy(_RowWork):
         )
 
     def _action(self, row_key: RowKey, row: bytes) -> CopyObject:
-        txn, stored = self._state.txn, decode_object(row[row_value_at(row) :])
+        txn = self._state.txn
+        stored = decode_object(row[row_value_at(row) :])
         own, *earlier = object_names(txn.identity.cluster, txn.epoch, stored)
         return CopyObject(earlier, own)
 
@@ -201,7 +215,8 @@ class NamespaceMove(_RowWork):
 
     def __init__(self, state: KeeperState, namespace: StoredNamespace, row: bytes) -> None:
         super().__init__(state, f"the move of {namespace.namespace.hex()}", namespace.namespace)
-        self._stored, self._row = namespace, row
+        self._stored = namespace
+        self._row = row
         self._key = system_rows.namespace_key(namespace.namespace)
         self._has_moved = False
 
@@ -211,7 +226,7 @@ class NamespaceMove(_RowWork):
         yield from self._work()
         if self._has_moved:  # the status shows the last counts before it shows the end
             yield from state.commit(lambda _: {})
-        ended = replace(self._stored, is_moving=False)
+        ended = structs.replace(self._stored, is_moving=False)
         while self._is_wanted():
             (outcome,) = yield [system_rows.namespace_put(ended, row_version(self._row))]
             state.report(self._task, outcome.message)
@@ -227,12 +242,19 @@ class NamespaceMove(_RowWork):
         return is_object(row) != belongs_in_bucket and not has_expired
 
     def _action(self, row_key: RowKey, row: bytes) -> MoveValue:
-        entry = decode_row(*row_key, row)
-        content = (entry.value, entry.metadata, entry.expires_at)
-        put = Put(entry.namespace, entry.key, *content, Condition.VERSION_IS, entry.version)
-        return MoveValue(
-            put._replace(is_chunked=is_chunked(row), to_bucket=not is_object(row)), row
+        decoded = decode_row(*row_key, row)
+        put = Put(
+            namespace=decoded.namespace,
+            key=decoded.key,
+            value=decoded.value,
+            metadata=decoded.metadata,
+            expires_at=decoded.expires_at,
+            condition=Condition.VERSION_IS,
+            if_version=decoded.version,
+            is_chunked=is_chunked(row),
+            to_bucket=not is_object(row),
         )
+        return MoveValue(put, row)
 
     def _count(self, row: bytes) -> None:
         self._has_moved = True

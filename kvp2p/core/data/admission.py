@@ -1,14 +1,13 @@
-"""System rows about who belongs to the cluster: the certificate authority, the admitted nodes, and
-the join tokens. Also the secrets with which a node proves that it belongs.
+"""System rows about who belongs to the cluster: the certificate authority, the admitted members,
+and the join tokens. Also the secrets with which a node proves that it belongs.
 
-Decides: the keys and values of these rows, and whether a node may have a link.
+Decides: the keys and values of these rows, and whether a member may have a link.
 Keeps true: a certificate alone opens no link. Its public key must be the one with which the cluster
 has admitted the node. So a removed member, which still knows how to issue certificates, cannot pose
 as another member.
 In and out: typed values in, (key, compact JSON) out, and back. An invalid row counts as missing.
 
-    tls/authority        {"certificate", "sealed_key", "bridges", "previous"}
-                         The certificate authority, see `net/tls/authority.py`.
+    tls/authority        `Authority`: the certificate authority, see `net/tls/authority.py`.
     admitted/{32 hex}    `AdmittedRow`: a member.
     join/{64 hex}        `JoinTerms`: a join token, as the SHA-256 hash of its secret. The row
                          expires with the token: see `join_token_use`.
@@ -16,18 +15,17 @@ In and out: typed values in, (key, compact JSON) out, and back. An invalid row c
 
 from __future__ import annotations
 
-import json
-from dataclasses import dataclass, field, fields
 from hashlib import sha256
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct, structs
+from msgspec import Meta, field, structs
 
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import row_expires_at, row_version
 from kvp2p.core.data.system_rows import decode_value, encode_value, node_in_key
+from kvp2p.core.formats import MapStruct
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 
 # A node that copies all rows gets them in the order of their keys. This key comes after `removed/`.
@@ -41,28 +39,19 @@ _Hash = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 _Pem = Annotated[str, Meta(min_length=1)]
 
 
-class _AuthorityValue(Struct):
-    certificate: _Pem
-    sealed_key: _Hex
-    bridges: tuple[_Pem, ...]
-    previous: tuple[_Pem, ...]
-    names: tuple[str, ...] = ()
-    lasting_names: tuple[str, ...] = ()
-
-
-class AdmittedRow(Struct, omit_defaults=True):
+class AdmittedRow(MapStruct, frozen=True, omit_defaults=True):
     """A member that the cluster has admitted.
 
     key      its public key, as the SHA-256 hash of its SubjectPublicKeyInfo
     no_vote  the leader never makes it a voter
     """
 
-    key: _Hex
-    no_vote: bool = False
-    provenance: Provenance = NO_PROVENANCE
+    key: _Hex = field(name="key")
+    no_vote: bool = field(name="no_vote", default=False)
+    provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
 
 
-class JoinTerms(Struct, frozen=True, omit_defaults=True):
+class JoinTerms(MapStruct, frozen=True, omit_defaults=True):
     """What the row of a join token says.
 
     parent      the hash of the token that has created the join token, or "" if no token has
@@ -72,12 +61,12 @@ class JoinTerms(Struct, frozen=True, omit_defaults=True):
     edge        None if it admits members. Otherwise it admits only edges
     """
 
-    parent: _Hash = ""
-    authority: _Hash = ""
-    uses: int = 1
-    used: int = 0
-    no_vote: bool = False
-    edge: EdgeTerms | None = None
+    parent: _Hash = field(name="parent", default="")
+    authority: _Hash = field(name="authority", default="")
+    uses: int = field(name="uses", default=1)
+    used: int = field(name="used", default=0)
+    no_vote: bool = field(name="no_vote", default=False)
+    edge: EdgeTerms | None = field(name="edge", default=None)
 
     def is_for(self, fingerprint: bytes) -> bool:
         """Return whether the token holds under the authority with this fingerprint.
@@ -90,8 +79,7 @@ class JoinTerms(Struct, frozen=True, omit_defaults=True):
 _ONE_MEMBER: Final = JoinTerms()
 
 
-@dataclass(frozen=True, slots=True)
-class Authority:
+class Authority(MapStruct, frozen=True):
     """The certificate authority of a cluster. All certificates are PEM text.
 
     `sealed_key` is its private key, encrypted with the cluster's key. `previous` are older
@@ -99,12 +87,12 @@ class Authority:
     their successors. It vouches only for `names`. All older ones vouch for `lasting_names` too.
     """
 
-    certificate: str
-    sealed_key: bytes
-    bridges: tuple[str, ...] = ()
-    previous: tuple[str, ...] = ()
-    names: tuple[str, ...] = ()
-    lasting_names: tuple[str, ...] = ()
+    certificate: _Pem = field(name="certificate")
+    sealed_key: Annotated[bytes, Meta(min_length=1)] = field(name="sealed_key")
+    bridges: tuple[_Pem, ...] = field(name="bridges", default=())
+    previous: tuple[_Pem, ...] = field(name="previous", default=())
+    names: tuple[str, ...] = field(name="names", default=())
+    lasting_names: tuple[str, ...] = field(name="lasting_names", default=())
 
     @property
     def trusted(self) -> str:
@@ -114,41 +102,21 @@ class Authority:
 
 def encode_authority(authority: Authority) -> bytes:
     """Return the value of the authority row."""
-    key = authority.sealed_key.hex()
-    return encode_value(
-        _AuthorityValue(
-            authority.certificate,
-            key,
-            authority.bridges,
-            authority.previous,
-            authority.names,
-            authority.lasting_names,
-        )
-    )
+    return encode_value(authority)
 
 
 def decode_authority(value: bytes) -> Authority | None:
     """Decode the authority row. Return None if it is invalid."""
-    row = decode_value(value, _AuthorityValue)
-    if row is None:
-        return None
-    return Authority(
-        row.certificate,
-        bytes.fromhex(row.sealed_key),
-        row.bridges,
-        row.previous,
-        row.names,
-        row.lasting_names,
-    )
+    return decode_value(value, Authority)
 
 
 def admitted_key(node: NodeId) -> bytes:
-    """Return the key of the row that admits a node."""
+    """Return the key of the row that admits a member."""
     return ADMITTED_PREFIX + node.hex().encode()
 
 
 def admitted_node(key: bytes) -> NodeId | None:
-    """Return the node whose admission row has this key. None if the key is invalid."""
+    """Return the member whose admission row has this key. None if the key is invalid."""
     return node_in_key(key, ADMITTED_PREFIX)
 
 
@@ -159,7 +127,7 @@ def admission(
     no_vote: bool = False,
     provenance: Provenance = NO_PROVENANCE,
 ) -> Put:
-    """Return the write that admits a node with its public key (SubjectPublicKeyInfo in DER)."""
+    """Return the write that admits a member with its public key (SubjectPublicKeyInfo in DER)."""
     value = encode_value(AdmittedRow(key_hash(public_key).hex(), no_vote, provenance))
     return Put(SYSTEM_NAMESPACE, admitted_key(node), value, condition=Condition.ABSENT)
 
@@ -208,13 +176,13 @@ def join_token_use(key: bytes, row: bytes, terms: JoinTerms, admitted: Put) -> t
     a row that has expired with `bad_expiry`. So its clock ends the token.
     """
     value = encode_value(structs.replace(terms, used=terms.used + 1))
-    expires_at, version = row_expires_at(row), row_version(row)
+    expires_at = row_expires_at(row)
+    version = row_version(row)
     use = Put(SYSTEM_NAMESPACE, key, value, None, expires_at, Condition.VERSION_IS, version)
-    return use._replace(is_atomic=True), admitted._replace(is_atomic=True)
+    return structs.replace(use, is_atomic=True), structs.replace(admitted, is_atomic=True)
 
 
-@dataclass(frozen=True, slots=True)
-class Credentials:
+class Credentials(MapStruct, frozen=True):
     """The secrets of a node. `repr` and error texts show no key.
 
     They are in the table `meta`, and are not replicated. `kvp2p init` creates them, and the node
@@ -230,30 +198,16 @@ class Credentials:
     authority      the row of the authority that has issued it. An edge has none
     """
 
-    cluster_key: bytes = field(repr=False)
-    private_key: str = field(repr=False)
-    certificate: str = field(repr=False)
-    expires_at: int
-    names: tuple[str, ...] = ()
-    authority: bytes = field(default=b"", repr=False)
+    cluster_key: bytes = field(name="cluster_key")
+    private_key: str = field(name="private_key")
+    certificate: str = field(name="certificate")
+    expires_at: int = field(name="expires_at")
+    names: tuple[str, ...] = field(name="names", default=())
+    authority: bytes = field(name="authority", default=b"")
 
+    def __repr__(self) -> str:
+        return f"Credentials(expires_at={self.expires_at}, names={self.names})"
 
-def encode_credentials(credentials: Credentials) -> bytes:
-    """Encode the secrets of a node as JSON."""
-    document = {one.name: getattr(credentials, one.name) for one in fields(Credentials)}
-    document["cluster_key"] = credentials.cluster_key.hex()
-    document["authority"] = credentials.authority.decode()
-    return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
-
-
-def decode_credentials(raw: bytes) -> Credentials:
-    """Decode the secrets of a node. Raises ValueError, KeyError or TypeError."""
-    document = json.loads(raw)
-    return Credentials(
-        bytes.fromhex(document["cluster_key"]),
-        str(document["private_key"]),
-        str(document["certificate"]),
-        int(document["expires_at"]),
-        tuple(map(str, document["names"])),
-        str(document["authority"]).encode(),
-    )
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        """Hide the keys also from the library rich, which does not use `repr` for a Struct."""
+        return [("expires_at", self.expires_at), ("names", self.names)]

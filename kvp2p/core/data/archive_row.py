@@ -11,12 +11,13 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, field
 
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import decode_value, encode_value
+from kvp2p.core.formats import MapStruct
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 
 ARCHIVE_KEY: Final = b"archive"
@@ -24,7 +25,7 @@ _Hex = Annotated[str, Meta(pattern=r"^([0-9a-f]{2})*\Z")]
 _Position = Annotated[str, Meta(pattern=r"^([0-9a-f]{40})?\Z")]
 
 
-class ArchiveProgress(Struct, frozen=True, omit_defaults=True):
+class ArchiveProgress(MapStruct, frozen=True, omit_defaults=True):
     """What the bucket has of one epoch. Times are unix milliseconds of the leader's clock.
 
     position        the log is uploaded up to here
@@ -41,18 +42,18 @@ class ArchiveProgress(Struct, frozen=True, omit_defaults=True):
     problem         why the last request to the bucket has failed, or ""
     """
 
-    epoch: _Hex = ""
-    position: _Position = ""
-    data_hash: _Hex = ""
-    gap_since_ms: int = 0
-    gaps: tuple[tuple[int, int], ...] = ()
-    floor: _Position = ""
-    earliest_ms: int = 0
-    snapshot: _Position = ""
-    snapshot_bytes: int = 0
-    replay_bytes: int = 0
-    stored_bytes: int = 0
-    problem: str = ""
+    epoch: _Hex = field(name="epoch", default="")
+    position: _Position = field(name="position", default="")
+    data_hash: _Hex = field(name="data_hash", default="")
+    gap_since_ms: int = field(name="gap_since_ms", default=0)
+    gaps: tuple[tuple[int, int], ...] = field(name="gaps", default=())
+    floor: _Position = field(name="floor", default="")
+    earliest_ms: int = field(name="earliest_ms", default=0)
+    snapshot: _Position = field(name="snapshot", default="")
+    snapshot_bytes: int = field(name="snapshot_bytes", default=0)
+    replay_bytes: int = field(name="replay_bytes", default=0)
+    stored_bytes: int = field(name="stored_bytes", default=0)
+    problem: str = field(name="problem", default="")
 
     @property
     def uploaded(self) -> Version:
@@ -60,7 +61,7 @@ class ArchiveProgress(Struct, frozen=True, omit_defaults=True):
         return Version(bytes.fromhex(self.position) or VERSION_ZERO)
 
 
-class ArchiveRow(Struct, frozen=True, omit_defaults=True):
+class ArchiveRow(MapStruct, frozen=True, omit_defaults=True):
     """The archive of a cluster.
 
     sealed_key  the key of the archive, encrypted with the cluster's key
@@ -70,14 +71,14 @@ class ArchiveRow(Struct, frozen=True, omit_defaults=True):
     If it `is_append_only`, the objects below the floor stay in the bucket.
     """
 
-    url: str
-    sealed_key: _Hex
-    retention_s: int
-    key_place: str = ""
-    uploader: _Hex = ""
-    progress: ArchiveProgress = ArchiveProgress()
-    provenance: Provenance = NO_PROVENANCE
-    is_append_only: bool = False
+    url: str = field(name="url")
+    sealed_key: _Hex = field(name="sealed_key")
+    retention_s: int = field(name="retention_s")
+    key_place: str = field(name="key_place", default="")
+    uploader: _Hex = field(name="uploader", default="")
+    progress: ArchiveProgress = field(name="progress", default=ArchiveProgress())
+    provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
+    is_append_only: bool = field(name="is_append_only", default=False)
 
 
 @lru_cache(maxsize=8)  # each batch reads the row, and it changes once a second at most

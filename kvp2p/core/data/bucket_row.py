@@ -16,13 +16,14 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, field
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import ROW_HEAD_BYTES, ValueObject, is_value
 from kvp2p.core.data.system_rows import decode_value, encode_value
+from kvp2p.core.formats import MapStruct
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, Version, version_epoch
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_DEFAULT
 
@@ -31,7 +32,7 @@ MARKER_PREFIX: Final = "kvp2p-values-"
 _ListName = Annotated[str, Meta(pattern=r"^[0-9a-f]{12}-[0-9a-f]{16}\Z")]
 
 
-class BucketProgress(Struct, frozen=True, omit_defaults=True):
+class BucketProgress(MapStruct, frozen=True, omit_defaults=True):
     """What the leader has done in the folder of one epoch. Times are those of `BucketRow`.
 
     epoch           its id in hex. Progress of another epoch than the store's counts as none
@@ -51,24 +52,24 @@ class BucketProgress(Struct, frozen=True, omit_defaults=True):
     removed_ms      the removal of the objects in the lists up to this time is decided
     """
 
-    epoch: str = ""
-    is_copied: bool = False
-    copied_objects: int = 0
-    moved_values: int = 0
-    moved_bytes: int = 0
-    swept_ms: int = 0
-    objects: int = 0
-    stored_bytes: int = 0
-    unused_objects: int = 0
-    unused_bytes: int = 0
-    problem: str = ""
-    counted_ms: int = 0
-    last_sweep_ms: int = 0
-    lists: tuple[_ListName, ...] = ()
-    removed_ms: int = 0
+    epoch: str = field(name="epoch", default="")
+    is_copied: bool = field(name="is_copied", default=False)
+    copied_objects: int = field(name="copied_objects", default=0)
+    moved_values: int = field(name="moved_values", default=0)
+    moved_bytes: int = field(name="moved_bytes", default=0)
+    swept_ms: int = field(name="swept_ms", default=0)
+    objects: int = field(name="objects", default=0)
+    stored_bytes: int = field(name="stored_bytes", default=0)
+    unused_objects: int = field(name="unused_objects", default=0)
+    unused_bytes: int = field(name="unused_bytes", default=0)
+    problem: str = field(name="problem", default="")
+    counted_ms: int = field(name="counted_ms", default=0)
+    last_sweep_ms: int = field(name="last_sweep_ms", default=0)
+    lists: tuple[_ListName, ...] = field(name="lists", default=())
+    removed_ms: int = field(name="removed_ms", default=0)
 
 
-class BucketRow(Struct, frozen=True, omit_defaults=True):
+class BucketRow(MapStruct, frozen=True, omit_defaults=True):
     """The bucket of a cluster. Times are unix milliseconds of the leader's clock.
 
     keep_s     how long an object stays after the last row has named it [B11]
@@ -77,13 +78,13 @@ class BucketRow(Struct, frozen=True, omit_defaults=True):
     is_used    a namespace has chosen the bucket at some time
     """
 
-    url: str
-    keep_s: int = BUCKET_KEEP_SECONDS_DEFAULT
-    cutoff_ms: int = 0
-    progress: BucketProgress = BucketProgress()
-    marker: str = ""
-    is_used: bool = False
-    provenance: Provenance = NO_PROVENANCE
+    url: str = field(name="url")
+    keep_s: int = field(name="keep_s", default=BUCKET_KEEP_SECONDS_DEFAULT)
+    cutoff_ms: int = field(name="cutoff_ms", default=0)
+    progress: BucketProgress = field(name="progress", default=BucketProgress())
+    marker: str = field(name="marker", default="")
+    is_used: bool = field(name="is_used", default=False)
+    provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
 
 
 @lru_cache(maxsize=8)  # each write and each fetch of an object reads the row
@@ -119,4 +120,4 @@ def object_names(cluster: ClusterId, epoch: Epoch, stored: ValueObject) -> list[
     epochs = [epoch.id]
     if stored.epoch != epoch.id:
         epochs += [*map(version_epoch, reversed(epoch.forks)), stored.epoch]
-    return [object_name(cluster, one, stored.id) for one in dict.fromkeys(epochs)]
+    return [object_name(cluster, epoch_id, stored.id) for epoch_id in dict.fromkeys(epochs)]

@@ -21,13 +21,14 @@ from hashlib import blake2b
 from typing import Annotated, Final, NewType, TypeVar
 
 import msgspec
-from msgspec import Meta, Struct, structs
+from msgspec import Meta, field, structs
 
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
+from kvp2p.core.formats import ArrayStruct, MapStruct
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, EpochId, NamespaceId, NodeId, Version
 from kvp2p.core.limits import (
     EDGE_CERTIFICATE_MS,
@@ -59,7 +60,7 @@ Patterns = Annotated[
 _T = TypeVar("_T")
 
 
-class EdgeRow(Struct, frozen=True, omit_defaults=True):
+class EdgeRow(MapStruct, frozen=True, omit_defaults=True):
     """An edge that the cluster has admitted.
 
     public_key       its Ed25519 key. It never changes
@@ -70,22 +71,22 @@ class EdgeRow(Struct, frozen=True, omit_defaults=True):
     generation       that of the signing key when the edge joined
     """
 
-    public_key: Key32
-    namespaces: Patterns
-    site: EdgeName | None = None
-    url: Url = ""
-    is_writable: bool = False
-    forget_after_s: Annotated[int, Meta(ge=0)] = 0
-    generation: Annotated[int, Meta(ge=0)] = 0
-    provenance: Provenance = NO_PROVENANCE
+    public_key: Key32 = field(name="public_key")
+    namespaces: Patterns = field(name="namespaces")
+    site: EdgeName | None = field(name="site", default=None)
+    url: Url = field(name="url", default="")
+    is_writable: bool = field(name="is_writable", default=False)
+    forget_after_s: Annotated[int, Meta(ge=0)] = field(name="forget_after_s", default=0)
+    generation: Annotated[int, Meta(ge=0)] = field(name="generation", default=0)
+    provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
 
 
-class EdgeTerms(Struct, frozen=True, omit_defaults=True):
+class EdgeTerms(MapStruct, frozen=True, omit_defaults=True):
     """What a join token grants to each of its edges. `EdgeRow` explains the fields."""
 
-    namespaces: Patterns
-    is_writable: bool = False
-    forget_after_s: Annotated[int, Meta(ge=0)] = 0
+    namespaces: Patterns = field(name="namespaces")
+    is_writable: bool = field(name="is_writable", default=False)
+    forget_after_s: Annotated[int, Meta(ge=0)] = field(name="forget_after_s", default=0)
 
     def row(
         self,
@@ -95,11 +96,18 @@ class EdgeTerms(Struct, frozen=True, omit_defaults=True):
         provenance: Provenance = NO_PROVENANCE,
     ) -> EdgeRow:
         """Return the row of a new edge."""
-        terms = (self.is_writable, self.forget_after_s)
-        return EdgeRow(public_key, self.namespaces, site, "", *terms, generation, provenance)
+        return EdgeRow(
+            public_key=public_key,
+            namespaces=self.namespaces,
+            site=site,
+            is_writable=self.is_writable,
+            forget_after_s=self.forget_after_s,
+            generation=generation,
+            provenance=provenance,
+        )
 
 
-class Succession(Struct, frozen=True, array_like=True):
+class Succession(ArrayStruct, frozen=True):
     """A public signing key, with the signature of the key before it. The first one signs itself."""
 
     generation: Annotated[int, Meta(ge=0)]
@@ -108,14 +116,14 @@ class Succession(Struct, frozen=True, array_like=True):
 
     @property
     def id(self) -> KeyId:
-        """With a wrong generation, even the right key would not lead to the next one."""
+        """The generation and the public key. Both must match to verify the next key."""
         return self.generation, self.public_key
 
 
 Successions = Annotated[tuple[Succession, ...], Meta(max_length=SIGNING_KEYS_MAX)]
 
 
-class SigningRow(Struct, frozen=True):
+class SigningRow(MapStruct, frozen=True):
     """The key with which members sign. Its secret is derived from `salt` and the cluster's key.
 
     The last of `keys` is its public key. The earlier ones lead to it. `occasion` is the
@@ -125,15 +133,17 @@ class SigningRow(Struct, frozen=True):
     Members show only the later keys, so no edge of the original cluster can follow them [E8].
     """
 
-    salt: Key32
-    keys: Annotated[tuple[Succession, ...], Meta(min_length=1, max_length=SIGNING_KEYS_MAX)]
-    occasion: bytes = b""
-    withheld: Annotated[int, Meta(ge=0)] = 0
+    salt: Key32 = field(name="salt")
+    keys: Annotated[tuple[Succession, ...], Meta(min_length=1, max_length=SIGNING_KEYS_MAX)] = (
+        field(name="keys")
+    )
+    occasion: bytes = field(name="occasion", default=b"")
+    withheld: Annotated[int, Meta(ge=0)] = field(name="withheld", default=0)
 
     @property
     def shown_keys(self) -> tuple[Succession, ...]:
         """The successions that a member sends to an edge."""
-        return tuple(one for one in self.keys if one.generation > self.withheld)
+        return tuple(key for key in self.keys if key.generation > self.withheld)
 
 
 def signing_occasion(authority: bytes, removed: Iterable[NodeId]) -> bytes:
@@ -145,14 +155,14 @@ def signing_occasion(authority: bytes, removed: Iterable[NodeId]) -> bytes:
     return blake2b(b"".join(sorted(removed)) + authority, digest_size=16).digest()
 
 
-class Address(Struct, frozen=True, array_like=True):
+class Address(ArrayStruct, frozen=True):
     """The name and the mesh URL of a node."""
 
     name: Annotated[str, Meta(max_length=URL_CHARS_MAX)]
     url: Url
 
 
-class Enrolment(Struct, frozen=True):
+class Enrolment(MapStruct, frozen=True):
     """What an edge knows of its cluster. A store that has it is that of an edge.
 
     key           the newest public signing key that it knows
@@ -163,15 +173,15 @@ class Enrolment(Struct, frozen=True):
     refusal       why the cluster does not feed it any more, or ""
     """
 
-    key: Succession
-    members: tuple[Address, ...]
-    relays: tuple[str, ...] = ()
-    certificate: bytes = b""
-    neighbours: tuple[Address, ...] = ()
-    refusal: str = ""
+    key: Succession = field(name="key")
+    members: tuple[Address, ...] = field(name="members")
+    relays: tuple[str, ...] = field(name="relays", default=())
+    certificate: bytes = field(name="certificate", default=b"")
+    neighbours: tuple[Address, ...] = field(name="neighbours", default=())
+    refusal: str = field(name="refusal", default="")
 
 
-class Caching(Struct, frozen=True):
+class Caching(MapStruct, frozen=True):
     """The namespaces whose large values an edge only caches.
 
     patterns         its setting `cached_namespaces`
@@ -180,17 +190,17 @@ class Caching(Struct, frozen=True):
     converted_upto   the last converted key in the first of these
     """
 
-    patterns: tuple[str, ...] = ()
-    namespaces: tuple[NamespaceId, ...] = ()
-    converting: tuple[NamespaceId, ...] = ()
-    converted_upto: bytes = b""
+    patterns: tuple[str, ...] = field(name="patterns", default=())
+    namespaces: tuple[NamespaceId, ...] = field(name="namespaces", default=())
+    converting: tuple[NamespaceId, ...] = field(name="converting", default=())
+    converted_upto: bytes = field(name="converted_upto", default=b"")
 
     def covers(self, namespace: NamespaceId) -> bool:
         """Return whether a row of this namespace may lack chunks without being pending."""
         return namespace in self.namespaces or namespace in self.converting
 
 
-class EdgeProgress(Struct, frozen=True):
+class EdgeProgress(MapStruct, frozen=True):
     """How complete and how current the rows of an edge are.
 
     holding       the hash of the ids of its namespaces
@@ -201,12 +211,12 @@ class EdgeProgress(Struct, frozen=True):
     purges        the Purges that wait for the end of the snapshot
     """
 
-    holding: bytes = b""
-    is_complete: bool = False
-    loading: tuple[NamespaceId, ...] = ()
-    current_ms: int = 0
-    purges: tuple[Purge, ...] = ()
-    caching: Caching = Caching()
+    holding: bytes = field(name="holding", default=b"")
+    is_complete: bool = field(name="is_complete", default=False)
+    loading: tuple[NamespaceId, ...] = field(name="loading", default=())
+    current_ms: int = field(name="current_ms", default=0)
+    purges: tuple[Purge, ...] = field(name="purges", default=())
+    caching: Caching = field(name="caching", default=Caching())
 
 
 def decode_row_value(row: bytes | None, kind: type[_T]) -> _T | None:
@@ -232,7 +242,7 @@ def edge_change(name: str, edge: EdgeRow | None, replaces: Version) -> tuple[Put
     if edge is None:
         condition = Condition.VERSION_IS
         return revocation, Delete(SYSTEM_NAMESPACE, edge_key(name), condition, replaces, True)
-    return revocation, edge_put(name, edge, replaces)._replace(is_atomic=True)
+    return revocation, structs.replace(edge_put(name, edge, replaces), is_atomic=True)
 
 
 def edge_rewind(epoch: EpochId) -> Put:
@@ -244,7 +254,9 @@ def edge_adoption(signing: SigningRow, replaces: Version, epoch: EpochId) -> tup
     """Return the atomic write with which a restored cluster takes over the original's edges."""
     value = encode_value(structs.replace(signing, withheld=0))
     shown = Put(SYSTEM_NAMESPACE, SIGNING_KEY, value, None, 0, Condition.VERSION_IS, replaces)
-    return shown._replace(is_atomic=True), edge_rewind(epoch)._replace(is_atomic=True)
+    return structs.replace(shown, is_atomic=True), structs.replace(
+        edge_rewind(epoch), is_atomic=True
+    )
 
 
 def stream_of(patterns: Iterable[str]) -> StreamId:

@@ -1,6 +1,6 @@
-"""Epochs: a cluster has one log, until a node leads without the consent of a majority.
+"""Epochs: a cluster has one log, until a member leads without the consent of a majority.
 
-Such a node starts a new epoch. Its log continues from a position of the old one, the *fork*.
+Such a member starts a new epoch. Its log continues from a position of the old one, the *fork*.
 
 Decides: up to which position the logs of two epochs are the same.
 Keeps true: I11. Nodes of different epochs exchange neither rows nor terms.
@@ -9,8 +9,11 @@ Keeps true: I11. Nodes of different epochs exchange neither rows nor terms.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from itertools import pairwise
+from typing import Annotated
 
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.formats import ArrayStruct, EpochField, VersionField, check_position, length
 from kvp2p.core.ids import (
     FIRST_EPOCH,
     LAST_POSITION,
@@ -23,7 +26,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.limits import EPOCH_FORKS_MAX
 
 
-class Epoch(NamedTuple):
+class Epoch(ArrayStruct, frozen=True):
     """An epoch: its random id, and the forks that lead to it, in ascending order.
 
     The last fork is that of this epoch. A fork is a version, so it names the epoch that was left.
@@ -31,12 +34,19 @@ class Epoch(NamedTuple):
     logs have the first. The second is the end of that tail, which the old log may have dropped.
     """
 
-    id: EpochId = FIRST_EPOCH
-    forks: tuple[Version, ...] = ()
+    id: EpochField = FIRST_EPOCH
+    forks: Annotated[tuple[VersionField, ...], length(0, EPOCH_FORKS_MAX)] = ()
+
+    def check(self) -> None:
+        """Check that the forks are positions, and ascend."""
+        for fork in self.forks:
+            check_position(fork, "a fork")
+        if any(fork >= following for fork, following in pairwise(self.forks)):
+            raise RemoteProtocolError("the forks of an epoch do not ascend")
 
     def forked(self, new_id: EpochId, *forks: Version) -> Epoch:
         """Return a new epoch whose log continues from the greatest of these positions."""
-        earlier = [one for one in self.forks if one < max(forks)]
+        earlier = [fork for fork in self.forks if fork < max(forks)]
         return Epoch(new_id, tuple(sorted({*earlier, *forks})[-EPOCH_FORKS_MAX:]))
 
     def shared_upto(self, other: Epoch) -> Version:

@@ -13,8 +13,10 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, Literal
 
 import msgspec
+from msgspec import field
 
 from kvp2p.core.errors import RequestError
+from kvp2p.core.formats import MapStruct
 from kvp2p.core.limits import FLAG_BYTES_MAX, FLAG_LEVELS_MAX
 
 _MANY: Final = FLAG_BYTES_MAX
@@ -33,7 +35,8 @@ ARGUMENT_COUNTS: Final = {
     for name in names.split()
 }
 _VERSION_TESTS: Final = ("=", "!=", "<", "<=", ">", ">=", "^", "~")
-# One of these fields is enough. So a misspelt definition is refused, and never served as a value.
+# Any of these fields marks a definition. So a misspelt definition is refused, and never served as a
+# value.
 _OF_DEFINITION: Final = frozenset({"variants", "defaultVariant", "targeting"})
 _NESTED: Final = frozenset({list, dict})
 _TYPE_NAMES: Final = {bool: "boolean", int: "number", float: "number", str: "string"}
@@ -43,17 +46,18 @@ _USE_IMPORT: Final = "store a file of flagd with `kvp2p import --format flagd`"
 _TOO_LARGE: Final = (
     f"a flag may have at most {FLAG_BYTES_MAX} bytes, and cannot be in the bucket; {_USE_IMPORT}"
 )
+_Scalar = bool | int | float | str
 
 
-class Definition(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
+class Definition(MapStruct, frozen=True, forbid_unknown_fields=True):
     """A flag in flagd's format. A plain value is one with the only variant `default`."""
 
-    state: Literal["ENABLED", "DISABLED"]
-    variants: dict[str, bool | int | float | str | list[Any] | dict[str, Any]]
-    default_variant: str | None = None
-    targeting: dict[str, Any] = {}
-    metadata: dict[str, bool | int | float | str] = {}
-    description: str = ""
+    state: Literal["ENABLED", "DISABLED"] = field(name="state")
+    variants: dict[str, _Scalar | list[Any] | dict[str, Any]] = field(name="variants")
+    default_variant: str | None = field(name="defaultVariant", default=None)
+    targeting: dict[str, Any] = field(name="targeting", default_factory=dict)
+    metadata: dict[str, _Scalar] = field(name="metadata", default_factory=dict)
+    description: str = field(name="description", default="")
 
 
 def parse_flag(value: bytes) -> Definition:
@@ -163,8 +167,9 @@ def _check_operation(rule: dict[str, Any], place: str) -> None:
     if name == "$ref":
         raise _invalid(place, f"a flag cannot refer to a shared rule; {_USE_IMPORT}")
     if name not in ARGUMENT_COUNTS:
-        raise _invalid(place, f"unknown operator {name[:40]!r}; docs/flags.md lists the operators")
-    place, arguments = f"{place}.{name}", given if type(given) is list else [given]
+        raise _invalid(place, f"unknown operator {name[:40]!r}; docs/reference/flags.md lists them")
+    place = f"{place}.{name}"
+    arguments = given if type(given) is list else [given]
     if name in {"if", "and", "or", "fractional"} and arguments is not given:
         raise _invalid(place, "the arguments must be a list")
     _check_arguments(name, arguments, place)
@@ -204,13 +209,13 @@ def _require_variants(flag: Definition, rule: Any, place: str) -> None:
     """Raise RequestError if a valid rule has a constant result that names no variant."""
     match rule:
         case {"if": arguments}:
-            for index, one in enumerate(arguments):
+            for index, argument in enumerate(arguments):
                 if index % 2 or index == len(arguments) - 1:
-                    _require_variants(flag, one, f"{place}.if[{index}]")
+                    _require_variants(flag, argument, f"{place}.if[{index}]")
         case {"fractional": arguments}:
-            for index, one in enumerate(arguments):
-                if type(one) is list:
-                    _require_variants(flag, one[0], f"{place}.fractional[{index}][0]")
+            for index, share in enumerate(arguments):
+                if type(share) is list:
+                    _require_variants(flag, share[0], f"{place}.fractional[{index}][0]")
         case str() if rule not in flag.variants:
             known = ", ".join(map(repr, flag.variants))
             raise _invalid(place, f"unknown variant {rule[:40]!r}; the variants are {known}")

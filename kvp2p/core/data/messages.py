@@ -1,6 +1,6 @@
-"""The messages that peers exchange. `kvp2p/core/wire` encodes and decodes them.
+"""The messages that members exchange. `kvp2p/core/wire` encodes and decodes them.
 
-Decides: which messages exist, and what each contains.
+Decides: which messages exist, and the tag, the fields and the limits of each.
 Keeps true: no message contains a secret. Only `Append` and `TailEntry` contain rows that may not
 be committed [I5].
 In and out: `Message` is the union of all messages. `LANE_OF` gives the lane of each.
@@ -9,14 +9,46 @@ In and out: `Message` is the union of all messages. `LANE_OF` gives the lane of 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Annotated, Final, NamedTuple
 
+from kvp2p.core import limits
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
-from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
-from kvp2p.core.data.row import ChunkId
-from kvp2p.core.fast_dataclass import fast_dataclass
-from kvp2p.core.ids import FIRST_DISK, FIRST_EPOCH, VERSION_ZERO, DiskId, EpochId, NodeId, Version
+from kvp2p.core.data.log_entry import LogEntry, RowKey, RowsField, check_rows
+from kvp2p.core.data.operations import (
+    TOKENS_PER_WRITE_MAX,
+    Acknowledge,
+    OperationsField,
+    Outcome,
+    TokenHashField,
+    check_write,
+)
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.formats import (
+    ArrayStruct,
+    ChunkField,
+    Count,
+    DiskField,
+    EpochField,
+    NamespaceField,
+    NodeField,
+    Packing,
+    Unsigned,
+    VersionField,
+    between,
+    check_position,
+    exact_length,
+    length,
+)
+from kvp2p.core.ids import FIRST_DISK, FIRST_EPOCH, VERSION_ZERO, NodeId, version_term
+
+_Term = Annotated[int, between(0, limits.TERM_MAX)]
+_WallMs = Annotated[int, between(0, limits.WALL_MS_MAX)]
+_Url = Annotated[str, length(0, limits.URL_CHARS_MAX)]
+# The key may be empty. That is the place before the first key of the namespace.
+_RowKey = tuple[NamespaceField, Annotated[bytes, length(0, limits.KEY_BYTES_MAX)]]
+_Chunk = tuple[ChunkField, Annotated[bytes, length(1, limits.CHUNK_BYTES)]]
+_ChunkOffset = Annotated[int, between(0, limits.CHUNK_BYTES - 1)]
+_CHUNKS_PER_PART_MAX: Final = limits.MESH_MESSAGE_BYTES_MAX // 64
 
 
 class Lane(IntEnum):
@@ -30,64 +62,79 @@ class Lane(IntEnum):
 # --- elections and commits, between the voters
 
 
-@fast_dataclass
-class RequestVote:
+class RequestVote(ArrayStruct, frozen=True, tag=16):
     """A candidate asks for a vote in `term`. `last` is the last position of its log.
 
     With `is_pre_vote`, it only asks whether it would get the vote, and no term changes.
     """
 
-    term: int
-    last: Version
+    term: _Term
+    last: VersionField
     is_pre_vote: bool
 
+    def check(self) -> None:
+        """Check the position."""
+        check_position(self.last, "last")
 
-@fast_dataclass
-class Vote:
+
+class Vote(ArrayStruct, frozen=True, tag=17):
     """The answer to a RequestVote that is granted. `disk` is that of the sender."""
 
-    term: int
-    disk: DiskId
+    term: _Term
+    disk: DiskField
     is_pre_vote: bool
 
 
-@fast_dataclass
-class TimeoutNow:
+class TimeoutNow(ArrayStruct, frozen=True, tag=18):
     """The leader of `term` has stepped down. Its successor asks for votes at once."""
 
-    term: int
+    term: _Term
 
 
-@fast_dataclass
-class Heartbeat:
+class Heartbeat(ArrayStruct, frozen=True, tag=15):
     """The leader of `term` tells a voter that the log is committed up to `commit`.
 
     `round` rises with the leader's clock, and acks repeat it. Without `is_healthy`, the leader
     hears no majority or its disk stands still, so the voters may elect another one.
     """
 
-    term: int
-    round: int
-    commit: Version
+    term: _Term
+    round: Count
+    commit: VersionField
     is_healthy: bool
 
+    def check(self) -> None:
+        """Check the position."""
+        check_position(self.commit, "commit")
+        if version_term(self.commit) > self.term:
+            raise RemoteProtocolError("a Heartbeat has a position of a later term than its own")
 
-@fast_dataclass
-class Append:
+
+class Append(ArrayStruct, frozen=True, tag=14):
     """The leader sends a voter an entry for its tail. The other fields are those of a Heartbeat.
 
     An entry with `after` equal to `position` is a probe: it only asks whether the voter has
     received everything up to there.
     """
 
-    term: int
-    round: int
-    commit: Version
+    term: _Term
+    round: Count
+    commit: VersionField
     entry: LogEntry
 
+    def check(self) -> None:
+        """Check the entry and the positions."""
+        entry = self.entry
+        if entry == LogEntry(entry.position, entry.position):  # a probe
+            check_position(entry.position, "position")
+        else:
+            entry.check()
+        check_position(self.commit, "commit")
+        if version_term(max(entry.position, self.commit)) > self.term:
+            raise RemoteProtocolError("an Append has a position of a later term than its own")
 
-@fast_dataclass
-class Ack:
+
+class Ack(ArrayStruct, frozen=True, tag=13):
     """A voter answers the leader of `term`. It has not voted in a later term.
 
     position    the last position on its disk up to which it has all chunks, or VERSION_ZERO
@@ -96,56 +143,63 @@ class Ack:
     has_gap     an Append was lost, so the leader must send its tail again, after `position`
     """
 
-    term: int
-    disk: DiskId
-    position: Version
-    round: int
+    term: _Term
+    disk: DiskField
+    position: VersionField
+    round: Count
     has_room: bool = True
     has_gap: bool = False
 
+    def check(self) -> None:
+        """Check the position."""
+        check_position(self.position, "position")
 
-@fast_dataclass
-class StageChunks:
+
+class StageChunks(ArrayStruct, frozen=True, tag=19):
     """The leader asks a voter to pull and keep the chunks of a write, before its row is appended.
 
     The voter answers with ChunksStaged, and keeps them until ReleaseChunks or the end of the link.
     """
 
-    request: int
-    chunks: tuple[ChunkId, ...]
+    request: Unsigned
+    chunks: Annotated[tuple[ChunkField, ...], length(1, limits.CHUNKS_PER_WRITE_MAX)]
+
+    def check(self) -> None:
+        """Check that the chunks differ."""
+        if len(set(self.chunks)) != len(self.chunks):
+            raise RemoteProtocolError("a StageChunks lists a chunk twice")
 
 
-@fast_dataclass
-class ChunksStaged:
+class ChunksStaged(ArrayStruct, frozen=True, tag=20):
     """All chunks of a StageChunks are on the sender's disk."""
 
-    request: int
+    request: Unsigned
 
 
-@fast_dataclass
-class ReleaseChunks:
+class ReleaseChunks(ArrayStruct, frozen=True, tag=21):
     """The write of a StageChunks has ended."""
 
-    request: int
+    request: Unsigned
 
 
-@fast_dataclass
-class TailPull:
+class TailPull(ArrayStruct, frozen=True, tag=22):
     """A node that an operator forces to lead asks for the receiver's tail."""
 
 
-@fast_dataclass
-class TailEntry:
+class TailEntry(ArrayStruct, frozen=True, tag=23):
     """One entry of the answer to a TailPull."""
 
     entry: LogEntry
+
+    def check(self) -> None:
+        """Check the entry."""
+        self.entry.check()
 
 
 # --- gossip, between all nodes. A `LogEntry` that is sent by itself is committed.
 
 
-@fast_dataclass
-class Digest:
+class Digest(ArrayStruct, frozen=True, tag=2):
     """The state of the sender. `DigestSender` decides which peers get it, and when.
 
     position      the last position that its store has applied
@@ -159,7 +213,7 @@ class Digest:
     wall_ms       its wall clock
     clock_ms      its estimate of the leader's clock, never ahead of it; 0 if unknown
     has_room      False if the leader refuses puts because disks are full
-    relays        the nodes between the sender and a leader that takes writes, the nearest first;
+    route         the members between the sender and a leader that takes writes, nearest first;
                   None if it has no route to such a leader
     lag_ms        for how long it has been behind the leader
     ackable       the position that it would ack as a voter; VERSION_ZERO if its disk is full
@@ -167,28 +221,37 @@ class Digest:
     """
 
     epoch: Epoch = Epoch()
-    position: Version = VERSION_ZERO
-    last: Version = VERSION_ZERO
-    uncovered: Version = VERSION_ZERO
-    log_start: Version = VERSION_ZERO
-    state_hash: bytes = bytes(16)
+    position: VersionField = VERSION_ZERO
+    last: VersionField = VERSION_ZERO
+    uncovered: VersionField = VERSION_ZERO
+    log_start: VersionField = VERSION_ZERO
+    state_hash: Annotated[bytes, exact_length(16)] = bytes(16)
     bootstrapped: bool = True
-    disk: DiskId = FIRST_DISK
-    term: int = 0
-    leader: NodeId | None = None
+    disk: DiskField = FIRST_DISK
+    term: _Term = 0
+    leader: NodeField | None = None
     serves: bool = False
-    wall_ms: int = 0
-    clock_ms: int = 0
+    wall_ms: _WallMs = 0
+    clock_ms: _WallMs = 0
     has_room: bool = True
-    relays: tuple[NodeId, ...] | None = None
-    lag_ms: int = 0
-    ackable: Version = VERSION_ZERO
-    clock_term: int = 0
+    route: Annotated[tuple[NodeField, ...], length(0, limits.TRANSIT_HOPS_MAX)] | None = None
+    lag_ms: _WallMs = 0
+    ackable: VersionField = VERSION_ZERO
+    clock_term: _Term = 0
+
+    def check(self) -> None:
+        """Check the epoch and the positions."""
+        self.epoch.check()
+        check_position(self.position, "position")
+        check_position(self.last, "last")
+        check_position(self.uncovered, "uncovered")
+        check_position(self.log_start, "log_start")
+        check_position(self.ackable, "ackable")
 
     @property
-    def relay(self) -> NodeId | None:
+    def transit_peer(self) -> NodeId | None:
         """The peer that must push new entries to the sender, if that lacks a link to the leader."""
-        return self.relays[0] if self.relays else None
+        return self.route[0] if self.route else None
 
     @property
     def is_covered(self) -> bool:
@@ -196,20 +259,22 @@ class Digest:
         return self.bootstrapped and self.uncovered == VERSION_ZERO
 
 
-@fast_dataclass
-class DigestRequest:
+class DigestRequest(ArrayStruct, frozen=True, tag=27):
     """Ask for a Digest now, because a state hash differs."""
 
 
-@fast_dataclass
-class Pull:
+class Pull(ArrayStruct, frozen=True, tag=3):
     """Ask for the committed entries after a position.
 
     The peer answers with any number of LogEntry messages, even 0, and then one PullEnd.
     """
 
-    after: Version
-    bytes_max: int
+    after: VersionField
+    bytes_max: Annotated[int, between(1, limits.PULL_BYTES_MAX)]
+
+    def check(self) -> None:
+        """Check the position."""
+        check_position(self.after, "after")
 
 
 class PullResult(IntEnum):
@@ -224,15 +289,18 @@ class PullResult(IntEnum):
     FORKED = 2
 
 
-@fast_dataclass
-class PullEnd:
+class PullEnd(ArrayStruct, frozen=True, tag=4):
     """The end of the answer to a Pull. The entries went up to the position `upto`.
 
     With FORKED, `upto` is the sender's last position before the requested one.
     """
 
-    upto: Version
+    upto: VersionField
     result: PullResult
+
+    def check(self) -> None:
+        """Check the position."""
+        check_position(self.upto, "upto")
 
 
 class Run(NamedTuple):
@@ -242,12 +310,11 @@ class Run(NamedTuple):
     includes its own `upto`.
     """
 
-    upto: RowKey
-    digest: bytes
+    upto: _RowKey
+    digest: Annotated[bytes, exact_length(limits.RUN_DIGEST_BYTES)]
 
 
-@fast_dataclass
-class SnapshotRequest:
+class SnapshotRequest(ArrayStruct, frozen=True, tag=5):
     """Ask for the next parts of a snapshot: the rows that follow the key `after`.
 
     The peer sends up to `parts` messages, with rows in the order of (namespace, key). A snapshot
@@ -258,18 +325,25 @@ class SnapshotRequest:
     too, and its answer ends with the last run.
     """
 
-    snapshot: int
-    after: RowKey | None
-    parts: int = 1
-    runs: tuple[Run, ...] = ()
+    snapshot: Unsigned
+    after: _RowKey | None
+    parts: Annotated[int, between(1, limits.SNAPSHOT_PARTS_MAX)] = 1
+    runs: Annotated[tuple[Run, ...], length(0, limits.RUNS_MAX), Packing.SHARED_PREFIXES] = ()
+
+    def check(self) -> None:
+        """Check that the runs ascend."""
+        before = self.after
+        for run in self.runs:
+            if before is not None and run.upto <= before:
+                raise RemoteProtocolError("runs do not ascend")
+            before = run.upto
 
     def ends_at(self, upto: RowKey | None) -> bool:
         """Return whether no part follows one that reaches `upto`, whatever `parts` is."""
         return upto is None or (bool(self.runs) and upto >= self.runs[-1].upto)
 
 
-@fast_dataclass
-class SnapshotPart:
+class SnapshotPart(ArrayStruct, frozen=True, tag=6):
     """All rows with keys in (after, upto], and the sender's state when it read them [I6].
 
     The last part has no `upto`: it reaches to the end of the store. `position`, `uncovered` and
@@ -284,16 +358,44 @@ class SnapshotPart:
     `equal` has the ranges (after, upto] whose rows are left out, because they match their runs.
     """
 
-    snapshot: int
-    after: RowKey | None
-    upto: RowKey | None
-    rows: tuple[KeyedRow, ...]
-    position: Version
-    uncovered: Version = VERSION_ZERO
-    gc_horizon: Version = VERSION_ZERO
-    chunks: tuple[tuple[ChunkId, bytes], ...] = ()
-    deleted: tuple[KeyedRow, ...] = ()
-    equal: tuple[tuple[RowKey | None, RowKey], ...] = ()
+    snapshot: Unsigned
+    after: _RowKey | None
+    upto: _RowKey | None
+    rows: RowsField
+    position: VersionField
+    uncovered: VersionField = VERSION_ZERO
+    gc_horizon: VersionField = VERSION_ZERO
+    chunks: Annotated[tuple[_Chunk, ...], length(0, _CHUNKS_PER_PART_MAX), Packing.PAIRS] = ()
+    deleted: RowsField = ()
+    equal: Annotated[
+        tuple[tuple[_RowKey | None, _RowKey], ...], length(0, limits.RUNS_MAX), Packing.PAIRS
+    ] = ()
+
+    def check(self) -> None:
+        """Check the positions, the rows, and that all keys ascend within the range."""
+        check_position(self.position, "position")
+        check_position(self.uncovered, "uncovered")
+        check_position(self.gc_horizon, "gc_horizon")
+        check_rows(self.rows)
+        check_rows(self.deleted)
+        self._check_order_of_rows()
+        before = self.after
+        for start, end in self.equal:
+            # () is below each key, as None is here.
+            if not (before or ()) <= (start or ()) < end <= (self.upto or end):
+                raise RemoteProtocolError("equal ranges do not ascend within their SnapshotPart")
+            before = end
+
+    def _check_order_of_rows(self) -> None:
+        before, end = self.after, self.upto
+        for namespace, key, _ in self.rows:
+            if before is not None and (namespace, key) <= before:
+                raise RemoteProtocolError("the rows of a SnapshotPart do not ascend")
+            before = (namespace, key)
+        # The next part has the rows after `end`. So no row of this part may be beyond `end`, and
+        # `end` must be beyond the start, or the snapshot would not advance.
+        if end is not None and before is not None and (before > end or end == self.after):
+            raise RemoteProtocolError("a SnapshotPart ends before its last row or before its start")
 
     def differing_ranges(self, after: RowKey | None) -> list[tuple[RowKey | None, RowKey | None]]:
         """Return the ranges (after, upto] beyond a key in which `rows` has all rows."""
@@ -305,8 +407,7 @@ class SnapshotPart:
         return [*ranges, (after, self.upto)]
 
 
-@fast_dataclass
-class Forward:
+class Forward(ArrayStruct, frozen=True, tag=7):
     """A client's write that a follower sends to the leader of `term` [I10].
 
     Without operations it is a linearizable read, and the outcome has the version that the reader
@@ -315,105 +416,106 @@ class Forward:
     The follower gives up at `deadline_ns`, a time on its CLOCK_MONOTONIC. The receiving link
     converts it to the receiver's clock. This can make the deadline earlier, but never later.
 
-    At most `relays` nodes may pass it on, the receiver included.
+    At most `hops` members may pass it on, the receiver included.
     """
 
-    request: int
-    term: int
-    deadline_ns: int
-    operations: tuple[Operation, ...]
+    request: Unsigned
+    term: _Term
+    deadline_ns: Count
+    operations: OperationsField
     acknowledge: Acknowledge = Acknowledge.DEFAULT
-    tokens: Tokens = ()
-    relays: int = 0
+    tokens: Annotated[tuple[TokenHashField, ...], length(0, TOKENS_PER_WRITE_MAX)] = ()
+    hops: Annotated[int, between(0, limits.TRANSIT_HOPS_MAX)] = 0
+
+    def check(self) -> None:
+        """Check the write."""
+        check_write(self.operations)
 
 
-@fast_dataclass
-class ForwardOutcome:
+class ForwardOutcome(ArrayStruct, frozen=True, tag=8):
     """The leader's answer to a Forward."""
 
-    request: int
+    request: Unsigned
     outcome: Outcome
 
 
-@fast_dataclass
-class Member:
+class Member(ArrayStruct, frozen=True):
     """A row of the roster. Each member writes its own row.
 
     Of two rows of a member, the one with the greater `incarnation` wins. Unknown URLs are "".
     """
 
-    node: NodeId
-    incarnation: int
-    name: str
-    mesh_url: str
-    data_url: str
+    node: NodeField
+    incarnation: Annotated[int, between(0, limits.INCARNATION_MAX)]
+    name: Annotated[str, length(0, limits.MEMBER_NAME_CHARS_MAX)]
+    mesh_url: _Url
+    data_url: _Url
 
 
-@fast_dataclass
-class Roster:
+class Roster(ArrayStruct, frozen=True, tag=9):
     """The members that the sender knows, including itself.
 
     If `removed` is true, an operator has removed the receiver from the cluster. `epoch` is the
     sender's.
     """
 
-    members: tuple[Member, ...]
+    members: Annotated[tuple[Member, ...], length(0, limits.ROSTER_ROWS_MAX)]
     removed: bool = False
-    epoch: EpochId = FIRST_EPOCH
+    epoch: EpochField = FIRST_EPOCH
 
 
-@fast_dataclass
-class Question:
-    """Ask `member` for the document with the name `what`, also through other nodes.
+class Question(ArrayStruct, frozen=True, tag=29):
+    """Ask `member` for the document with the name `what`, also through other members.
 
     `number` is random, and stays the same on the way. `asked` has the nodes that are known to have
     got the question. The receiver sends one MemberAnswer.
     """
 
-    number: int
-    member: NodeId
-    what: str
-    asked: tuple[NodeId, ...]
+    number: Count
+    member: NodeField
+    what: Annotated[str, length(0, limits.DOCUMENT_NAME_CHARS_MAX)]
+    asked: Annotated[tuple[NodeField, ...], length(0, limits.ROSTER_ROWS_MAX)]
 
 
-@fast_dataclass
-class MemberAnswer:
+class MemberAnswer(ArrayStruct, frozen=True, tag=30):
     """The answer to a Question. `document` is empty if the sender has found none."""
 
-    number: int
-    document: bytes
+    number: Count
+    document: Annotated[bytes, length(0, limits.DOCUMENT_BYTES_MAX)]
 
 
-@fast_dataclass
-class ChunkPull:
+class ChunkPull(ArrayStruct, frozen=True, tag=10):
     """Ask for the content of a chunk, starting at `offset`.
 
     The answer is some ChunkParts of at most `part_bytes` each, or one ChunkMissing.
     """
 
-    chunk: ChunkId
-    offset: int
-    part_bytes: int
+    chunk: ChunkField
+    offset: _ChunkOffset
+    part_bytes: Annotated[int, between(limits.CHUNK_PART_BYTES_MIN, limits.CHUNK_PART_BYTES)]
 
 
-@fast_dataclass
-class ChunkPart:
+class ChunkPart(ArrayStruct, frozen=True, tag=11):
     """A part of the content of a chunk. The chunk has `total_bytes`.
 
     When the receiver has all parts, it checks that the hash of the content equals the chunk's id.
     """
 
-    chunk: ChunkId
-    offset: int
-    total_bytes: int
-    data: bytes
+    chunk: ChunkField
+    offset: _ChunkOffset
+    total_bytes: Annotated[int, between(1, limits.CHUNK_BYTES)]
+    data: Annotated[bytes, length(1, limits.CHUNK_PART_BYTES)]
+
+    def check(self) -> None:
+        """Check that the part is inside its chunk."""
+        if self.offset + len(self.data) > self.total_bytes:
+            raise RemoteProtocolError("a ChunkPart goes beyond the end of its chunk")
 
 
-@fast_dataclass
-class ChunkMissing:
+class ChunkMissing(ArrayStruct, frozen=True, tag=12):
     """The answer to a ChunkPull if the node does not have the chunk."""
 
-    chunk: ChunkId
+    chunk: ChunkField
 
 
 LANE_OF: dict[type, Lane] = {

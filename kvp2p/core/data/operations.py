@@ -6,9 +6,8 @@ In and out: the gateway checks sizes and permissions. A forwarded write may come
 so the leader checks its operations again. The codes of outcomes are part of the HTTP interface.
 
 Operations and outcomes are created for every write in every process that the write passes through.
-So they are NamedTuples, which are created in a third of the time of a frozen dataclass. For the
-same reason, a `match` checks only the class of an operation. A pattern with fields would take five
-times as long.
+So a `match` checks only the class of an operation. A pattern with fields would take five times as
+long.
 """
 
 from __future__ import annotations
@@ -16,10 +15,26 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Annotated, Final
 
-from kvp2p.core.data.row import ROW_HEAD_BYTES, ChunkId, decode_chunk_list
-from kvp2p.core.ids import AccountId, NamespaceId, Version
+from msgspec import structs
+
+from kvp2p.core import limits
+from kvp2p.core.data.log_entry import RowKey, is_purge_key
+from kvp2p.core.data.row import ROW_HEAD_BYTES, ChunkId, decode_chunk_list, decode_object
+from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
+from kvp2p.core.formats import (
+    AccountField,
+    ArrayStruct,
+    KeyField,
+    NamespaceField,
+    Packing,
+    VersionField,
+    between,
+    exact_length,
+    length,
+)
+from kvp2p.core.ids import SYSTEM_NAMESPACE, TOKEN_HASH_BYTES, Version
 from kvp2p.core.limits import COUNTER_MAX
 
 
@@ -51,8 +66,14 @@ class Acknowledge(IntEnum):
 # The names of the choices, as operators and clients write them.
 ACKNOWLEDGE_NAMES: Final = {"majority": Acknowledge.MAJORITY, "all": Acknowledge.ALL}
 
+ValueField = Annotated[bytes, length(0, limits.ROW_VALUE_BYTES_MAX)]
+_Title = Annotated[str, length(1, limits.NAMESPACE_TITLE_CHARS_MAX)]
+_TitleOrEmpty = Annotated[str, length(0, limits.NAMESPACE_TITLE_CHARS_MAX)]
+_Sum = Annotated[int, between(-COUNTER_MAX, COUNTER_MAX)]
+_VERSION_IS: Final = Condition.VERSION_IS  # faster than an attribute of the Enum
 
-class Put(NamedTuple):
+
+class Put(ArrayStruct, frozen=True, tag=0):
     """Store a value. `metadata` is that of its row (`join_metadata`).
 
     The value expires `expires_in` seconds after the leader stores it, or at the unix time
@@ -75,34 +96,64 @@ class Put(NamedTuple):
     operation of a write has it.
     """
 
-    namespace: NamespaceId
-    key: bytes
-    value: bytes
-    metadata: bytes | None = None
-    expires_at: int = 0
+    namespace: NamespaceField
+    key: KeyField
+    value: ValueField
+    metadata: Annotated[bytes, length(0, limits.ROW_METADATA_BYTES_MAX)] | None = None
+    expires_at: Annotated[int, between(0, limits.EXPIRES_AT_MAX)] = 0
     condition: Condition = Condition.ALWAYS
-    if_version: Version | None = None
-    expires_in: int = 0
+    if_version: VersionField | None = None
+    expires_in: Annotated[int, between(0, limits.EXPIRES_IN_MAX)] = 0
     is_chunked: bool = False
     is_atomic: bool = False
     to_bucket: bool = False
     is_object: bool = False
     is_increment: bool = False
-    by_title: str = ""
+    by_title: _TitleOrEmpty = ""
+
+    @property
+    def row_key(self) -> RowKey:
+        """The namespace and the key."""
+        return self.namespace, self.key
+
+    def check(self) -> None:
+        """Check the key, and that the options fit each other and the value."""
+        _check_key_and_condition(self)
+        if self.expires_at and self.expires_in:
+            raise RemoteProtocolError("a Put has both expires_at and expires_in")
+        if self.is_increment and not self.is_atomic:
+            raise RemoteProtocolError("an increment is not atomic")
+        if self.is_atomic and (self.is_chunked or self.to_bucket or self.is_object):
+            raise RemoteProtocolError("an atomic Put has its value in chunks or in the bucket")
+        if self.is_object:
+            if self.is_chunked or self.to_bucket:
+                raise RemoteProtocolError("a Put of an object has is_chunked or to_bucket")
+            decode_object(self.value)
+        elif self.is_chunked:
+            decode_chunk_list(self.value)
 
 
-class Delete(NamedTuple):
+class Delete(ArrayStruct, frozen=True, tag=1):
     """Store a tombstone, even if the key does not exist. The fields are those of `Put`."""
 
-    namespace: NamespaceId
-    key: bytes
+    namespace: NamespaceField
+    key: KeyField
     condition: Condition = Condition.ALWAYS
-    if_version: Version | None = None
+    if_version: VersionField | None = None
     is_atomic: bool = False
-    by_title: str = ""
+    by_title: _TitleOrEmpty = ""
+
+    @property
+    def row_key(self) -> RowKey:
+        """The namespace and the key."""
+        return self.namespace, self.key
+
+    def check(self) -> None:
+        """Check the key and the condition."""
+        _check_key_and_condition(self)
 
 
-class CreateNamespace(NamedTuple):
+class CreateNamespace(ArrayStruct, frozen=True, tag=2):
     """Create a namespace with the id `namespace`, unless the account already has a namespace with
     this title.
 
@@ -110,46 +161,53 @@ class CreateNamespace(NamedTuple):
     not decide where or how data is kept.
     """
 
-    namespace: NamespaceId
-    account: AccountId
-    title: str
+    namespace: NamespaceField
+    account: AccountField
+    title: _Title
     jurisdiction: str = ""
     mode: str = ""
 
+    def check(self) -> None:
+        """Check the labels."""
+        if self.jurisdiction not in JURISDICTIONS or self.mode not in MODES:
+            raise RemoteProtocolError("a namespace has an unknown jurisdiction or mode")
 
-class RenameNamespace(NamedTuple):
+
+class RenameNamespace(ArrayStruct, frozen=True, tag=5):
     """Change the title of a namespace.
 
     A rename must be the only operation of its write. The leader checks all operations before it
     applies the first, so it would not notice that another operation takes the new title.
     """
 
-    namespace: NamespaceId
-    title: str
+    namespace: NamespaceField
+    title: _Title
 
 
-class DeleteNamespace(NamedTuple):
-    """Delete a namespace with all its entries, by writing one tombstone [I7].
+class DeleteNamespace(ArrayStruct, frozen=True, tag=3):
+    """Delete a namespace with all its keys, by writing one tombstone [I7].
 
     With `is_undoable`, hide it instead, for as long as the settings of the cluster say. That must
     be the only operation of its write. Without it, the namespace may be a hidden one.
     With `if_empty`, the write is refused if the namespace has keys. `by_title` is that of `Put`.
     """
 
-    namespace: NamespaceId
+    namespace: NamespaceField
     is_undoable: bool = False
     if_empty: bool = False
-    by_title: str = ""
+    by_title: _TitleOrEmpty = ""
 
 
-class UndeleteNamespace(NamedTuple):
+class UndeleteNamespace(ArrayStruct, frozen=True, tag=10):
     """Show a hidden namespace again, under a title. It must be the only operation of its write."""
 
-    namespace: NamespaceId
-    title: str
+    namespace: NamespaceField
+    title: _Title
 
 
 Operation = Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace | UndeleteNamespace
+# `check_write` has the limits of a whole write.
+OperationsField = Annotated[tuple[Operation, ...], Packing.OPERATIONS]
 MAY_BE_BY_TITLE: Final = (Put, Delete, DeleteNamespace)
 
 # The hashes of the tokens that must not be revoked when a write is applied. The first is that of
@@ -157,6 +215,7 @@ MAY_BE_BY_TITLE: Final = (Put, Delete, DeleteNamespace)
 # revokes an admin token names another one as the second, so that the last one cannot be revoked.
 Tokens = tuple[bytes, ...]
 TOKENS_PER_WRITE_MAX: Final = 2
+TokenHashField = Annotated[bytes, exact_length(TOKEN_HASH_BYTES)]
 
 _COUNTER: Final = re.compile(rb"\s{0,16}-?\d{1,16}\s{0,2}")
 
@@ -200,7 +259,7 @@ def by_title_bytes(title: str) -> int:
 def named_by(operation: Operation, title: str) -> Operation:
     """Return an operation with this `by_title`, if it is of a kind that has the field."""
     if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title != title:
-        return operation._replace(by_title=title)
+        return structs.replace(operation, by_title=title)
     return operation
 
 
@@ -209,17 +268,40 @@ def write_bytes(operations: tuple[Operation, ...]) -> int:
     return sum(map(operation_bytes, operations))
 
 
-_PLAIN_REST: Final = Put(NamespaceId(b""), b"", b"")[3:]
+def check_write(operations: tuple[Operation, ...]) -> None:
+    """Raise RemoteProtocolError if a received write is too large [I9], or an operation invalid."""
+    if len(operations) > limits.OPS_PER_WRITE_MAX:
+        raise RemoteProtocolError(
+            f"a write has {len(operations)} operations; the limit is {limits.OPS_PER_WRITE_MAX}"
+        )
+    total = 0
+    for operation in operations:
+        operation.check()
+        total += operation_bytes(operation)
+    if total > limits.WRITE_BYTES_MAX:
+        raise RemoteProtocolError(
+            f"a write has {total} bytes; the limit is {limits.WRITE_BYTES_MAX}"
+        )
 
 
-def plain_put(namespace: NamespaceId, key: bytes, value: bytes) -> Put:
-    """Return `Put(namespace, key, value)`, in two thirds of the time."""
-    return tuple.__new__(Put, (namespace, key, value) + _PLAIN_REST)  # noqa: RUF005
+def check_conditions(operations: tuple[Operation, ...]) -> None:
+    """Raise LocalProtocolError if the receiver of a write would reject one of its conditions."""
+    for operation in operations:
+        if (type(operation) is Put or type(operation) is Delete) and (
+            (operation.condition is _VERSION_IS) is (operation.if_version is None)
+        ):
+            raise LocalProtocolError(_contradiction(operation))
 
 
-def is_plain_put(operation: Operation) -> bool:
-    """Return whether an operation is a Put with only a namespace, a key and a value."""
-    return type(operation) is Put and operation[3:] == _PLAIN_REST
+def _check_key_and_condition(operation: Put | Delete) -> None:
+    if (operation.condition is _VERSION_IS) is (operation.if_version is None):
+        raise RemoteProtocolError(_contradiction(operation))
+    if operation.namespace == SYSTEM_NAMESPACE and is_purge_key(SYSTEM_NAMESPACE, operation.key):
+        raise RemoteProtocolError("a key of the system namespace is reserved for Purges")
+
+
+def _contradiction(operation: Put | Delete) -> str:
+    return f"condition {operation.condition.name} contradicts if_version {operation.if_version!r}"
 
 
 def is_atomic(operation: Operation) -> bool:
@@ -244,7 +326,7 @@ def is_large(operations: tuple[Operation, ...]) -> bool:
 
 def goes_to_bucket(operations: Iterable[Operation]) -> bool:
     """Return whether a write has a value that must be uploaded to the bucket first."""
-    return any([one.to_bucket for one in operations if type(one) is Put])  # noqa: C419  faster
+    return any([operation.to_bucket for operation in operations if type(operation) is Put])  # noqa: C419  faster
 
 
 def chunks_of(operations: tuple[Operation, ...]) -> tuple[ChunkId, ...]:
@@ -273,7 +355,7 @@ class Ending(IntEnum):
     UNKNOWN = 2
 
 
-class Outcome(NamedTuple):
+class Outcome(ArrayStruct, frozen=True):
     """How one write ended.
 
     code        "" if acknowledged, else the reason, such as `precondition_failed`,
@@ -290,13 +372,19 @@ class Outcome(NamedTuple):
     """
 
     ending: Ending
-    code: str = ""
-    message: str = ""
-    version: Version | None = None
-    namespace: NamespaceId | None = None
+    code: Annotated[str, length(0, limits.CODE_CHARS_MAX)] = ""
+    message: Annotated[str, length(0, limits.EXPLANATION_CHARS_MAX)] = ""
+    version: VersionField | None = None
+    namespace: NamespaceField | None = None
     created: bool = False
     visible: bool = True
-    sums: tuple[int, ...] = ()
+    sums: Annotated[tuple[_Sum, ...], length(0, limits.ATOMIC_OPERATIONS_MAX), Packing.SIGNED] = ()
+
+    def shortened(self) -> Outcome:
+        """Return the outcome with its message truncated to the limit of the wire."""
+        if len(self.message) <= limits.EXPLANATION_CHARS_MAX:
+            return self
+        return structs.replace(self, message=self.message[: limits.EXPLANATION_CHARS_MAX])
 
 
 def refused(code: str, message: str, version: Version | None = None) -> Outcome:

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import field
 
+from kvp2p.core.formats import MapStruct
 from kvp2p.core.limits import PROVENANCE_IDS_MAX
 
 
-class Provenance(Struct, frozen=True, omit_defaults=True):
+class Provenance(MapStruct, frozen=True, omit_defaults=True):
     """The ids of tokens, with those of their ancestors.
 
     created_by  the last one has created the row. For a machine, the first one is its join token.
@@ -23,8 +24,8 @@ class Provenance(Struct, frozen=True, omit_defaults=True):
     changed_by  those of the latest changes. The last one has made the last change
     """
 
-    created_by: tuple[str, ...] = ()
-    changed_by: tuple[str, ...] = ()
+    created_by: tuple[str, ...] = field(name="created_by", default=())
+    changed_by: tuple[str, ...] = field(name="changed_by", default=())
 
     def changed(self, lineage: tuple[str, ...]) -> Provenance:
         """Return the provenance after a change by the token with this lineage.

@@ -1,9 +1,9 @@
-"""Entries, the rows that store them, and the join of two rows.
+"""Rows: their byte layout, which only this module knows, and the join of two rows.
 
 Decides: the byte layout and the checksum of a row, the number that it adds to the state hash, the
 ids of chunks, and which of two rows with the same key is kept.
 Keeps true: I1: `join_rows` is commutative, associative and idempotent.
-In and out: an `DecodedRow` in, the bytes of its row out, and the reverse. The layout is the same in
+In and out: a `DecodedRow` in, the bytes of its row out, and the reverse. The layout is the same in
 the store and on the wire.
 
 Layout of a row, big-endian. The first 48 bytes are its head:
@@ -55,6 +55,12 @@ from kvp2p.core.limits import (
 ChunkId = NewType("ChunkId", bytes)  # 32 bytes: BLAKE2b-256 of the chunk's content
 
 ROW_START = struct.Struct(">BBHQ")  # kind, flags, length of the metadata, expires_at
+# The fields of a row, as in `row[ROW_VERSION]`. In a loop over many rows, this saves a call.
+ROW_KIND = 0
+ROW_FLAGS = 1
+ROW_EXPIRY = slice(4, 12)
+ROW_VERSION = slice(12, 32)
+ROW_HASHED = slice(12, 48)  # the version and the checksum, which go into the state hash
 _HEAD_BYTES = 12
 CHUNK_ID_BYTES = 32
 _CHUNK_LIST_HEAD = struct.Struct(">QI")
@@ -103,7 +109,7 @@ class ValueObject(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DecodedRow:
-    """The newest write of a key: a value or a tombstone.
+    """The fields of a row, with its namespace and key.
 
     `expires_at` is in unix seconds, 0 for never. For a value in chunks or in an object, `value` is
     the body of the row.
@@ -123,10 +129,12 @@ def encode_row(
 ) -> bytes:
     """Encode a row, including its checksum."""
     if metadata is None:
-        head, body = ROW_START.pack(kind, 0, 0, expires_at), value
+        head = ROW_START.pack(kind, 0, 0, expires_at)
+        body = value
     else:
         flags = FLAG_METADATA | (FLAG_METADATA_ASCII if metadata.isascii() else 0)
-        head, body = ROW_START.pack(kind, flags, len(metadata), expires_at), metadata + value
+        head = ROW_START.pack(kind, flags, len(metadata), expires_at)
+        body = metadata + value
     return head + version + xxh3_128_digest(head + body) + body
 
 
@@ -136,7 +144,7 @@ def decode_row(namespace: NamespaceId, key: bytes, row: bytes) -> DecodedRow:
     value_at = ROW_HEAD_BYTES + metadata_bytes
     metadata = row[ROW_HEAD_BYTES:value_at] if flags & FLAG_METADATA else None
     return DecodedRow(
-        namespace, key, Kind(kind), row[value_at:], metadata, expires_at, Version(row[12:32])
+        namespace, key, Kind(kind), row[value_at:], metadata, expires_at, Version(row[ROW_VERSION])
     )
 
 
@@ -146,7 +154,7 @@ def join_metadata(custom: bytes | None, header_lines: bytes) -> bytes | None:
 
 
 def split_metadata(metadata: bytes | None) -> tuple[bytes | None, bytes]:
-    """Return the arguments of `join_metadata`."""
+    """Split the metadata of a row into the client's JSON and the header lines."""
     custom, _, header_lines = (metadata or b"").partition(b"\n")
     return custom or None, header_lines
 
@@ -226,9 +234,14 @@ def decode_chunk_list(body: bytes) -> ChunkList:
     )
 
 
+def listed_value_bytes(body: bytes) -> int:
+    """Return the size of a value in chunks or in an object, from the body of its row."""
+    return int.from_bytes(body[:8], "big")
+
+
 def encode_object(stored: ValueObject) -> bytes:
     """Encode the body of a row whose value is in an object."""
-    return encode_chunk_list(stored.chunks) + _OBJECT_END.pack(*stored[1:])
+    return encode_chunk_list(stored.chunks) + _OBJECT_END.pack(stored.epoch, stored.id, stored.key)
 
 
 def decode_object(body: bytes) -> ValueObject:
@@ -293,12 +306,12 @@ def row_value_bytes(row: bytes) -> int:
 
 def row_version(row: bytes) -> Version:
     """Return the version of a row."""
-    return Version(row[12:32])
+    return Version(row[ROW_VERSION])
 
 
 def row_expires_at(row: bytes) -> int:
     """Return the unix second at which a row expires, 0 for never."""
-    return int.from_bytes(row[4:12], "big")
+    return int.from_bytes(row[ROW_EXPIRY], "big")
 
 
 def row_checksum_holds(row: bytes) -> bool:
@@ -356,6 +369,24 @@ def check_row(key: bytes, row: bytes) -> None:
         raise RemoteProtocolError("a row does not match its checksum")
 
 
+def has_same_content(row: bytes, other: bytes) -> bool:
+    """Return whether two rows have the same value, metadata and expiry, whatever their versions.
+
+    A value in an object is compared by the ids of its chunks. Raises RemoteProtocolError if a list
+    of chunks is invalid.
+    """
+    if is_object(row) or is_object(other):
+        return _content_of(row) == _content_of(other)
+    return row[:12] == other[:12] and row[32:] == other[32:]
+
+
+def _content_of(row: bytes) -> tuple[bytes, bytes, tuple[ChunkId, ...]]:
+    """Return the flags and the expiry of a row, its metadata, and the ids of its chunks."""
+    at = row_value_at(row)
+    ids = (chunk_id(row[at:]),) if is_value(row) else listed_chunks(row).ids
+    return row[1:12], row[ROW_HEAD_BYTES:at], ids
+
+
 def join_rows(stored: bytes | None, received: bytes) -> bytes:
     """Return the row with the greater version.
 
@@ -363,7 +394,7 @@ def join_rows(stored: bytes | None, received: bytes) -> bytes:
     """
     if stored is None:
         return received
-    stored_version, received_version = stored[12:32], received[12:32]
+    stored_version, received_version = stored[ROW_VERSION], received[ROW_VERSION]
     if stored_version != received_version:
         return stored if stored_version > received_version else received
     return max(stored, received)
@@ -371,5 +402,4 @@ def join_rows(stored: bytes | None, received: bytes) -> bytes:
 
 def row_state_hash(namespace: NamespaceId, key: bytes, row: bytes, seed: int) -> int:
     """Return the number that a row adds to the state hash. It is below 2**128."""
-    # Bytes 12 to 48 of the row are its version and its checksum.
-    return xxh3_128_intdigest(namespace + key + row[12:ROW_HEAD_BYTES], seed)
+    return xxh3_128_intdigest(namespace + key + row[ROW_HASHED], seed)

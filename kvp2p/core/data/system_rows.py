@@ -6,50 +6,47 @@ Decides: the keys and values of system rows, and what a token permits.
 Keeps true: I7: a namespace is deleted when a tombstone replaces its system row, or a Purge removes
 that row. The id of a deleted namespace is never used again. Only the hash of a token is stored, not
 the token itself.
-In and out: converts typed values to (key, compact JSON), and back.
+In and out: converts typed values to (key, compact JSON), and back. In JSON, bytes are in base64.
 
-    namespace/{32 hex}   {"account", "title", "created_ms", "jurisdiction"?, "mode"?,
-                          "bucket_threshold"?, "is_moving"?, "has_flags"?}
-                         Without this value, the rows of the namespace count as deleted.
-                         If the row has an expiry, the namespace is hidden.
-    token/{64 hex}       {"id", "name", "account", "permissions", "namespaces", "expires_at",
-                          "created_ms", "requests_per_second"?, "bytes_per_second"?, "addresses"?,
-                          "ancestors"?: [[id, requests a second, bytes a second], ...],
-                          "prefixes"?: [base64, ...]}
-                         The 64 digits are the hash of the token: see `hash_token`.
-    account/{32 hex}     {"name", "quota"?: {"bytes"?, "keys"?, "tokens"?, "namespaces"?}}
-    leader               {"node", "term"}
-    voters               {"nodes": [voter id, ...], "next": [voter id, ...]?}
-                         A voter id is the node in 32 hex digits. After the node's disk was
-                         replaced, "/" and the disk in 16 hex digits follow. `next` exists while the
-                         voters change.
-    removed/{32 hex}     {"name", "removed_ms"}: a member that an operator has removed.
-    settings             {"voters": number or [32 hex, ...], "acknowledge", "replace_after_s",
-                          "keep_deleted_s"}
-                         Fields that are missing have their defaults.
+    namespace/{32 hex}   a `StoredNamespace`. Without this value, the rows of the namespace count as
+                         deleted. If the row has an expiry, the namespace is hidden.
+    token/{64 hex}       a `Token`. The 64 digits are its hash: see `hash_token`.
+    account/{32 hex}     an `Account`
+    leader               a `_LeaderRow`
+    voters               a `_VotersRow`
+    removed/{32 hex}     a `_RemovedRow`
+    settings             the `ClusterSettings`
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeGuard, TypeVar
+from typing import Annotated, Final, TypeGuard, TypeVar
 
-from msgspec import Meta, Struct, convert, to_builtins
+from msgspec import Meta, convert, field, to_builtins
 
-from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge, Condition, Put
+from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.row import is_value, row_expires_at
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.formats import (
+    AccountField,
+    ArrayStruct,
+    DiskField,
+    MapStruct,
+    NamespaceField,
+    NodeField,
+    between,
+    length,
+)
 from kvp2p.core.ids import (
-    FIRST_DISK,
     ID_BYTES,
     SYSTEM_NAMESPACE,
+    TOKEN_HASH_BYTES,
     AccountId,
-    DiskId,
     NamespaceId,
     NodeId,
     Version,
@@ -68,15 +65,16 @@ NAMESPACE_PREFIX = b"namespace/"
 TOKEN_PREFIX = b"token/"
 ACCOUNT_PREFIX = b"account/"
 REMOVED_PREFIX = b"removed/"
-TOKEN_HASH_BYTES = 32
 SETTINGS_KEY = b"settings"
 LEADER_KEY = b"leader"
 VOTERS_KEY = b"voters"
 ALL_KEYS: Final = (b"",)  # as prefixes
 _T = TypeVar("_T")
-_HexId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
-_HexVoterId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}(/[0-9a-f]{16})?\Z")]
-_VOTER_COUNT = Meta(min_length=1, max_length=VOTERS_MAX)
+# The name of a field that is stored in the key of its row, and not in the value.
+_IN_KEY: Final = "in_key"
+_VoterIds = Annotated[tuple[tuple[NodeField, DiskField], ...], length(1, VOTERS_MAX)]
+_VoterCount = Annotated[int, between(1, VOTERS_MAX)]
+_VoterNodes = Annotated[tuple[NodeField, ...], length(1, VOTERS_MAX)]
 
 
 class Permission(StrEnum):
@@ -91,8 +89,7 @@ class Permission(StrEnum):
     __hash__ = str.__hash__  # faster than the hash of Enum; every write computes this hash
 
 
-@dataclass(frozen=True, slots=True)
-class StoredNamespace:
+class StoredNamespace(MapStruct, frozen=True, omit_defaults=True):
     """A namespace that is not deleted. Its row leaves out the fields that have their defaults.
 
     bucket_threshold  values of more bytes are stored in the bucket. 0: all values are local
@@ -100,46 +97,46 @@ class StoredNamespace:
     has_flags         its values must be feature flags, and gateways evaluate them
     """
 
-    namespace: NamespaceId
-    account: AccountId
-    title: str
-    created_ms: int
-    jurisdiction: str = ""
-    mode: str = ""
-    bucket_threshold: int = 0
-    is_moving: bool = False
-    has_flags: bool = False
+    namespace: NamespaceField = field(name=_IN_KEY)
+    account: AccountField = field(name="account")
+    title: str = field(name="title")
+    created_ms: int = field(name="created_ms")
+    jurisdiction: str = field(name="jurisdiction", default="")
+    mode: str = field(name="mode", default="")
+    bucket_threshold: int = field(name="bucket_threshold", default=0)
+    is_moving: bool = field(name="is_moving", default=False)
+    has_flags: bool = field(name="has_flags", default=False)
 
 
-class Quota(Struct, frozen=True, omit_defaults=True):
+class Quota(MapStruct, frozen=True, omit_defaults=True):
     """How much an account may have. None means no limit. `core/state/quotas.py` enforces it.
 
     `tokens` binds the account's own admins, and not those of the cluster.
     """
 
-    bytes: int | None = None
-    keys: int | None = None
-    tokens: int = TOKENS_PER_ACCOUNT_DEFAULT
-    namespaces: int = NAMESPACES_PER_ACCOUNT_MAX
+    bytes: int | None = field(name="bytes", default=None)
+    keys: int | None = field(name="keys", default=None)
+    tokens: int = field(name="tokens", default=TOKENS_PER_ACCOUNT_DEFAULT)
+    namespaces: int = field(name="namespaces", default=NAMESPACES_PER_ACCOUNT_MAX)
 
 
 DEFAULT_QUOTA: Final = Quota()
+_ANY_ACCOUNT: Final = AccountId(bytes(ID_BYTES))  # where only the value of a row matters
 
 
-@dataclass(frozen=True, slots=True)
-class Account:
+class Account(MapStruct, frozen=True, omit_defaults=True):
     """An owner of namespaces and tokens.
 
     The first account is created with the cluster. The admin tokens of this account also manage the
     cluster.
     """
 
-    account: AccountId
-    name: str
-    quota: Quota = DEFAULT_QUOTA
+    account: AccountField = field(name=_IN_KEY)
+    name: str = field(name="name")
+    quota: Quota = field(name="quota", default=DEFAULT_QUOTA)
 
 
-class Ancestor(NamedTuple):
+class Ancestor(ArrayStruct, frozen=True):
     """A token that has created another one, directly or through others. It may be revoked.
 
     The ancestor and all its descendants share these rates. A rate is 0 if the ancestor has none, or
@@ -150,9 +147,12 @@ class Ancestor(NamedTuple):
     requests_per_second: int = 0
     bytes_per_second: int = 0
 
+    @property
+    def has_rates(self) -> bool:
+        return bool(self.requests_per_second or self.bytes_per_second)
 
-@dataclass(frozen=True, slots=True)
-class Token:
+
+class Token(MapStruct, frozen=True, omit_defaults=True):
     """A stored token. Without a list of `namespaces`, it is valid for its whole account.
 
     `expires_at` is in unix seconds. 0 means that the token never expires. A limit of 0 means that
@@ -161,20 +161,22 @@ class Token:
     the token. The stored row has only the limits and ranges that are set.
     """
 
-    token_hash: bytes
+    token_hash: bytes = field(name=_IN_KEY)
     # the first 16 hex digits of the hash. They are public: `token list` shows them.
-    token_id: str
-    name: str
-    account: AccountId
-    permissions: frozenset[Permission]
-    namespaces: frozenset[NamespaceId] | None
-    expires_at: int
-    created_ms: int
-    requests_per_second: int = 0
-    bytes_per_second: int = 0
-    addresses: tuple[str, ...] = ()
-    ancestors: tuple[Ancestor, ...] = ()  # the last one is its parent
-    prefixes: tuple[bytes, ...] = ()  # it may use only keys with one of these. Empty: all keys
+    token_id: str = field(name="id")
+    name: str = field(name="name")
+    account: AccountField = field(name="account")
+    permissions: frozenset[Permission] = field(name="permissions")
+    namespaces: frozenset[NamespaceField] | None = field(name="namespaces")
+    expires_at: int = field(name="expires_at")
+    created_ms: int = field(name="created_ms")
+    requests_per_second: int = field(name="requests_per_second", default=0)
+    bytes_per_second: int = field(name="bytes_per_second", default=0)
+    addresses: tuple[str, ...] = field(name="addresses", default=())
+    # the last one is its parent
+    ancestors: tuple[Ancestor, ...] = field(name="ancestors", default=())
+    # it may use only keys with one of these. Empty: all keys
+    prefixes: tuple[bytes, ...] = field(name="prefixes", default=())
 
     @property
     def lineage(self) -> tuple[str, ...]:
@@ -183,7 +185,7 @@ class Token:
 
     def descends_from(self, token_id: str) -> bool:
         """Return whether the token with this id has created this one, or one of its ancestors."""
-        return any(one.token_id == token_id for one in self.ancestors)
+        return any(ancestor.token_id == token_id for ancestor in self.ancestors)
 
     @property
     def is_restricted(self) -> bool:
@@ -224,88 +226,70 @@ class Token:
         return self.namespaces is None or (namespace is not None and namespace in self.namespaces)
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterSettings:
+class ClusterSettings(MapStruct, frozen=True):
     """Settings that hold for the whole cluster.
 
     voters           how many voters the cluster should have, or which nodes
     acknowledge      when a write is acknowledged, if the write itself does not say
-    replace_after_s  a voter that is gone for this long is replaced by another node
+    replace_after_s  a voter that is gone for this long is replaced by another member
     keep_deleted_s   a namespace that a client deletes is hidden for this long. 0: it goes at once
     """
 
-    voters: int | tuple[NodeId, ...] = VOTERS_DEFAULT
-    acknowledge: Acknowledge = Acknowledge.MAJORITY
-    replace_after_s: int = REPLACE_VOTER_S
-    keep_deleted_s: int = KEEP_DELETED_S
-
-
-class _NamespaceValue(Struct, omit_defaults=True):
-    account: _HexId
-    title: str
-    created_ms: int
-    jurisdiction: str = ""
-    mode: str = ""
-    bucket_threshold: int = 0
-    is_moving: bool = False
-    has_flags: bool = False
-
-
-class _TokenValue(Struct, omit_defaults=True):
-    id: str
-    name: str
-    account: _HexId
-    permissions: list[Permission]
-    namespaces: list[_HexId] | None
-    expires_at: int
-    created_ms: int
-    requests_per_second: int = 0
-    bytes_per_second: int = 0
-    addresses: tuple[str, ...] = ()
-    ancestors: tuple[Ancestor, ...] = ()
-    prefixes: tuple[bytes, ...] = ()
-
-
-class _AccountValue(Struct, omit_defaults=True):
-    name: str
-    quota: Quota = DEFAULT_QUOTA
-
-
-class _OwnedValue(Struct):
-    account: _HexId
-
-
-class _LeaderValue(Struct):
-    node: _HexId
-    term: int = 0
-
-
-class _VotersValue(Struct):
-    nodes: Annotated[list[_HexVoterId], _VOTER_COUNT]
-    next: Annotated[list[_HexVoterId], _VOTER_COUNT] | None = None
-
-
-class _SettingsValue(Struct):
-    voters: Annotated[int, Meta(ge=1, le=VOTERS_MAX)] | Annotated[list[_HexId], _VOTER_COUNT] = (
-        VOTERS_DEFAULT
+    voters: _VoterCount | _VoterNodes = field(name="voters", default=VOTERS_DEFAULT)
+    acknowledge: Acknowledge = field(name="acknowledge", default=Acknowledge.MAJORITY)
+    replace_after_s: Annotated[int, Meta(ge=1)] = field(
+        name="replace_after_s", default=REPLACE_VOTER_S
     )
-    acknowledge: Literal["majority", "all"] = "majority"
-    replace_after_s: Annotated[int, Meta(ge=1)] = REPLACE_VOTER_S
-    keep_deleted_s: Annotated[int, Meta(ge=0, le=KEEP_DELETED_S_MAX)] = KEEP_DELETED_S
+    keep_deleted_s: Annotated[int, between(0, KEEP_DELETED_S_MAX)] = field(
+        name="keep_deleted_s", default=KEEP_DELETED_S
+    )
+
+    def __post_init__(self) -> None:
+        if self.acknowledge is Acknowledge.DEFAULT:
+            raise ValueError("the setting acknowledge must be MAJORITY or ALL")
 
 
-def encode_value(value: object) -> bytes:
-    """Return the value of a system row: compact JSON in ASCII, with sorted keys."""
-    return json.dumps(to_builtins(value), separators=(",", ":"), sort_keys=True).encode()
+class _OwnedRow(MapStruct, frozen=True):
+    """The field that the rows of namespaces and tokens share. Quotas need no other."""
+
+    account: AccountField = field(name="account")
 
 
-def decode_value(value: bytes, kind: type[_T]) -> _T | None:
+class _LeaderRow(MapStruct, frozen=True):
+    """The last leader, and its term."""
+
+    node: NodeField = field(name="node")
+    term: int = field(name="term", default=0)
+
+
+class _VotersRow(MapStruct, frozen=True, omit_defaults=True):
+    """The voters, in ascending order. `next` exists while they change."""
+
+    nodes: _VoterIds = field(name="nodes")
+    next: _VoterIds | None = field(name="next", default=None)
+
+
+class _RemovedRow(MapStruct, frozen=True):
+    """A member that an operator has removed."""
+
+    name: str = field(name="name")
+    removed_ms: int = field(name="removed_ms")
+
+
+def encode_value(value: MapStruct) -> bytes:
+    """Return the value of a system row: compact JSON in ASCII, with sorted keys and sets."""
+    document = to_builtins(value, order="sorted")
+    document.pop(_IN_KEY, None)
+    return json.dumps(document, separators=(",", ":")).encode()
+
+
+def decode_value(value: bytes, kind: type[_T], id_in_key: bytes | None = None) -> _T | None:
     """Return the value of a system row, or None if it is invalid. A faulty member can send any
-    bytes.
+    bytes. A namespace, a token or an account is invalid without the id from the key of its row.
     """
     try:
-        return convert(json.loads(value), kind)
-    except (ValueError, RecursionError):
+        return convert(json.loads(value) | {_IN_KEY: id_in_key}, kind)
+    except (ValueError, TypeError, RecursionError):  # TypeError: the JSON is not an object
         return None
 
 
@@ -357,29 +341,15 @@ def hides_namespace(row: bytes | None) -> TypeGuard[bytes]:
 
 def encode_namespace(namespace: StoredNamespace) -> tuple[bytes, bytes]:
     """Return the key and the value of a namespace's row."""
-    value = _NamespaceValue(
-        namespace.account.hex(),
-        namespace.title,
-        namespace.created_ms,
-        namespace.jurisdiction,
-        namespace.mode,
-        namespace.bucket_threshold,
-        namespace.is_moving,
-        namespace.has_flags,
-    )
-    return namespace_key(namespace.namespace), encode_value(value)
+    return namespace_key(namespace.namespace), encode_value(namespace)
 
 
 def decode_namespace(key: bytes, value: bytes) -> StoredNamespace:
     """Decode a namespace's row. Raises RemoteProtocolError if it is invalid."""
-    namespace, row = namespace_of_key(key), decode_value(value, _NamespaceValue)
-    if namespace is None or row is None:
+    namespace = decode_value(value, StoredNamespace, namespace_of_key(key))
+    if namespace is None:
         raise RemoteProtocolError(f"the system row {key[:80]!r} is not a namespace")
-    account = AccountId(bytes.fromhex(row.account))
-    labels, storage = (row.jurisdiction, row.mode), (row.bucket_threshold, row.is_moving)
-    return StoredNamespace(
-        namespace, account, row.title, row.created_ms, *labels, *storage, row.has_flags
-    )
+    return namespace
 
 
 def namespace_put(namespace: StoredNamespace, replaced: Version) -> Put:
@@ -395,45 +365,15 @@ def token_key(token_hash: bytes) -> bytes:
 
 def encode_token(token: Token) -> tuple[bytes, bytes]:
     """Return the key and the value of a token's row."""
-    value = _TokenValue(
-        token.token_id,
-        token.name,
-        token.account.hex(),
-        sorted(token.permissions),
-        None if token.namespaces is None else sorted(one.hex() for one in token.namespaces),
-        token.expires_at,
-        token.created_ms,
-        token.requests_per_second,
-        token.bytes_per_second,
-        token.addresses,
-        token.ancestors,
-        token.prefixes,
-    )
-    return token_key(token.token_hash), encode_value(value)
+    return token_key(token.token_hash), encode_value(token)
 
 
 def decode_token(key: bytes, value: bytes) -> Token:
     """Decode a token's row. Raises RemoteProtocolError if it is invalid."""
-    token_hash = _id_in_key(key, TOKEN_PREFIX, TOKEN_HASH_BYTES)
-    row = decode_value(value, _TokenValue)
-    if token_hash is None or row is None:
+    token = decode_value(value, Token, _id_in_key(key, TOKEN_PREFIX, TOKEN_HASH_BYTES))
+    if token is None:
         raise RemoteProtocolError(f"the system row {key[:80]!r} is not a token")
-    namespaces = frozenset(NamespaceId(bytes.fromhex(one)) for one in row.namespaces or ())
-    return Token(
-        token_hash,
-        row.id,
-        row.name,
-        AccountId(bytes.fromhex(row.account)),
-        frozenset(row.permissions),
-        None if row.namespaces is None else namespaces,
-        row.expires_at,
-        row.created_ms,
-        row.requests_per_second,
-        row.bytes_per_second,
-        row.addresses,
-        row.ancestors,
-        row.prefixes,
-    )
+    return token
 
 
 def account_key(account: AccountId) -> bytes:
@@ -443,62 +383,55 @@ def account_key(account: AccountId) -> bytes:
 
 def encode_account(name: str, quota: Quota = DEFAULT_QUOTA) -> bytes:
     """Return the value of an account's row."""
+    # msgspec omits a default only if it is the same object.
     return encode_value(
-        _AccountValue(name) if quota == DEFAULT_QUOTA else _AccountValue(name, quota)
+        Account(_ANY_ACCOUNT, name, DEFAULT_QUOTA if quota == DEFAULT_QUOTA else quota)
     )
 
 
 def decode_quota(value: bytes) -> Quota:
     """Return the quota in an account's row. An invalid row has the default."""
-    row = decode_value(value, _AccountValue)
+    row = decode_value(value, Account, _ANY_ACCOUNT)
     return DEFAULT_QUOTA if row is None else row.quota
 
 
 def decode_owner(value: bytes) -> AccountId | None:
     """Return the account in the row of a namespace or a token, or None if the row is invalid."""
-    row = decode_value(value, _OwnedValue)
-    return None if row is None else AccountId(bytes.fromhex(row.account))
+    row = decode_value(value, _OwnedRow)
+    return None if row is None else row.account
 
 
 def decode_account(key: bytes, value: bytes) -> Account:
     """Decode an account's row. Raises RemoteProtocolError if it is invalid."""
-    account, row = _id_in_key(key, ACCOUNT_PREFIX), decode_value(value, _AccountValue)
-    if account is None or row is None:
+    account = decode_value(value, Account, _id_in_key(key, ACCOUNT_PREFIX))
+    if account is None:
         raise RemoteProtocolError(f"the system row {key[:80]!r} is not an account")
-    return Account(AccountId(account), row.name, row.quota)
+    return account
 
 
 def encode_leader(node: NodeId, term: int) -> bytes:
     """Return the value of the leader row."""
-    return encode_value({"node": node.hex(), "term": term})
+    return encode_value(_LeaderRow(node, term))
 
 
 def decode_leader(value: bytes) -> NodeId | None:
     """Return the node that the leader row names, or None if the row is invalid."""
-    row = decode_value(value, _LeaderValue)
-    return None if row is None else NodeId(bytes.fromhex(row.node))
+    row = decode_value(value, _LeaderRow)
+    return None if row is None else row.node
 
 
 def encode_voters(*sets: Iterable[VoterId]) -> bytes:
     """Return the value of the voters row. While the voters change, there are two sets."""
-    texts = [sorted(map(_voter_id_text, one)) for one in sets]
-    return encode_value(dict(zip(("nodes", "next")[: len(sets)], texts, strict=True)))
+    return encode_value(_VotersRow(*(tuple(sorted(voter_ids)) for voter_ids in sets)))
 
 
 def decode_voters(value: bytes, version: Version) -> Voters:
     """Decode the voters row. An invalid row has one empty set."""
-    row = decode_value(value, _VotersValue)
-    sets = [[]] if row is None else [row.nodes] if row.next is None else [row.nodes, row.next]
-    return Voters(tuple(frozenset(map(_parse_voter_id, one)) for one in sets), version)
-
-
-def _voter_id_text(voter_id: VoterId) -> str:
-    return voter_id.node.hex() + ("" if voter_id.disk == FIRST_DISK else f"/{voter_id.disk.hex()}")
-
-
-def _parse_voter_id(text: str) -> VoterId:
-    node, _, disk = text.partition("/")
-    return VoterId(NodeId(bytes.fromhex(node)), DiskId(bytes.fromhex(disk)) if disk else FIRST_DISK)
+    row = decode_value(value, _VotersRow)
+    if row is None:
+        return Voters(version=version)
+    sets = [row.nodes] if row.next is None else [row.nodes, row.next]
+    return Voters(tuple(frozenset(map(VoterId._make, pairs)) for pairs in sets), version)
 
 
 def removed_key(node: NodeId) -> bytes:
@@ -508,7 +441,7 @@ def removed_key(node: NodeId) -> bytes:
 
 def encode_removed(name: str, removed_ms: int) -> bytes:
     """Return the value of the row of a removed member."""
-    return encode_value({"name": name, "removed_ms": removed_ms})
+    return encode_value(_RemovedRow(name, removed_ms))
 
 
 def removed_node(key: bytes) -> NodeId | None:
@@ -530,29 +463,11 @@ def _id_in_key(key: bytes, prefix: bytes, id_bytes: int = ID_BYTES) -> bytes | N
     return found if len(found) == id_bytes else None
 
 
-def settings_as_json(settings: ClusterSettings) -> dict[str, Any]:
-    """Return the settings as JSON values."""
-    wanted = settings.voters
-    return {
-        "voters": wanted if isinstance(wanted, int) else [node.hex() for node in wanted],
-        "acknowledge": settings.acknowledge.name.lower(),
-        "replace_after_s": settings.replace_after_s,
-        "keep_deleted_s": settings.keep_deleted_s,
-    }
-
-
 def encode_settings(settings: ClusterSettings) -> bytes:
     """Return the value of the settings row."""
-    return encode_value(settings_as_json(settings))
+    return encode_value(settings)
 
 
 def decode_settings(value: bytes) -> ClusterSettings:
     """Decode the settings row. An invalid row counts as one without fields."""
-    row = decode_value(value, _SettingsValue) or _SettingsValue()
-    wanted = row.voters
-    return ClusterSettings(
-        wanted if isinstance(wanted, int) else tuple(NodeId(bytes.fromhex(one)) for one in wanted),
-        ACKNOWLEDGE_NAMES[row.acknowledge],
-        row.replace_after_s,
-        row.keep_deleted_s,
-    )
+    return decode_value(value, ClusterSettings) or ClusterSettings()

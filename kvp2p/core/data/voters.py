@@ -1,6 +1,6 @@
-"""Voters: the nodes that elect the leader and acknowledge its writes.
+"""Voters: the members that elect the leader and acknowledge its writes.
 
-Decides: which nodes together are a majority.
+Decides: which members together are a majority.
 Keeps true: I2. A voter is a node *with its disk* (a voter id). If a disk is lost or replaced by an
 older copy, it has forgotten the node's votes and writes. So the node no longer counts, until the
 leader adds it again with its new disk.
@@ -37,7 +37,7 @@ class Voters:
 
     While the voters change, `sets` has the old and the new ones, and a majority of both is
     needed. `version` is that of the row. A node that has not received the row yet has one empty
-    set, which has no majority. So has a row that cannot be read.
+    set, which has no majority. An invalid row gives the same value.
     """
 
     sets: tuple[VoterIds, ...] = (frozenset(),)
@@ -50,14 +50,14 @@ class Voters:
     def spare(self, voter_ids: AbstractSet[VoterId]) -> int:
         """Return how many of these voter ids may fail before they are no majority.
 
-        A number below 0 means that they are none now.
+        The result is negative if they are not a majority now.
         """
-        return min(len(one & voter_ids) - len(one) // 2 - 1 for one in self.sets)
+        return min(len(voters & voter_ids) - len(voters) // 2 - 1 for voters in self.sets)
 
     def reached(self, values: Mapping[VoterId, _Value], default: _Value) -> _Value:
         """Return the greatest value that a majority of each set has reached."""
         return min(
-            sorted([values.get(one, default) for one in voters] or [default])[
+            sorted([values.get(voter_id, default) for voter_id in voters] or [default])[
                 (len(voters) - 1) // 2
             ]
             for voters in self.sets
@@ -73,4 +73,4 @@ class Voters:
 
     def is_alone(self, node: NodeId) -> bool:
         """Return whether a node is the only voter, whatever its disk is."""
-        return all({voter_id.node for voter_id in one} == {node} for one in self.sets)
+        return all({voter_id.node for voter_id in voters} == {node} for voters in self.sets)

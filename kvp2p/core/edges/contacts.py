@@ -13,12 +13,13 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from msgspec import Struct, structs
+from msgspec import structs
 
 from kvp2p.core.data.edges import KeyId
 from kvp2p.core.edges.connection import MS, REPORT_NS
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.machine import Contact
+from kvp2p.core.formats import ArrayStruct
 from kvp2p.core.ids import VERSION_ZERO, Version
 
 SILENT_MS: Final = 5 * REPORT_NS // 2 // MS  # then two reports are missing
@@ -26,8 +27,8 @@ ROUND_MS: Final = REPORT_NS // MS  # between two calls of `Forgetting.decide`
 _OVERLAP_MS: Final = 5_000  # the clocks of two processes of an edge may differ by this; guess
 
 
-class LastReport(Struct, frozen=True, array_like=True):
-    """A contact on its way between members. The report has arrived `age_ms` ago.
+class LastReport(ArrayStruct, frozen=True):
+    """A `Contact` as one member sends it to another. The report arrived `age_ms` ago.
 
     `first_ms`, `clock_ms` and `copied_ms` are times of the cluster's clock, as in a `Contact`.
     """
@@ -46,10 +47,10 @@ class LastReport(Struct, frozen=True, array_like=True):
     key: KeyId | None = None
 
 
-class ContactPage(Struct, frozen=True, array_like=True):
+class ContactPage(ArrayStruct, frozen=True):
     """Contacts of one member, ordered by name. It has collected them for `listened_ms`.
 
-    It signs with `key`, which the member that asks may still lack.
+    `key` is its signing key, which the asking member may not know yet.
     """
 
     listened_ms: int
@@ -75,10 +76,19 @@ def page_of(
 
 def _last_report(contact: Contact, now_ns: int) -> LastReport:
     report = contact.report
-    times = (contact.first_ms, report.clock_ms, (now_ns - contact.heard_ns) // MS, report.lag_ms)
-    texts = (report.upstream, report.version, report.problem)
     return LastReport(
-        report.name, report.instance, *times, *texts, contact.copied_ms, report.position, report.key
+        name=report.name,
+        instance=report.instance,
+        first_ms=contact.first_ms,
+        clock_ms=report.clock_ms,
+        age_ms=(now_ns - contact.heard_ns) // MS,
+        lag_ms=report.lag_ms,
+        upstream=report.upstream,
+        version=report.version,
+        problem=report.problem,
+        copied_ms=contact.copied_ms,
+        position=report.position,
+        key=report.key,
     )
 
 
@@ -96,8 +106,8 @@ def newest_reports(pages: Iterable[ContactPage]) -> dict[str, LastReport]:
     return newest
 
 
-def _joined(one: LastReport, other: LastReport) -> LastReport:
-    older, newer = (one, other) if one.clock_ms < other.clock_ms else (other, one)
+def _joined(first: LastReport, other: LastReport) -> LastReport:
+    older, newer = (first, other) if first.clock_ms < other.clock_ms else (other, first)
     is_copy = older.instance != newer.instance and newer.first_ms + _OVERLAP_MS < older.clock_ms
     copied_ms = max(older.copied_ms, newer.copied_ms, older.clock_ms if is_copy else 0)
     return structs.replace(newer, age_ms=min(older.age_ms, newer.age_ms), copied_ms=copied_ms)
@@ -131,17 +141,20 @@ class Forgetting:
         """Return the edges to forget. `answers` has all contacts of each member, or None for a
         member that has not answered. They were requested at `now_ms`, after a call of `is_due`.
         """
-        pages = [one for one in answers if one is not None]
+        pages = [page for page in answers if page is not None]
         if not pages or len(pages) < len(answers):
             self._overdue_since = {}
             return []
-        listened_ms, reports = min(one.listened_ms for one in pages), newest_reports(pages)
+        listened_ms = min(page.listened_ms for page in pages)
+        reports = newest_reports(pages)
         for name, (version, alive_ms) in self._alive.items():
             silent_ms = min(listened_ms, reports[name].age_ms) if name in reports else listened_ms
             self._alive[name] = (version, max(alive_ms, now_ms - silent_ms))
         before = self._overdue_since if now_ms < self._decided_ms + 2 * ROUND_MS else {}
         self._decided_ms = now_ms
-        self._overdue_since = {one: before.get(one, now_ms) for one in self._overdue(edges, now_ms)}
+        self._overdue_since = {
+            name: before.get(name, now_ms) for name in self._overdue(edges, now_ms)
+        }
         return [name for name, at in self._overdue_since.items() if now_ms >= at + 2 * ROUND_MS]
 
     def _overdue(self, edges: Mapping[str, KnownEdge], now_ms: int) -> list[str]:

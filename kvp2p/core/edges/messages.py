@@ -15,7 +15,7 @@ from functools import cache
 from typing import Annotated, Final, TypeVar, cast
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from kvp2p.core.data.edges import (
     Address,
@@ -27,11 +27,23 @@ from kvp2p.core.data.edges import (
     Successions,
     Url,
 )
+from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.data.row import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import EPOCH_BYTES, ID_BYTES, VERSION_BYTES, EpochId, NamespaceId, Version
+from kvp2p.core.formats import (
+    ArrayStruct,
+    ChunkField,
+    Count,
+    EpochField,
+    KeyField,
+    NamespaceField,
+    VersionField,
+    between,
+    exact_length,
+    length,
+)
+from kvp2p.core.ids import ID_BYTES, Version
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     EDGE_HOPS_MAX,
@@ -39,7 +51,6 @@ from kvp2p.core.limits import (
     EDGE_NEIGHBOURS_MAX,
     EPOCH_FORKS_MAX,
     EXPLANATION_CHARS_MAX,
-    KEY_BYTES_MAX,
     LEADER_CLOCK_MS_MAX,
     ROSTER_ROWS_MAX,
     RUN_DIGEST_BYTES,
@@ -52,32 +63,18 @@ _MESH_URL: Final = re.compile(r"wss://([\w.-]+|\[[\w.:%-]+\]):[0-9]{1,5}")
 _T = TypeVar("_T")
 
 
-def _bytes(count: int) -> Meta:
-    return Meta(min_length=count, max_length=count)
-
-
-_Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-_Milliseconds = Annotated[int, Meta(ge=0, le=LEADER_CLOCK_MS_MAX)]
-_Hops = Annotated[int, Meta(ge=0, le=EDGE_HOPS_MAX)]
-_Version = Annotated[Version, _bytes(VERSION_BYTES)]
-_Epoch = Annotated[EpochId, _bytes(EPOCH_BYTES)]
-_Holding = Annotated[bytes, _bytes(HOLDING_BYTES)]
-_Namespace = Annotated[NamespaceId, _bytes(ID_BYTES)]
-_Key = Annotated[bytes, Meta(min_length=1, max_length=KEY_BYTES_MAX)]
-_RowKey = tuple[_Namespace, _Key]
-_Digest = Annotated[bytes, _bytes(RUN_DIGEST_BYTES)]
-_Chunk = Annotated[ChunkId, _bytes(CHUNK_ID_BYTES)]
+_Milliseconds = Annotated[int, between(0, LEADER_CLOCK_MS_MAX)]
+_Hops = Annotated[int, between(0, EDGE_HOPS_MAX)]
+_Holding = Annotated[bytes, exact_length(HOLDING_BYTES)]
+_RowKey = tuple[NamespaceField, KeyField]
+_Digest = Annotated[bytes, exact_length(RUN_DIGEST_BYTES)]
 _Text = Annotated[str, Meta(max_length=EXPLANATION_CHARS_MAX, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
 _Label = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
 _Release = Annotated[str, Meta(max_length=32, pattern=r"^[0-9A-Za-z.+!-]*\Z")]
-_Small = Annotated[bytes, Meta(max_length=4_096)]
+_Small = Annotated[bytes, length(0, 4_096)]
 
 
-class _Signed(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Something that is signed."""
-
-
-class Delta(_Signed, frozen=True):
+class Delta(ArrayStruct, frozen=True):
     """The committed writes of a stream in (after, upto]. One without writes is a heartbeat.
 
     holding   the hash of the ids of the namespaces that the stream has
@@ -86,19 +83,19 @@ class Delta(_Signed, frozen=True):
     lag_ms    `upto` was the last position this long before `clock_ms`, or later
     writes    namespace, key, row, and the position if it is not the row's version. No row is newer
               than `upto`. A tombstone of a system row removes the rows that begin with its key
-    purge     the fields of a Purge at the position `upto`
+    purge     a Purge at the position `upto`
     digest    now and then: the `state_digest` of the stream's namespaces at `upto`
     """
 
-    epoch: _Epoch
+    epoch: EpochField
     holding: _Holding
-    start: _Version | None
-    upto: _Version
+    start: VersionField | None
+    upto: VersionField
     clock_ms: _Milliseconds
     lag_ms: _Milliseconds
-    writes: tuple[tuple[_Namespace, _Key, bytes, _Version | None], ...] = ()
-    purge: tuple[_Version, Annotated[bytes, _bytes(24)]] | None = None
-    digest: _Count | None = None
+    writes: tuple[tuple[NamespaceField, KeyField, bytes, VersionField | None], ...] = ()
+    purge: Purge | None = None
+    digest: Count | None = None
 
     @property
     def after(self) -> Version:
@@ -106,24 +103,24 @@ class Delta(_Signed, frozen=True):
         return self.upto if self.start is None else self.start
 
 
-class RangeDelta(_Signed, frozen=True):
+class RangeDelta(ArrayStruct, frozen=True):
     """A part of a snapshot: the rows of a stream with keys in (after, upto], at a position.
 
     None is the start or the end of all keys. The range has `rows`, and the rows of the runs whose
     hashes are in `equal`. It has no others. At `clock_ms` or later, the member had all writes.
     """
 
-    epoch: _Epoch
+    epoch: EpochField
     holding: _Holding
-    position: _Version
+    position: VersionField
     clock_ms: _Milliseconds
     after: _RowKey | None
     upto: _RowKey | None
-    rows: tuple[tuple[_Namespace, _Key, bytes], ...]
-    equal: Annotated[tuple[_Digest, ...], Meta(max_length=RUNS_MAX)] = ()
+    rows: tuple[tuple[NamespaceField, KeyField, bytes], ...]
+    equal: Annotated[tuple[_Digest, ...], length(0, RUNS_MAX)] = ()
 
 
-class EdgeCertificate(_Signed, frozen=True):
+class EdgeCertificate(ArrayStruct, frozen=True):
     """Says that an edge may get a stream. A revocation after `position` makes it void."""
 
     name: EdgeName
@@ -131,20 +128,20 @@ class EdgeCertificate(_Signed, frozen=True):
     site: EdgeName | None
     namespaces: Patterns
     is_writable: bool
-    position: _Version
+    position: VersionField
     issued_ms: _Milliseconds
 
 
-class EdgeReport(_Signed, frozen=True):
+class EdgeReport(ArrayStruct, frozen=True):
     """What an edge says about itself. `instance` is random for each start of its process.
 
     `key` is the signing key that it trusts. The signature proves only who makes these claims [E9].
     """
 
     name: EdgeName
-    instance: Annotated[bytes, _bytes(4)]
+    instance: Annotated[bytes, exact_length(4)]
     clock_ms: _Milliseconds
-    position: _Version
+    position: VersionField
     lag_ms: _Milliseconds
     upstream: _Label
     version: _Release
@@ -155,14 +152,10 @@ class EdgeReport(_Signed, frozen=True):
 BEYOND_FORK: Final = "the cluster has begun the epoch"  # the start of such an edge's `problem`
 
 
-class _EdgeMessage(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A message. Its tag is a number."""
-
-
 # --- opening and closing a link
 
 
-class Challenge(_EdgeMessage, frozen=True, tag=1):
+class Challenge(ArrayStruct, frozen=True, tag=1):
     """The first message, from the end that has accepted the connection.
 
     `proof` is its signature of its TLS key. A member signs with the cluster's key, and sends
@@ -170,17 +163,17 @@ class Challenge(_EdgeMessage, frozen=True, tag=1):
     `withholds_keys` only explains a proof that the edge cannot verify [E8].
     """
 
-    wire_version: _Count
-    cluster: Annotated[bytes, _bytes(ID_BYTES)]
+    wire_version: Count
+    cluster: Annotated[bytes, exact_length(ID_BYTES)]
     name: _Label
-    nonce: Annotated[bytes, _bytes(NONCE_BYTES)]
+    nonce: Annotated[bytes, exact_length(NONCE_BYTES)]
     proof: Signature
     keys: Successions = ()
     certificate: bytes = b""
     withholds_keys: bool = False
 
 
-class EdgeProof(_EdgeMessage, frozen=True, tag=2):
+class EdgeProof(ArrayStruct, frozen=True, tag=2):
     """The answer of the edge that has dialled: its signature of that TLS key and the nonce."""
 
     name: EdgeName
@@ -194,28 +187,28 @@ class EdgeProof(_EdgeMessage, frozen=True, tag=2):
         return self.url if _MESH_URL.fullmatch(self.url) else ""
 
 
-class Renew(_EdgeMessage, frozen=True, tag=3):
+class Renew(ArrayStruct, frozen=True, tag=3):
     """Ask a member for another Renewal."""
 
 
-class Renewal(_EdgeMessage, frozen=True, tag=4):
+class Renewal(ArrayStruct, frozen=True, tag=4):
     """A member's answer to an EdgeProof or a Renew. `mono_ns` is its monotonic clock.
 
     `rewind` is the version of an administrator's permission to go back to this epoch.
     """
 
     certificate: bytes
-    members: Annotated[tuple[Address, ...], Meta(max_length=ROSTER_ROWS_MAX)]
-    neighbours: Annotated[tuple[Address, ...], Meta(max_length=EDGE_NEIGHBOURS_MAX)]
-    epoch: _Epoch
-    forks: Annotated[tuple[_Version, ...], Meta(max_length=EPOCH_FORKS_MAX)]
-    rewind: _Version | None
+    members: Annotated[tuple[Address, ...], length(0, ROSTER_ROWS_MAX)]
+    neighbours: Annotated[tuple[Address, ...], length(0, EDGE_NEIGHBOURS_MAX)]
+    epoch: EpochField
+    forks: Annotated[tuple[VersionField, ...], length(0, EPOCH_FORKS_MAX)]
+    rewind: VersionField | None
     clock_ms: _Milliseconds
-    mono_ns: _Count
-    forget_after_s: _Count = 0
+    mono_ns: Count
+    forget_after_s: Count = 0
 
 
-class Goodbye(_EdgeMessage, frozen=True, tag=5):
+class Goodbye(ArrayStruct, frozen=True, tag=5):
     """The last message of a link. `code` is one of those below, or ""."""
 
     code: _Label
@@ -228,47 +221,47 @@ NOT_ADMITTED: Final = "not_admitted"  # from a member: the cluster has no such e
 # --- the tree
 
 
-class Graft(_EdgeMessage, frozen=True, tag=6):
+class Graft(ArrayStruct, frozen=True, tag=6):
     """Send the deltas after a position, and then each new one. None: only the new ones.
 
     With `is_once`, a member sends one delta, and changes no subscription.
     """
 
-    after: _Version | None
+    after: VersionField | None
     is_once: bool = False
 
 
-class Prune(_EdgeMessage, frozen=True, tag=7):
+class Prune(ArrayStruct, frozen=True, tag=7):
     """Send no more deltas."""
 
 
-class Push(_EdgeMessage, frozen=True, tag=8):
+class Push(ArrayStruct, frozen=True, tag=8):
     """A signed Delta. A host may drop it if the link is congested: the receiver sees the gap."""
 
     signed: bytes
 
 
-class More(_EdgeMessage, frozen=True, tag=9):
+class More(ArrayStruct, frozen=True, tag=9):
     """The answer to a Graft was cut off. The receiver grafts again when it has room."""
 
 
-class Lacks(_EdgeMessage, frozen=True, tag=10):
+class Lacks(ArrayStruct, frozen=True, tag=10):
     """The sender has no deltas that continue from the position of a Graft."""
 
 
-class Announce(_EdgeMessage, frozen=True, tag=11):
+class Announce(ArrayStruct, frozen=True, tag=11):
     """The position of the sender's last delta with writes, and its place in the tree.
 
     `root` is the edge that gets the sender's deltas from a member, `hops` links away. It is None
     while the sender gets no deltas. Nothing here is signed, so it is only a hint.
     """
 
-    position: _Version
+    position: VersionField
     root: EdgeName | None
     hops: _Hops
 
 
-class PassReport(_EdgeMessage, frozen=True, tag=12):
+class PassReport(ArrayStruct, frozen=True, tag=12):
     """A signed EdgeReport on its way up the tree."""
 
     signed: _Small
@@ -278,21 +271,21 @@ class PassReport(_EdgeMessage, frozen=True, tag=12):
 # --- snapshots and large values
 
 
-class PartRequest(_EdgeMessage, frozen=True, tag=13):
+class PartRequest(ArrayStruct, frozen=True, tag=13):
     """Ask for the RangeDelta after a key, at the position `least` or a later one."""
 
     after: _RowKey | None
-    least: _Version
-    runs: Annotated[tuple[tuple[_RowKey, _Digest], ...], Meta(max_length=RUNS_MAX)] = ()
+    least: VersionField
+    runs: Annotated[tuple[tuple[_RowKey, _Digest], ...], length(0, RUNS_MAX)] = ()
 
 
-class Part(_EdgeMessage, frozen=True, tag=14):
+class Part(ArrayStruct, frozen=True, tag=14):
     """A signed RangeDelta. It is empty if the sender cannot serve the request now."""
 
     signed: bytes
 
 
-class SliceRequest(_EdgeMessage, frozen=True, tag=15):
+class SliceRequest(ArrayStruct, frozen=True, tag=15):
     """Ask for a slice of a chunk. The row must list it: a chunk id alone gives no access.
 
     request    the answer repeats it. It is 0 if the store of the sender wants the chunk
@@ -302,63 +295,63 @@ class SliceRequest(_EdgeMessage, frozen=True, tag=15):
     """
 
     row_key: _RowKey
-    chunk: _Chunk
-    offset: _Count
-    request: _Count = 0
-    version: _Version | None = None
+    chunk: ChunkField
+    offset: Count
+    request: Count = 0
+    version: VersionField | None = None
     may_fetch: bool = True
     is_first: bool = False
 
 
-class Slice(_EdgeMessage, frozen=True, tag=16):
+class Slice(ArrayStruct, frozen=True, tag=16):
     """Bytes of a chunk of `total_bytes`. `data` is empty if the sender lacks the chunk.
 
     Without a `refusal`, it may have it soon. `replaced_at` is a position without the row.
     """
 
-    chunk: _Chunk
-    offset: _Count
-    total_bytes: Annotated[int, Meta(ge=0, le=CHUNK_BYTES)]
+    chunk: ChunkField
+    offset: Count
+    total_bytes: Annotated[int, between(0, CHUNK_BYTES)]
     data: bytes
-    request: _Count = 0
+    request: Count = 0
     refusal: _Text = ""
-    replaced_at: _Version | None = None
+    replaced_at: VersionField | None = None
 
 
 # --- writes, only between an edge and a member
 
 
-class WriteRequest(_EdgeMessage, frozen=True, tag=17):
+class WriteRequest(ArrayStruct, frozen=True, tag=17):
     """A write with the text of its caller's token. Without operations, it is a linearizable read.
 
     `operations` is CBOR (`wire/operation_codec.py`). `deadline_ns` is on the member's clock.
     """
 
-    request: _Count
-    deadline_ns: _Count
+    request: Count
+    deadline_ns: Count
     operations: bytes
     acknowledge: Acknowledge
     token: _Small
 
 
-class UploadChunk(_EdgeMessage, frozen=True, tag=18):
+class UploadChunk(ArrayStruct, frozen=True, tag=18):
     """A chunk of a large value that a later WriteRequest will list."""
 
-    request: _Count
-    upload: _Count
-    content: Annotated[bytes, Meta(min_length=1, max_length=CHUNK_BYTES)]
+    request: Count
+    upload: Count
+    content: Annotated[bytes, length(1, CHUNK_BYTES)]
 
 
-class UploadEnd(_EdgeMessage, frozen=True, tag=19):
+class UploadEnd(ArrayStruct, frozen=True, tag=19):
     """The chunks of an upload are no longer needed."""
 
-    upload: _Count
+    upload: Count
 
 
-class WriteResponse(_EdgeMessage, frozen=True, tag=20):
+class WriteResponse(ArrayStruct, frozen=True, tag=20):
     """The outcome of a WriteRequest or an UploadChunk, in CBOR."""
 
-    request: _Count
+    request: Count
     outcome: bytes
 
 

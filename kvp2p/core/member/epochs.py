@@ -4,8 +4,8 @@ Decides: when this node starts a new epoch, and when it changes to the epoch of 
 Keeps true: I11.
 * Nodes of different epochs exchange neither rows nor terms. A node closes all its links before it
   changes its epoch, so both ends of a link keep their epochs while it lasts.
-* A node changes to another epoch by itself only if it has no leader, and nothing that this epoch
-  lacks. Otherwise an operator must say so, and the journal keeps what the node loses.
+* A node changes to another epoch by itself only if it has no leader, and no data that the other
+  epoch lacks. Otherwise an operator must say so, and the journal keeps what the node loses.
 * A node takes a new disk id with each epoch, because it forgets its term and its tail.
 In and out: digests and admin commands in; `ForkBatch`, `JournalBatch` and `EpochBatch` out.
 """
@@ -86,7 +86,9 @@ class Epochs:
     def has_more_than(self, epoch: Epoch, last: Version) -> bool:
         """Return whether another epoch may lack this node's rows, or its log up to `last`."""
         store = self.shared.store
-        return not all(epoch.includes(store.epoch, one) for one in (last, store.uncovered))
+        return not all(
+            epoch.includes(store.epoch, position) for position in (last, store.uncovered)
+        )
 
     # --- peers of other epochs
 
@@ -114,14 +116,14 @@ class Epochs:
         if not shared.store.bootstrapped:
             # A new node has no rows. One that has rejoined must not return to the epoch it left.
             is_new = shared.store.uncovered == VERSION_ZERO
-            return is_new and not any(one.bootstrapped for _, one in shared.digests())
-        has_leader = shared.leads or any(one.serves for _, one in shared.digests())
-        if has_leader or shared.relay is not None:
+            return is_new and not any(digest.bootstrapped for _, digest in shared.digests())
+        has_leader = shared.leads or any(digest.serves for _, digest in shared.digests())
+        if has_leader or shared.transit_peer is not None:
             return False
         if shared.voters.is_alone(shared.me.node):  # it has not begun to lead, and must not
             return digest.leader not in (None, shared.me.node)
-        # Give an election time. An epoch without a leader may be waiting for this node, if it was
-        # the only voter there, and was restored from an older backup.
+        # Wait for an election first. An epoch without a leader may be waiting for this node, if it
+        # was the only voter there, and was restored from an older backup.
         return (
             (digest.leader is not None or digest.position > shared.position)
             and election.silent_ms() > shared.settings.election_timeout_ms
@@ -129,7 +131,7 @@ class Epochs:
         )
 
     def on_forked_log(self, shared_upto: Version) -> None:
-        """Leave the epoch, because a peer's log went another way, at the latest after a position.
+        """Leave the epoch, because a peer's log has diverged, at the latest after a position.
 
         The disk of the only voter went back, and it has led again without noticing. This node keeps
         its data in an epoch of its own, until an operator decides.
@@ -140,7 +142,8 @@ class Epochs:
 
     def rejoin(self, command: Rejoin) -> None:
         """Change to the epoch of a peer, as an operator has commanded, or reject the command."""
-        shared, name = self.shared, self.members.name_of(command.peer)
+        shared = self.shared
+        name = self.members.name_of(command.peer)
         peer = shared.peers.get(command.peer)
         outcome = self._refusal()
         if outcome is None and peer is not None and peer.foreign and peer.foreign.bootstrapped:
@@ -225,7 +228,7 @@ class Epochs:
         silent_ms = self.election.silent_ms()
         silent_ms -= 0 if shared.is_voter else shared.settings.digest_idle_ms
         is_heard = leader in shared.peers and silent_ms < shared.settings.check_quorum_ms
-        if leader is None or not (is_heard or shared.relay is not None):
+        if leader is None or not (is_heard or shared.transit_peer is not None):
             return None
         return refused(
             "bad_request",
@@ -269,7 +272,8 @@ class Epochs:
             return
         progress = (self.log.last, store.state_hash, shared.pending.wanted)
         if progress != fetch.progress:
-            fetch.progress, fetch.is_over = progress, False
+            fetch.progress = progress
+            fetch.is_over = False
             shared.set_timer(Timer.FORK, shared.settings.first_contact_ms)
         peers = [(digest.last, node) for node, digest in shared.digests() if digest.bootstrapped]
         last, best = max(peers, default=(VERSION_ZERO, shared.me.node))
@@ -310,7 +314,9 @@ class Epochs:
 
     def _change(self, store_change: Callable[[], None]) -> None:
         """Close all links. Call `store_change` when nothing of the old epoch is under way."""
-        self.is_changing, self._store_change, self._fetch = True, store_change, None
+        self.is_changing = True
+        self._store_change = store_change
+        self._fetch = None
         self._suspend()
         self.election.follower.reset()
         for peer in self.shared.peers:
@@ -319,7 +325,9 @@ class Epochs:
     def close_link(self, peer: NodeId) -> None:
         """Close a link, and ignore what still arrives over it."""
         state = self.shared.peers[peer]
-        state.is_refused, state.digest, state.foreign = True, None, None
+        state.is_refused = True
+        state.digest = None
+        state.foreign = None
         self.shared.emit(Disconnect(peer, "this node is changing its epoch"))
 
     def _new_epoch_id(self) -> EpochId:
@@ -359,7 +367,9 @@ class Epochs:
 
     def _on_stored(self, disk: DiskId, term_vote: TermVote) -> None:
         shared, epoch = self.shared, self.shared.store.epoch
-        shared.disk, self.is_changing, self.election.is_suspended = disk, False, False
+        shared.disk = disk
+        self.is_changing = False
+        self.election.is_suspended = False
         shared.set_voters(shared.stored_voters)
         self.log.on_new_epoch()
         self.election.on_new_epoch(term_vote)
@@ -378,7 +388,9 @@ class Epochs:
 
     def _end(self, refusal: Outcome | None) -> None:
         """Answer the admin command, if there is one, and allow elections again."""
-        request, self._request, self._fetch = self._request, None, None
+        request = self._request
+        self._request = None
+        self._fetch = None
         self.election.is_suspended = False
         if request is not None:
             self.shared.emit(Reply(request, refusal or Outcome(Ending.ACKED)))

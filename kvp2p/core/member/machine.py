@@ -1,4 +1,4 @@
-"""The replica machine: all its parts behind one `handle(event, now) -> list[Effect]`.
+"""The member machine: all its parts behind one `handle(event, now) -> list[Effect]`.
 
 Decides: which part handles an event. Afterwards, each part may take the steps that have become
 possible (`advance`).
@@ -42,14 +42,15 @@ from kvp2p.core.member.raft.follower import Follower
 from kvp2p.core.member.raft.log import Log
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import Peer, Random, SharedState, Timer
-from kvp2p.core.member.writes.forwarder import Forwarder, HeldReplies
-from kvp2p.core.member.writes.transit import Relay
+from kvp2p.core.member.writes.forwarder import Forwarder
+from kvp2p.core.member.writes.held_replies import HeldReplies
+from kvp2p.core.member.writes.transit import Transit
 from kvp2p.core.member.writes.write_queue import SubmittedWrite, submitted
 from kvp2p.core.state.batches import BatchResult, NamespaceSweep
 
 
 class MemberMachine:
-    """The replication of one node. The first event is `Start`."""
+    """The replication of one member. The first event is `Start`."""
 
     def __init__(
         self, settings: ReplicaSettings, random: Random, chunk_part_bytes: int = CHUNK_PART_BYTES
@@ -74,7 +75,7 @@ class MemberMachine:
         self.digests = DigestSender(shared, self.election, self.readiness, store.clock_offset_ms)
         self.held_replies = HeldReplies(shared)
         self.forwarder = Forwarder(shared, self.held_replies, self.epochs, self.route)
-        self.relay = Relay(shared, self.large_values.stagings, self.forwarder.next_hop)
+        self.transit = Transit(shared, self.large_values.stagings, self.forwarder.next_hop)
         self.copied_nodes = CopiedNodes(shared, members, self.election, self.readiness)
         self.questions = Questions(shared)
         self.purge_schedule = PurgeSchedule(shared, self.election)
@@ -102,9 +103,9 @@ class MemberMachine:
         pulls = self.large_values.pulls
         return {
             Timer.ELECTION: self.election.on_timer,
-            Timer.HEARTBEAT: self.election.on_heartbeat,
+            Timer.HEARTBEAT: self.election.on_heartbeat_timer,
             Timer.COMMIT: self._on_commit_timer,
-            Timer.HANDOVER: self.election.on_handover_timeout,
+            Timer.HANDOVER: lambda: self.election.handover.on_timeout(self.election.leader),
             Timer.CONTACT: self._on_contact_timeout,
             Timer.FORK: self.epochs.on_fork_timeout,
             Timer.DIGEST: self._on_digest_timer,
@@ -116,7 +117,7 @@ class MemberMachine:
             Timer.APPLY: self.log.on_pause_over,
             Timer.ROOM: self.shared.probe_room,
             Timer.FORWARD: self.forwarder.on_timer,
-            Timer.RELAY: self.relay.on_timer,
+            Timer.TRANSIT: self.transit.on_timer,
             Timer.HOLD: self.held_replies.on_timer,
             Timer.PURGE: self.purge_schedule.on_timer,
             Timer.SWEEP: self._sweep,
@@ -190,9 +191,9 @@ class MemberMachine:
                 self.follower.ack()
             case events.SendFailed():
                 self.forwarder.on_send_failed(event.message)
-                self.relay.on_send_failed(event.message)
+                self.transit.on_send_failed(event.message)
             case events.MoveLeader():
-                self.election.move(event)
+                self.election.handover.move(self.election.leader, event)
             case events.ForceLeader():
                 self.epochs.force(event)
             case events.Rejoin():
@@ -223,7 +224,7 @@ class MemberMachine:
             self._timers[timer](*() if key is None else (key,))
 
     def _on_digest_timer(self) -> None:
-        self.route.update()  # the leader or the relay may have fallen silent
+        self.route.update()  # the leader or the transit peer may have fallen silent
         self.digests.on_timer()
 
     def _on_commit_timer(self) -> None:
@@ -262,7 +263,7 @@ class MemberMachine:
         self.route.update()
         self.large_values.on_peer_down(peer)
         self.forwarder.on_peer_down(peer)
-        self.relay.on_peer_down(peer)
+        self.transit.on_peer_down(peer)
         self.anti_entropy.on_peer_down(peer)
         self.repair.on_peer_down(peer)
         if self.election.leader is not None:
@@ -289,20 +290,17 @@ class MemberMachine:
         election = self.election
         match message:
             case messages.Append():
-                is_current = election.follows(peer, message.term, is_healthy=False)
-                if is_current and self.follower.on_append(peer, message):
+                if election.on_append(peer, message):
                     self.anti_entropy.pull(prefer=peer)
             case messages.Ack():
-                if election.accepts_term(message.term) and election.leader is not None:
-                    election.leader.replication.on_ack(peer, message)
+                election.on_ack(peer, message)
             case messages.Heartbeat():
-                if election.follows(peer, message.term, is_healthy=message.is_healthy):
-                    self.follower.on_heartbeat(peer, message)
+                election.on_heartbeat(peer, message)
             case Forward():
                 self._on_forward(peer, message)
             case messages.ForwardOutcome():
                 self.forwarder.on_outcome(peer, message)
-                self.relay.on_outcome(peer, message)
+                self.transit.on_outcome(peer, message)
             case messages.RequestVote():
                 election.on_request_vote(peer, message)
             case messages.Vote():
@@ -345,34 +343,34 @@ class MemberMachine:
                 self.epochs.on_tail_entry(peer, message)
 
     def _on_digest(self, peer: NodeId, state: Peer, digest: Digest) -> None:
-        shared, is_first = self.shared, state.digest is None and state.foreign is None
+        shared = self.shared
+        is_first = state.digest is None and state.foreign is None
         if digest.epoch.id != shared.store.epoch.id:
             state.digest, state.foreign = None, digest
             self.epochs.on_foreign_digest(peer, digest, is_first=is_first)
             return
-        had_route = state.digest is not None and state.digest.relays is not None
-        state.digest, state.digest_ns = digest, shared.now.uptime_ns
+        had_route = state.digest is not None and state.digest.route is not None
+        state.digest = digest
+        state.digest_ns = shared.now.uptime_ns
         state.committed = max(state.committed, digest.position)
         self.election.on_digest(peer, digest)
         self.route.on_digest(peer)
         if digest.clock_ms and not shared.leads:
             shared.clock.add_reading(digest.clock_ms, shared.now, digest.clock_term)
-        # Rows beyond a peer's position are committed, too. This node's tail may be their only copy.
-        for committed in (digest.position, digest.uncovered):
-            if not shared.leads or committed <= self.log.tail.last:
-                self.log.commit(committed)
+        self.log.on_digest(digest)
         if is_first:
             self.anti_entropy.pull()
         self.repair.on_digest(peer, digest, is_first=is_first)
         self.readiness.on_digest(peer, digest)
-        if had_route and digest.relays is None and shared.relays is not None:
+        if had_route and digest.route is None and shared.route is not None:
             self.digests.send((peer,))  # offer this node's route
         self.large_values.pulls.pull()
 
     # --- writes
 
     def _on_write(self, event: Write) -> None:
-        shared, write = self.shared, submitted(event)
+        shared = self.shared
+        write = submitted(event)
         if (refusal := _size_refusal(write)) is not None:
             write.end(shared, refusal)
         elif shared.exclusion:
@@ -391,7 +389,7 @@ class MemberMachine:
         elif forward.term == shared.term and self.election.serves:
             self._submit(write)
         else:
-            self.relay.submit(write, forward)
+            self.transit.submit(write, forward)
 
     def _submit(self, write: SubmittedWrite) -> None:
         assert self.election.leader is not None, "only a leader takes writes"
@@ -403,7 +401,9 @@ class MemberMachine:
     # --- the store
 
     def _on_persisted(self, ticket: int, result: BatchResult) -> None:
-        shared, before, state = self.shared, self.shared.store, result.state
+        shared = self.shared
+        before = self.shared.store
+        state = result.state
         shared.on_persisted(ticket, result)
         if result.namespaces_to_sweep:
             self._sweep(*result.namespaces_to_sweep)
@@ -416,7 +416,7 @@ class MemberMachine:
         if is_moved or state.uncovered != before.uncovered:
             self.election.accepts_term(version_term(max(shared.position, state.uncovered)))
             self.forwarder.on_store_changed()
-            self.relay.on_store_changed()
+            self.transit.on_store_changed()
             self.digests.on_change()
         if is_moved or result.pending is not None:
             self.held_replies.on_store_changed()

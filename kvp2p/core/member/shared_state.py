@@ -1,4 +1,4 @@
-"""State that all parts of a replica machine share: clocks, timers, effects, peers and the store.
+"""State that all parts of a member machine share: clocks, timers, effects, peers and the store.
 
 Decides: how effects are collected, which timer a token belongs to, and which callback is called
 when a batch ends. This module has no rules of the protocol.
@@ -40,7 +40,7 @@ class Timer(Enum):
     CONTACT = auto()  # stop waiting for the first digest of a peer
     FORK = auto()  # stop waiting for what peers have, and start a new epoch
     DIGEST = auto()
-    ROUTE = auto()  # choose a relay again
+    ROUTE = auto()  # choose a transit peer again
     GRACE = auto()  # pull what a peer has shown, unless it has arrived
     PULL = auto()  # ask another peer
     SNAPSHOT = auto()  # start over
@@ -48,7 +48,7 @@ class Timer(Enum):
     APPLY = auto()  # apply entries again after the disk was full
     ROOM = auto()  # find out whether the full disk has room again
     FORWARD = auto()  # deadlines of forwarded writes
-    RELAY = auto()  # deadlines of relayed writes
+    TRANSIT = auto()  # deadlines of writes in transit
     HOLD = auto()  # deadlines of held replies
     PURGE = auto()
     SWEEP = auto()  # key: a namespace
@@ -105,7 +105,7 @@ class _Ticket:
 
 
 class SharedState:
-    """The state of one replica machine."""
+    """The state of one member machine."""
 
     def __init__(
         self, settings: ReplicaSettings, random: Random, store: StoreSummary, me: Member, now: Now
@@ -126,12 +126,13 @@ class SharedState:
         self.leader: NodeId | None = None
         self.leads = False
         # `membership/route.py` changes the next two: the peer through which this node reaches the
-        # leader if it has no link to it, and the whole route as `Digest.relays` has it.
-        self.relay: NodeId | None = None
-        self.relays: tuple[NodeId, ...] | None = None
+        # leader if it has no link to it, and the whole route as `Digest.route` has it.
+        self.transit_peer: NodeId | None = None
+        self.route: tuple[NodeId, ...] | None = None
         newest_term = version_term(max(store.state.tail.last, store.state.uncovered))
         if newest_term > self.term:
-            self.term, self.voted_for = newest_term, None
+            self.term = newest_term
+            self.voted_for = None
         self.disk = store.disk
         self.stored_voters = store.voters  # they are committed
         self.set_voters(store.voters)
@@ -292,13 +293,6 @@ class SharedState:
         """Return the position up to which readers of this node see all writes [I3]."""
         return self.pending.visible(self.position)
 
-    @property
-    def ackable(self) -> Version:
-        """Return the position up to which this disk has the log with all chunks [I3, I6]."""
-        if not self.is_covered:
-            return VERSION_ZERO
-        return self.visible if self.pending.since else self.store.tail.last
-
     # --- time
 
     def clock_ms(self) -> int:
@@ -342,7 +336,7 @@ class SharedState:
         if self.decides_alone or is_forking:
             if len(walls_ms) == 1:
                 return None
-            # Only non-voters can show that its clock is wrong. One from the past shows nothing.
+            # The only voter checks its clock against non-voters. Ignore clocks before `past_ms`.
             is_in_past = self.now.wall_ms < past_ms
             plausible = [node for node in walls_ms if walls_ms[node] >= past_ms or is_in_past]
             groups = [[self.me.node], plausible]
@@ -394,8 +388,8 @@ class SharedState:
                 self.send(node, message)
 
     def upstream_digest(self) -> Digest | None:
-        """Return the latest digest of this node's relay, or else of the leader if it is a peer."""
-        node = self.relay or self.leader
+        """Return the latest digest of the transit peer, or else of the leader if it is a peer."""
+        node = self.transit_peer or self.leader
         peer = None if node is None else self.peers.get(node)
         return None if peer is None else peer.digest
 
@@ -407,7 +401,7 @@ class SharedState:
     def digests(self) -> list[tuple[NodeId, Digest]]:
         """Return the latest digest of each connected peer of this epoch, oldest link first.
 
-        The leader's are all recent. Those of another node may be half a minute old in their
+        At the leader, all are recent. At another member, they may be half a minute old in their
         positions, hashes and clocks (`DigestSender`).
         """
         return [(node, peer.digest) for node, peer in self.peers.items() if peer.digest is not None]

@@ -1,10 +1,13 @@
-"""Apply a batch to the store, inside one write transaction. No other code changes a store.
+"""Apply a batch to the store of a member, inside one write transaction.
+
+Every change that the member machine requests passes through here. An edge uses
+`core/edges/edge/store.py`. Salvage, restore, compaction and encryption write the store themselves.
 
 Decides: how each batch changes rows, log, tail, position and state hash.
 Keeps true
 * I1: rows enter the store only by `join`, whether they come from the log or from a snapshot. Only
   a repair replaces them (`repair_rows.py`).
-* I3: an entry behind a gap changes nothing. The position rises in the transaction that stores the
+* I3: an entry after a gap changes nothing. The position rises in the transaction that stores the
   rows.
 * I4: the caller commits all changes of a batch, or none.
 * I5: applying never judges or refuses: the leader has done that (`judge.py`).
@@ -29,6 +32,7 @@ from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail, entry_of
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.data.row import (
+    ROW_VERSION,
     ChunkId,
     Kind,
     encode_row,
@@ -71,10 +75,11 @@ from kvp2p.core.state.backlog import (
 from kvp2p.core.state.chunk_rows import pending_of
 from kvp2p.core.state.garbage_collection import apply_purge, trim_log
 from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.lost_ranges import forget_lost_hashes, is_lost, mark_refilled
 from kvp2p.core.state.repair_rows import recount, repair_range
 from kvp2p.core.state.row_join import RowJoiner
-from kvp2p.core.state.serving.snapshots import is_in_log, runs_after
+from kvp2p.core.state.serving.snapshots import runs_after
 from kvp2p.core.state.store_port import Purged, ReadTransaction, TermVote, WriteTransaction
 from kvp2p.core.state.system_state import (
     deleted_namespaces_with_rows,
@@ -166,7 +171,8 @@ def current_ms_of(txn: ReadTransaction) -> int:
         return txn.edge_progress.current_ms
     if not txn.bootstrapped:
         return 0
-    stored_ms, written_ms = txn.current_at_ms, version_ms(txn.position)
+    stored_ms = txn.current_at_ms
+    written_ms = version_ms(txn.position)
     # A stamp far beyond the stored time is from a clock that was corrected since.
     is_credible = not stored_ms or written_ms <= stored_ms + 2 * STORE_CURRENT_MS
     return max(stored_ms, written_ms) if is_credible else stored_ms
@@ -236,13 +242,15 @@ def _store_node_state(txn: WriteTransaction, batch: batches.NodeStateBatch) -> N
 def _rows_between(
     txn: ReadTransaction, after: RowKey | None, upto: RowKey | None
 ) -> Iterator[KeyedRow]:
-    return takewhile(lambda one: upto is None or one[:2] <= upto, txn.all_rows(after=after))
+    return takewhile(
+        lambda keyed_row: upto is None or keyed_row[:2] <= upto, txn.all_rows(after=after)
+    )
 
 
 def _skipped_upto(written: Sequence[KeyedRow], position: Version) -> Version:
     """Return the newest row of a client that a pull has brought in place of an earlier one.
 
-    Such a row is at its own position too, or that position follows after the entry.
+    Such a row occurs twice in the entry, or its version is beyond the entry's end.
     """
     versions = (
         row_version(row)
@@ -298,10 +306,14 @@ class _BatchApplier:
                 self._apply_entry(entry)
 
     def _apply_entry(self, entry: LogEntry) -> None:
-        txn, rows, positions = self.txn, entry.rows, entry.positions
+        txn = self.txn
+        rows = entry.rows
+        positions = entry.positions
         keep_for_archive(txn, self.rows.chunks, entry)
         if entry.after < txn.position:  # the first part of the entry is applied already
-            positions = tuple(one for one in positions if one[0] > version_stamp(txn.position))
+            positions = tuple(
+                place for place in positions if place[0] > version_stamp(txn.position)
+            )
         if entry.purge is not None:
             apply_purge(txn, self.rows, entry.purge, entry.position)
         elif positions:
@@ -309,7 +321,7 @@ class _BatchApplier:
             self.rows.join_all(written)
             places = with_stamps(entry.position, [stamp for stamp, _ in positions])
             txn.put_positions(zip(places, [row[:2] for row in written], strict=True))
-            newest = Version(max([row[12:32] for _, _, row in rows]))
+            newest = Version(max([row[ROW_VERSION] for _, _, row in rows]))
             if newest > entry.position:
                 txn.set_uncovered(max(txn.uncovered, newest))
             if newest > entry.position or len(entry.positions) > len(rows):
@@ -341,7 +353,7 @@ class _BatchApplier:
             # its rows need the system rows of their namespaces.
             self._store_part(part, has_rows_here=has_rows_here)
         if batch.end is not None and self.rest is None:
-            # A snapshot brings rows, but not their positions. So the log begins behind it.
+            # A snapshot brings rows, but not their positions. So the log begins after it.
             txn.set_log_start(batch.end)
             txn.set_tail(txn.tail.advanced(batch.end))
             mark_refilled(txn)
@@ -362,10 +374,14 @@ class _BatchApplier:
             stored = txn.stored_rows([namespace + key for namespace, key, _ in part.rows])
             for namespace, key, row in part.rows:
                 old = stored.get(namespace + key, row)
-                if is_chunked(row) and self._is_abandoned(old) and old[12:32] != row[12:32]:
+                if (
+                    is_chunked(row)
+                    and self._is_abandoned(old)
+                    and old[ROW_VERSION] != row[ROW_VERSION]
+                ):
                     # Otherwise readers would see the old row until the new one has its chunks.
                     self.rows.remove(namespace, key, old)
-                elif old[12:32] >= row[12:32] and old != row:
+                elif old[ROW_VERSION] >= row[ROW_VERSION] and old != row:
                     self.rows.join(namespace, key, row, wins=True)
         self.rows.join_all(part.rows, are_new=not has_rows_here)
         self.rows.join_all(part.deleted)
@@ -405,11 +421,13 @@ class _BatchApplier:
         """Start a new epoch. The tail is applied, because its writes may have been acknowledged."""
         txn, node = self.txn, self.txn.identity.node
         committed = txn.position
+        self._note_fork(committed)
         self.apply_entries(txn.tail.entries)
         self._journal_entries(txn.tail.entries)  # if an unfinished snapshot has held them back
         newest = max(txn.position, txn.uncovered)
         term = max(txn.term_vote.term, version_term(max(newest, txn.tail.last))) + 1
         fork = self._undo_pending_rows()
+        self._note_fork(fork)
         txn.set_tail(Tail(fork))
         txn.set_epoch(txn.epoch.forked(batch.epoch, min(committed, fork), fork))
         txn.set_disk(batch.disk)
@@ -452,8 +470,9 @@ class _BatchApplier:
             epoch = epoch.forked(epoch.id, make_version(0, Stamp(0), version_epoch(txn.position)))
         fork, position = batch.discards_after, txn.position
         last_shared = txn.epoch.may_share_upto(epoch)
+        self._note_fork(position if fork is None else fork)
         self._journal_entries(
-            [one for one in txn.tail.entries if not epoch.includes(txn.epoch, one.position)]
+            [entry for entry in txn.tail.entries if not epoch.includes(txn.epoch, entry.position)]
         )
         txn.set_tail(Tail(position if fork is None else VERSION_ZERO))
         txn.set_epoch(epoch)
@@ -478,6 +497,7 @@ class _BatchApplier:
         if trim_log(txn, batches.LogTrim(txn.position, Stamp(0), 0, JOURNAL_SLICE_ROWS_MAX)):
             self.rest = batch
             return
+        self._note_fork(batch.fork)
         rows = list(islice(txn.all_rows(after=batch.after), JOURNAL_SLICE_ROWS_MAX))
         for keyed_row in rows:
             if row_version(keyed_row[2]) > batch.fork and not is_namespace_deleted(
@@ -486,6 +506,11 @@ class _BatchApplier:
                 self._journal(keyed_row)
         if len(rows) == JOURNAL_SLICE_ROWS_MAX:
             self.rest = batches.JournalBatch(batch.fork, rows[-1][:2])
+
+    def _note_fork(self, fork: Version) -> None:
+        """Store a fork before its rows enter the journal. Older rows keep an earlier one."""
+        txn = self.txn
+        txn.set_journal_fork(min(fork, txn.journal_fork) if txn.journal_size else fork)
 
     def _journal_purged_deletes(self, rows: Sequence[KeyedRow]) -> None:
         """Journal a delete for each row from before the fork that this store lacks.
@@ -514,7 +539,9 @@ class _BatchApplier:
             self.rows.chunks.add_references(keyed_row[2])
 
     def trim_journal(self, batch: batches.JournalTrim) -> None:
-        due = takewhile(lambda one: row_version(one[2]) <= batch.upto, self.txn.journal_rows())
+        due = takewhile(
+            lambda keyed_row: row_version(keyed_row[2]) <= batch.upto, self.txn.journal_rows()
+        )
         rows = list(islice(due, JOURNAL_SLICE_ROWS_MAX))
         for keyed_row in rows:
             self.txn.delete_journal_row(keyed_row)

@@ -3,8 +3,8 @@
 Decides: which entries are kept, and when they are dropped.
 Keeps true
 * A2: each entry in the backlog has the rows that were written at its positions, and keeps their
-  chunks. An entry with other rows is left out, so the backlog has a *hole* there. So does a
-  snapshot from a peer. `core/archive/DESIGN.md` explains the rules A1 to A7.
+  chunks. An entry with other rows is left out, so the backlog has a *hole* there. A snapshot from a
+  peer also leaves a hole. `core/archive/DESIGN.md` explains the rules A1 to A8.
 * A5: the backlog has a size limit. Beyond it, the oldest entries are dropped.
 In and out: applied entries in. The row `archive` says up to which position they may go.
 """
@@ -16,7 +16,11 @@ from typing import Final
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow, decode_archive_row
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.row import counted_bytes, is_chunked
+from kvp2p.core.data.row import (
+    ROW_VERSION,
+    counted_bytes,
+    is_chunked,
+)
 from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, Version
 from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
@@ -52,11 +56,11 @@ def _has_written_rows(entry: LogEntry) -> bool:
     count: it is replaced each second, and a restored cluster writes its own.
     """
     rows, last = entry.rows, entry.position
-    if len(rows) == len(entry.positions) and not any(row[12:32] > last for _, _, row in rows):
+    if len(rows) == len(entry.positions) and not any(row[ROW_VERSION] > last for _, _, row in rows):
         return True
     uses = Counter(index for _, index in entry.positions)
     return all(
-        (uses[index] == 1 and row[12:32] <= last) or (namespace, key) == ARCHIVE_ROW
+        (uses[index] == 1 and row[ROW_VERSION] <= last) or (namespace, key) == ARCHIVE_ROW
         for index, (namespace, key, row) in enumerate(rows)
     )
 

@@ -18,15 +18,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice, takewhile
-from typing import Final
 
-from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, Purge, RowKey
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, PURGE_MARK, Purge, RowKey, is_purge_key
 from kvp2p.core.data.row import row_version
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_BYTES,
     VERSION_ZERO,
-    NamespaceId,
     Stamp,
     Version,
     first_stamp_at,
@@ -37,13 +35,6 @@ from kvp2p.core.state.batches import LogTrim, PurgeLimits
 from kvp2p.core.state.lost_ranges import forget_lost_hashes
 from kvp2p.core.state.row_join import RowJoiner
 from kvp2p.core.state.store_port import Purged, ReadTransaction, WriteTransaction
-
-PURGE_MARK: Final = b"\x00"  # no other key of the system namespace starts with this byte
-
-
-def is_purge_key(namespace: NamespaceId, key: bytes) -> bool:
-    """Return whether a key is reserved for Purges. No row may have it."""
-    return namespace == SYSTEM_NAMESPACE and key.startswith(PURGE_MARK)
 
 
 def purge_at(row_key: RowKey) -> Purge | None:
@@ -65,7 +56,9 @@ def plan_purge(txn: ReadTransaction, limits: PurgeLimits) -> Purge | None:
             expired_by_s=max(0, limits.expired_by_s - LOST_ROWS_WAIT_SECONDS),
         )
     tombstones = (version for version, _ in islice(txn.tombstones_by_version(), limits.rows_max))
-    versions = list(takewhile(lambda one: version_stamp(one) < limits.deleted_before, tombstones))
+    versions = list(
+        takewhile(lambda version: version_stamp(version) < limits.deleted_before, tombstones)
+    )
     if len(versions) == limits.rows_max:
         # A newer expired row would raise the horizon above further tombstones. So it must wait.
         return Purge(versions[-1], bytes(EXPIRY_KEY_BYTES))
@@ -79,7 +72,9 @@ def plan_purge(txn: ReadTransaction, limits: PurgeLimits) -> Purge | None:
 
 def apply_purge(txn: WriteTransaction, rows: RowJoiner, purge: Purge, position: Version) -> None:
     """Remove the rows that a Purge selects, and add the Purge to the log."""
-    tombstones = takewhile(lambda one: one[0] <= purge.horizon, txn.tombstones_by_version())
+    tombstones = takewhile(
+        lambda tombstone: tombstone[0] <= purge.horizon, txn.tombstones_by_version()
+    )
     keys = [row_key for _, row_key in tombstones]
     keys += [
         key for _, key, version in _expired(txn, purge.expired_upto) if version <= purge.horizon
@@ -90,16 +85,17 @@ def apply_purge(txn: WriteTransaction, rows: RowJoiner, purge: Purge, position: 
             continue
         rows.purge(namespace, key, row)
     forget_lost_hashes(txn)
-    expired_s = int.from_bytes(purge.expired_upto[:8], "big")
+    expired_s = purge.expired_upto_s
     txn.set_purged(Purged(position, expired_s or txn.purged.expired_s))
-    txn.put_positions([(position, (SYSTEM_NAMESPACE, PURGE_MARK + b"".join(purge)))])
+    log_key = PURGE_MARK + purge.horizon + purge.expired_upto
+    txn.put_positions([(position, (SYSTEM_NAMESPACE, log_key))])
     txn.set_gc_horizon(max(txn.gc_horizon, purge.horizon))
     txn.set_log_start(max(txn.log_start, purge.horizon))
 
 
 def _expired(txn: ReadTransaction, upto: bytes) -> Iterator[tuple[bytes, RowKey, Version]]:
     """Iterate over the expiry index up to a key: index key, row key and version of each row."""
-    for index_key, row_key in takewhile(lambda one: one[0] <= upto, txn.expiring()):
+    for index_key, row_key in takewhile(lambda expiring: expiring[0] <= upto, txn.expiring()):
         row = txn.row(*row_key)
         # A row is missing only in a damaged store. The Purge then shows that in the state hash.
         yield index_key, row_key, txn.position if row is None else row_version(row)
@@ -107,7 +103,8 @@ def _expired(txn: ReadTransaction, upto: bytes) -> Iterator[tuple[bytes, RowKey,
 
 def trim_log(txn: WriteTransaction, trim: LogTrim) -> int:
     """Remove the oldest positions of the log, and raise its start. Return their number."""
-    start, excess = txn.log_start, txn.log_positions - trim.positions_max
+    start = txn.log_start
+    excess = txn.log_positions - trim.positions_max
     removed: list[Version] = []
     for position, _ in islice(txn.positions(VERSION_ZERO), trim.count_max):
         is_old = version_stamp(position) < trim.older_than or len(removed) < excess

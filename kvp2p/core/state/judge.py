@@ -19,10 +19,11 @@ In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
 from functools import lru_cache
 from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
+
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
@@ -128,7 +129,7 @@ _NOT_EMPTY: Final = not_applied(
     "?recursive",
 )
 # The options of a Put without expiry, condition and chunks. No other operation has as many.
-_SIMPLE_REST: Final = Put(SYSTEM_NAMESPACE, b"", b"")[4:-1]
+_SIMPLE_REST: Final = structs.astuple(Put(SYSTEM_NAMESPACE, b"", b""))[4:-1]
 _NEEDS_NO_ROOM: Final = (Delete, DeleteNamespace, UndeleteNamespace)
 
 
@@ -139,7 +140,7 @@ class WriteGroup(NamedTuple):
     values expire [I7]. A write to a key that was written less than `key_interval_ms` ago is
     refused. With `no_room`, so is every write that frees no space, except for changes of tokens,
     accounts and the archive by the cluster's admin. With `purge`, a Purge follows the writes
-    if there is old garbage. `tokens` has those of each write, or is empty.
+    if there is old garbage. `tokens` has the `Tokens` of each write, or is empty.
     """
 
     term: int
@@ -210,7 +211,9 @@ class _Judge:
             return refusal
         if group.no_room is not None and not self._may_use_reserve(operations, tokens):
             return group.no_room
-        if not group.key_interval_ms and all(one[4:-1] == _SIMPLE_REST for one in operations):
+        if not group.key_interval_ms and all(
+            fields[4:-1] == _SIMPLE_REST for fields in map(structs.astuple, operations)
+        ):
             return self._write_simple_puts(cast("tuple[Put, ...]", operations), tokens)
         refusal = _shape_refusal(operations)
         for operation in operations:
@@ -223,7 +226,7 @@ class _Judge:
                     return put
                 operations = (*operations[:index], put, *operations[index + 1 :])
                 sums.append(int(put.value))
-        namespaces = dict.fromkeys([one.namespace for one in operations])
+        namespaces = dict.fromkeys([operation.namespace for operation in operations])
         refusal = refusal or self._limit_refusal(operations, namespaces, tokens)
         if refusal is not None:
             return refusal
@@ -238,9 +241,9 @@ class _Judge:
                 if current is not None:
                     greatest = max(greatest, current[1])
                     continue
-            for one in (*self._displaced_by(operation), operation):
-                greatest = self._version(len(operations) - 1 if is_atomic(one) else len(rows))
-                rows.append(self._row_of(one, greatest, group.wall_ms))
+            for step in (*self._displaced_by(operation), operation):
+                greatest = self._version(len(operations) - 1 if is_atomic(step) else len(rows))
+                rows.append(self._row_of(step, greatest, group.wall_ms))
                 self._rows[rows[-1][:2]] = rows[-1][2]
                 self._quotas.on_row(*rows[-1][:2])
         if rows:
@@ -263,21 +266,22 @@ class _Judge:
         amount = decode_counter(increment.value)
         if amount is None or increment.value != encode_amount(amount):
             return not_applied("bad_request", "the amount of an increment is invalid")
-        row, put = self._row(increment.namespace, increment.key), increment
+        row = self._row(increment.namespace, increment.key)
+        put = increment
         key = increment.key.decode(errors="replace")
         count: int | None = 0
         if row is not None and _is_visible(row, self._group.wall_ms):
             count = decode_counter(row[row_value_at(row) :]) if is_value(row) else None
-            put = put._replace(expires_at=row_expires_at(row), expires_in=0)
+            put = structs.replace(put, expires_at=row_expires_at(row), expires_in=0)
         elif put.expires_in:  # rounded up, each window of a busy counter would be a second too long
-            put = put._replace(
-                expires_at=self._group.wall_ms // 1000 + put.expires_in, expires_in=0
+            put = structs.replace(
+                put, expires_at=self._group.wall_ms // 1000 + put.expires_in, expires_in=0
             )
         if count is None or abs(count + amount) > COUNTER_MAX:
             what = "value" if count is None else "new value"
             limits = f"a whole number from -{COUNTER_MAX} to {COUNTER_MAX}"
             return not_applied("not_a_counter", f"the {what} of {key!r} is not {limits}")
-        return put._replace(value=b"%d" % (count + amount), is_increment=False)
+        return structs.replace(put, value=b"%d" % (count + amount), is_increment=False)
 
     def _limit_refusal(
         self, operations: tuple[Operation, ...], namespaces: dict[NamespaceId, None], tokens: Tokens
@@ -301,7 +305,11 @@ class _Judge:
     def _flag_refusal(
         self, operations: tuple[Operation, ...], namespace: NamespaceId
     ) -> Outcome | None:
-        puts = [one for one in operations if isinstance(one, Put) and one.namespace == namespace]
+        puts = [
+            operation
+            for operation in operations
+            if isinstance(operation, Put) and operation.namespace == namespace
+        ]
         if (size := sum([checked_bytes(put.value) for put in puts])) > SMALL_FLAG_WRITE_BYTES:
             if self._flag_bytes + size > GROUP_FLAG_BYTES_MAX:
                 advice = "retry, or write fewer at a time"
@@ -318,7 +326,9 @@ class _Judge:
     def _admits_too_many(self, operations: tuple[Operation, ...]) -> bool:
         """Return whether a write adds members, and there would be more than MEMBERS_MAX."""
         added = {
-            admitted_node(one.key) for one in operations if is_system_put(one, ADMITTED_PREFIX)
+            admitted_node(operation.key)
+            for operation in operations
+            if is_system_put(operation, ADMITTED_PREFIX)
         }
         if not added:
             return False
@@ -328,7 +338,7 @@ class _Judge:
 
     def _adds_too_many_edges(self, operations: tuple[Operation, ...]) -> bool:
         """Return whether a write adds edges, and there would be more than EDGES_MAX."""
-        keys = {one.key for one in operations if is_system_put(one, EDGE_PREFIX)}
+        keys = {operation.key for operation in operations if is_system_put(operation, EDGE_PREFIX)}
         rows = [self._row(SYSTEM_NAMESPACE, key) for key in keys]
         added = sum(row is None or not is_value(row) for row in rows)
         totals = self._txn.totals(SYSTEM_NAMESPACE) if added else None
@@ -362,12 +372,12 @@ class _Judge:
         )
         if puts and puts + deletes == len(operations):
             return self._quotas.is_of_cluster(tokens)
-        if not all(isinstance(one, _NEEDS_NO_ROOM) for one in operations):
+        if not all(isinstance(operation, _NEEDS_NO_ROOM) for operation in operations):
             return False
         keys = [
-            (one.namespace, one.key)
-            for one in operations
-            if isinstance(one, Delete) and one.namespace != SYSTEM_NAMESPACE
+            (operation.namespace, operation.key)
+            for operation in operations
+            if isinstance(operation, Delete) and operation.namespace != SYSTEM_NAMESPACE
         ]
         rows = filter(None, starmap(self._row, set(keys)))
         return 2 * sum(not is_tombstone(row) for row in rows) >= len(keys)
@@ -420,7 +430,9 @@ class _Judge:
             stamps = cast("Iterable[Stamp]", range(self._stamp - len(rows), self._stamp))
             positions = tuple(zip(stamps, range(len(rows)), strict=True))
             self._entries.append(LogEntry(self._after, self._last, positions, rows))
-            self._after, self._entry_rows, self._entry_bytes = self._last, [], 0
+            self._after = self._last
+            self._entry_rows = []
+            self._entry_bytes = 0
 
     def _row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         return self._rows.get((namespace, key)) or self._txn.row(namespace, key)
@@ -433,8 +445,8 @@ class _Judge:
     def _is_hidden(self, namespace: NamespaceId) -> bool:
         row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
         # A Purge in the tail may remove the row, and with it all keys, before this write applies.
-        purged = [one.purge.expired_upto[:8] for one in self._group.tail.entries if one.purge]
-        purged_s = int.from_bytes(max(purged, default=b""), "big")
+        purges = [entry.purge for entry in self._group.tail.entries if entry.purge]
+        purged_s = max((purge.expired_upto_s for purge in purges), default=0)
         return system_rows.hides_namespace(row) and row_expires_at(row) > purged_s
 
     def _refusal(self, operation: Operation, group: WriteGroup) -> Outcome | None:
@@ -512,7 +524,8 @@ class _Judge:
         return _title_taken(holder[0])
 
     def _undelete_refusal(self, operation: UndeleteNamespace) -> Outcome | None:
-        namespace, current = operation.namespace, self._namespace(operation.namespace)
+        namespace = operation.namespace
+        current = self._namespace(operation.namespace)
         if current is None or not self._is_hidden(namespace):
             message = f"there is no deleted namespace {namespace.hex()}"
             return refused("namespace_not_found", message)
@@ -537,10 +550,12 @@ class _Judge:
         current = self._namespace(operation.namespace)
         assert current is not None, "only a valid namespace is hidden"
         owned = self._owned_by(current.account, system_rows.hides_namespace)
-        older = sorted([(version, one.namespace) for version, one in owned], reverse=True)
+        older = sorted([(version, record.namespace) for version, record in owned], reverse=True)
         hidden = [operation.namespace, *(namespace for _, namespace in older)]
         kept = max(1, self._quotas.count_kept(current.account, hidden))
-        return [DeleteNamespace(one) for one in hidden[kept:][:NAMESPACES_PER_ACCOUNT_MAX]]
+        return [
+            DeleteNamespace(namespace) for namespace in hidden[kept:][:NAMESPACES_PER_ACCOUNT_MAX]
+        ]
 
     def _chunks_refusal(self, operation: Put) -> Outcome | None:
         if not operation.is_chunked:
@@ -634,7 +649,9 @@ class _Judge:
             case RenameNamespace() | UndeleteNamespace():
                 current = self._namespace(operation.namespace)
                 assert current is not None, "it was checked, and no other operation ran since"
-                key, text = system_rows.encode_namespace(replace(current, title=operation.title))
+                key, text = system_rows.encode_namespace(
+                    structs.replace(current, title=operation.title)
+                )
                 row = encode_row(Kind.VALUE, text, None, 0, version)
             case _:
                 assert_never(operation)
@@ -656,7 +673,7 @@ class _Judge:
 
     def _namespaces_of(self, account: AccountId) -> dict[str, tuple[NamespaceId, Version]]:
         shown = self._owned_by(account, system_rows.shows_namespace)
-        return {one.title: (one.namespace, version) for version, one in shown}
+        return {record.title: (record.namespace, version) for version, record in shown}
 
 
 def _reads_its_key(operation: Put | Delete) -> bool:
@@ -682,7 +699,11 @@ def _shape_refusal(operations: tuple[Operation, ...]) -> Outcome | None:
             "bad_request",
             "a rename, an undoable delete or an undelete must be the only operation of its write",
         )
-    keys = {one[:2] for one in operations if is_atomic(one)}
+    keys = {
+        operation.row_key
+        for operation in operations
+        if isinstance(operation, Put | Delete) and operation.is_atomic
+    }
     if keys and (not len(keys) == len(operations) <= ATOMIC_OPERATIONS_MAX or is_large(operations)):
         return not_applied(
             "bad_request",

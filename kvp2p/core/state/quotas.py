@@ -30,6 +30,7 @@ from kvp2p.core.data.row import (
     counted_bytes,
     is_tombstone,
     is_value,
+    listed_value_bytes,
 )
 from kvp2p.core.data.system_rows import DEFAULT_QUOTA, NAMESPACE_PREFIX, TOKEN_PREFIX, Quota
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
@@ -83,10 +84,12 @@ def owner_changes(
 ) -> Iterator[tuple[AccountId, Usage]]:
     """Yield how the usage of accounts changes when a system row replaces `before`.
 
-    The stored totals of a namespace come and go with it.
+    A namespace that appears or disappears adds or subtracts its stored totals.
     """
     if key.startswith(TOKEN_PREFIX):
-        usage, old, new = Usage(tokens=1), owner_in(before), owner_in(row)
+        usage = Usage(tokens=1)
+        old = owner_in(before)
+        new = owner_in(row)
     elif (namespace := system_rows.namespace_of_key(key)) is not None:
         usage = usage_of_totals(txn.totals(namespace))._replace(namespaces=1)
         old, new = namespace_owner_in(before), namespace_owner_in(row)
@@ -193,7 +196,9 @@ class QuotaJudge:
         changes = []
         for limited, own in accounts.items():
             of_keys = [
-                one for one in operations if isinstance(one, _OF_KEY) and one.namespace in own
+                operation
+                for operation in operations
+                if isinstance(operation, _OF_KEY) and operation.namespace in own
             ]
             change, reason = self._change(limited, of_keys)
             if reason:
@@ -247,12 +252,14 @@ class QuotaJudge:
             bound = _bound(sizes)
             if not (self._has_changed or limited.excess(bound, adds_row=True)):
                 return bound, ""
-            limited.usage, limited.is_exact = self._exact_usage(limited), True
+            limited.usage = self._exact_usage(limited)
+            limited.is_exact = True
         last = {
-            (one.namespace, one.key): _usage(size, is_deleted=type(one) is Delete)
-            for one, size in zip(operations, sizes, strict=True)
+            (operation.namespace, operation.key): _usage(size, is_deleted=type(operation) is Delete)
+            for operation, size in zip(operations, sizes, strict=True)
         }
-        change, adds_row = _NOTHING, False
+        change = _NOTHING
+        adds_row = False
         for (namespace, key), usage in last.items():
             before = self._row(namespace, key)
             change = change.plus(usage).minus(_usage_of_row(key, before))
@@ -295,7 +302,8 @@ class QuotaJudge:
         limited = self._limited_account(account)
         if limited is None:
             return None
-        limited.usage, limited.is_exact = self._exact_usage(limited), True
+        limited.usage = self._exact_usage(limited)
+        limited.is_exact = True
         (usage,) = self._usage_of_each([namespace])
         reason = limited.excess(usage, adds_row=False)
         warning = "If you delete a namespace for this, use --forever, or it may push this one out"
@@ -304,7 +312,7 @@ class QuotaJudge:
     def _usage_of_each(self, namespaces: Sequence[NamespaceId]) -> list[Usage]:
         """Return what the rows of each namespace count, with the rows ahead."""
         txn = self._txn
-        usages = {one: usage_of_totals(txn.totals(one)) for one in namespaces}
+        usages = {namespace: usage_of_totals(txn.totals(namespace)) for namespace in namespaces}
         for (namespace, key), row in self._ahead.items():
             if namespace in usages:
                 before = _usage_of_row(key, txn.row(namespace, key))
@@ -319,13 +327,14 @@ class QuotaJudge:
         A write without a token has no limit, so `kvp2p token recover` always works.
         """
         owners = [
-            system_rows.decode_owner(one.value)
-            for one in operations
-            if is_system_put(one, TOKEN_PREFIX)
+            system_rows.decode_owner(operation.value)
+            for operation in operations
+            if is_system_put(operation, TOKEN_PREFIX)
         ]
         if not (owners and tokens):
             return ""
-        changes, is_of_cluster = list(self._system_changes()), self.is_of_cluster(tokens)
+        changes = list(self._system_changes())
+        is_of_cluster = self.is_of_cluster(tokens)
         for owner in () if is_of_cluster else filter(None, owners):
             count = self._txn.usage(owner).tokens
             count += sum(change.tokens for account, change in changes if account == owner)
@@ -358,8 +367,8 @@ def _counted_bytes(operation: Put | Delete) -> int:
     if isinstance(operation, Delete):
         return size
     value = operation.value
-    is_listed = operation.is_chunked or operation.is_object  # the list begins with the size
-    size += int.from_bytes(value[:8], "big") if is_listed else len(value)
+    is_listed = operation.is_chunked or operation.is_object
+    size += listed_value_bytes(value) if is_listed else len(value)
     return size + len(operation.metadata or b"")
 
 

@@ -29,10 +29,11 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.batches import Findings, RecountBatch, RecountStep, Repaired
 from kvp2p.core.state.chunk_rows import shown_of
+from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.lost_ranges import is_lost, mark_refilled
 from kvp2p.core.state.quotas import count_usage
 from kvp2p.core.state.row_join import RowJoiner
-from kvp2p.core.state.serving.snapshots import is_in_log, rows_of_snapshot
+from kvp2p.core.state.serving.snapshots import rows_of_snapshot
 from kvp2p.core.state.store_port import (
     NO_TOTALS,
     RECOUNT_DUE,
@@ -64,7 +65,8 @@ def repair_range(
     sent = {(namespace, key): row for namespace, key, row in part.rows}
     # In this order, the row of a namespace is repaired before the rows in it.
     for row_key in sorted({*stored, *sent}):
-        old, new = txn.row(*row_key), sent.get(row_key)
+        old = txn.row(*row_key)
+        new = sent.get(row_key)
         if old == new or is_namespace_deleted(txn, row_key[0]):
             continue
         # A version beyond the position is wrong, and the newer writes have lost against it.
@@ -86,12 +88,13 @@ def _replace(txn: WriteTransaction, rows: RowJoiner, row_key: RowKey, new: bytes
 
 
 def _restore_by_hash(txn: WriteTransaction, rows: RowJoiner, part: SnapshotPart) -> int:
-    """Take lost rows from a part of any age, if their hash proves them. Return their number.
+    """Restore lost rows from a part of any age if they match the lost hash. Return how many.
 
-    Without this, this store and a peer that needs its snapshot would wait for each other. So would
+    Otherwise this store and a peer that needs its snapshot would wait for each other. So would
     two stores whose lost ranges overlap.
     """
-    restored, ranges = 0, []
+    restored = 0
+    ranges = []
     for lost in txn.lost_ranges:
         sent = [(key, row) for namespace, key, row in part.rows if lost.has(namespace, key)]
         # The sender may also have rows in the range that were removed long ago.
@@ -157,7 +160,8 @@ def _recount_rows(
     txn: WriteTransaction, rows: RowJoiner, batch: RecountBatch
 ) -> tuple[Findings, RecountBatch]:
     """Check and count some rows of one namespace. At its end, store its totals."""
-    namespace, (known_chunks, corrections) = batch.namespace, batch.found
+    namespace = batch.namespace
+    (known_chunks, corrections) = batch.found
     is_live = not is_namespace_deleted(txn, namespace)
     counted = txn.recount.totals if batch.after and txn.recount is not None else NO_TOTALS
     damaged_chunks: dict[ChunkId, None] = dict.fromkeys(known_chunks)
@@ -185,7 +189,8 @@ def _recount_rows(
     if totals != (txn.totals(namespace) or NO_TOTALS):
         txn.set_totals(namespace, totals if is_live else None)
         corrections += 1
-    found, following = Findings(chunks, corrections), _next_namespace(txn, namespace)
+    found = Findings(chunks, corrections)
+    following = _next_namespace(txn, namespace)
     if following is None:
         return found, RecountBatch(RecountStep.EXPIRY, found=found)
     return found, RecountBatch(batch.step, following, found=found)
@@ -195,7 +200,8 @@ def _next_rows(
     txn: ReadTransaction, namespace: NamespaceId, after: bytes
 ) -> list[tuple[bytes, bytes]]:
     """Return the rows of one slice, and one more. The caller may change tables meanwhile."""
-    rows, bytes_read = [], 0
+    rows = []
+    bytes_read = 0
     for key, row in islice(txn.rows(namespace, after=after), RECOUNT_ROWS_MAX + 1):
         rows.append((key, row))
         if bytes_read >= RECOUNT_BYTES_MAX:
@@ -206,14 +212,15 @@ def _next_rows(
 
 def _next_namespace(txn: ReadTransaction, namespace: NamespaceId) -> NamespaceId | None:
     """Return the next namespace that has rows or totals."""
-    with_rows = (one for one, _, _ in txn.all_rows(after=last_key_of(namespace)))
-    with_totals = (one for one, _ in txn.all_totals() if one > namespace)
+    with_rows = (other for other, _, _ in txn.all_rows(after=last_key_of(namespace)))
+    with_totals = (other for other, _ in txn.all_totals() if other > namespace)
     return min([*islice(with_rows, 1), *islice(with_totals, 1)], default=None)
 
 
 def _recount_usage(txn: WriteTransaction) -> int:
     """Store the usage of the accounts that follows from the totals. Return how many were wrong."""
-    stored, counted = dict(txn.all_usage()), count_usage(txn)
+    stored = dict(txn.all_usage())
+    counted = count_usage(txn)
     wrong = [
         account
         for account in sorted({*stored, *counted})

@@ -27,7 +27,10 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import (
-    ROW_HEAD_BYTES,
+    ROW_EXPIRY,
+    ROW_HASHED,
+    ROW_KIND,
+    ROW_VERSION,
     STATE_HASH_MASK,
     Kind,
     counted_bytes,
@@ -53,7 +56,7 @@ from kvp2p.core.state.store_port import (
 )
 from kvp2p.core.state.system_state import is_namespace_deleted
 
-# Keys and prefixes of the system rows that a replica machine needs to know.
+# Keys and prefixes of the system rows that a member machine needs to know.
 _SETTINGS: Final = (
     system_rows.VOTERS_KEY,
     system_rows.REMOVED_PREFIX,
@@ -102,9 +105,16 @@ class _NamespaceState:
 
     def totals(self) -> NamespaceTotals | None:
         """Return the totals to store."""
+        if not self.is_live:
+            return None
         # In a damaged store, more may be subtracted than was added.
-        counts = (max(0, self.rows), max(0, self.live), self.live_bytes, self.deleted_bytes)
-        return NamespaceTotals(self.state_hash & STATE_HASH_MASK, *counts) if self.is_live else None
+        return NamespaceTotals(
+            state_hash=self.state_hash & STATE_HASH_MASK,
+            rows=max(0, self.rows),
+            live=max(0, self.live),
+            live_bytes=self.live_bytes,
+            deleted_bytes=self.deleted_bytes,
+        )
 
     def clear(self) -> None:
         """Set the totals of a deleted namespace to 0. Its rows are swept only later [I7]."""
@@ -137,18 +147,19 @@ class RowJoiner:
         state = self._states.get(namespace) or self._state_of(namespace)
         if not state.is_live:
             return
-        txn, is_of_client = self._txn, namespace != SYSTEM_NAMESPACE
+        txn = self._txn
+        is_of_client = namespace != SYSTEM_NAMESPACE
         stored = txn.row(namespace, key)
         if stored is None:
             state.rows += 1
         else:
             if not wins and join_rows(stored, row) is stored:
-                if self._keeps_history and is_of_client and row[12:32] != stored[12:32]:
+                if self._keeps_history and is_of_client and row[ROW_VERSION] != stored[ROW_VERSION]:
                     txn.keep_late(namespace + key, row)
                 if is_chunked(stored):
                     self.chunks.show_if_newer(stored, row)
                 return
-            if is_of_client and row[12:32] != stored[12:32]:
+            if is_of_client and row[ROW_VERSION] != stored[ROW_VERSION]:
                 self._keep_replaced([(namespace + key, stored, row)], is_lost=wins)
             state.state_hash -= row_state_hash(namespace, key, stored, self._seed)
             state.count(key, stored, -1)
@@ -177,7 +188,11 @@ class RowJoiner:
         run: list[KeyedRow] = []
         for keyed_row in rows:
             row = keyed_row[2]
-            if row[0] == _VALUE and row[4:12] == _NEVER and keyed_row[0] != SYSTEM_NAMESPACE:
+            if (
+                row[ROW_KIND] == _VALUE
+                and row[ROW_EXPIRY] == _NEVER
+                and keyed_row[0] != SYSTEM_NAMESPACE
+            ):
                 run.append(keyed_row)
                 continue
             if run:  # the history is fastest if the rows keep their order
@@ -202,14 +217,18 @@ class RowJoiner:
                 state.rows += 1
                 state.live += 1
                 state.live_bytes += len(key) + len(row)
-            elif stored[0] == _VALUE and stored[4:12] == _NEVER and stored[12:32] < row[12:32]:
+            elif (
+                stored[ROW_KIND] == _VALUE
+                and stored[ROW_EXPIRY] == _NEVER
+                and stored[ROW_VERSION] < row[ROW_VERSION]
+            ):
                 replaced.append((full_key, stored, row))
                 state.live_bytes += len(row) - len(stored)
-                state.state_hash -= xxh3_128_intdigest(full_key + stored[12:ROW_HEAD_BYTES], seed)
+                state.state_hash -= xxh3_128_intdigest(full_key + stored[ROW_HASHED], seed)
             else:
                 others.append((namespace, key, row))
                 continue
-            state.state_hash += xxh3_128_intdigest(full_key + row[12:ROW_HEAD_BYTES], seed)
+            state.state_hash += xxh3_128_intdigest(full_key + row[ROW_HASHED], seed)
             state.is_changed = True
             current[full_key] = newer[full_key] = row
         if replaced:
@@ -258,16 +277,17 @@ class RowJoiner:
 
         A namespace whose own row comes back keeps its rows. Only a recount adds them to its totals.
         """
-        txn, state = self._txn, self._state_of(namespace)
+        txn = self._txn
+        state = self._state_of(namespace)
         if row is None:
             txn.delete_row(namespace, key)
         else:
             txn.put_row(namespace, key, row)
         self.chunks.replace_damaged(old, row)
         txn.note_history_gap(txn.position)
-        for one, sign in ((old, -1), (row, 1)):
-            if one:
-                self._add(state, namespace, key, one, sign)
+        for counted, sign in ((old, -1), (row, 1)):
+            if counted:
+                self._add(state, namespace, key, counted, sign)
         state.is_changed = True
         if namespace == SYSTEM_NAMESPACE:
             self._system_row_changed(key, old or None, row, keeps_rows=True)
@@ -334,7 +354,9 @@ class RowJoiner:
         for account, change in owner_changes(self._txn, key, before, row):
             self._add_usage(account, change)
         namespace = system_rows.namespace_of_key(key)
-        was_live, is_live = (one is not None and is_value(one) for one in (before, row))
+        was_live, is_live = (
+            candidate is not None and is_value(candidate) for candidate in (before, row)
+        )
         if namespace is None or was_live == is_live:
             return
         state = self._state_of(namespace)

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from operator import add, sub
 from typing import Final, NamedTuple, Protocol
 
+from msgspec import field
+
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
@@ -21,11 +23,11 @@ from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import RowsLost
+from kvp2p.core.formats import AccountField, ClusterField, MapStruct, NodeField
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,
-    ClusterId,
     DiskId,
     NamespaceId,
     NodeId,
@@ -36,14 +38,13 @@ from kvp2p.core.ids import (
 Replacement = tuple[bytes, bytes, bytes]  # a full key, its stored row, and the row that follows
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
+class Identity(MapStruct, frozen=True):
     """The identity of a data directory. `kvp2p init` writes it once."""
 
-    cluster: ClusterId
-    account: AccountId  # the cluster's first account
-    node: NodeId
-    name: str
+    cluster: ClusterField = field(name="cluster")
+    account: AccountField = field(name="account")  # the cluster's first account
+    node: NodeField = field(name="node")
+    name: str = field(name="name")
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +116,7 @@ RECOUNT_DUE: Final = Recount(SYSTEM_NAMESPACE, b"", NO_TOTALS)
 
 
 class LostRange(NamedTuple):
-    """The keys of a namespace from `start` on and below `end`, whose rows damage has taken [I12].
+    """The keys of a namespace from `start` on and below `end`, whose rows are lost [I12].
 
     `state_hash` is what the lost rows of the namespace had added to its state hash. It is 0 if that
     is unknown, or if a Purge may have removed them since. With `is_refilled`, the rows are back,
@@ -161,7 +162,7 @@ class Usage(NamedTuple):
 
 
 class Purged(NamedTuple):
-    """The last Purge, and the unix second at which the row that was purged last had expired."""
+    """The last Purge, and the expiry of the last purged row in unix seconds."""
 
     position: Version = VERSION_ZERO
     expired_s: int = 0
@@ -300,6 +301,10 @@ class ReadTransaction(Protocol):
     def journal_size(self) -> int:
         """The number of rows in the journal."""
 
+    @property
+    def journal_fork(self) -> Version:
+        """The earliest fork at which the journal's rows left this log. VERSION_ZERO if unknown."""
+
     def backlog(self, after: Version) -> Iterator[LogEntry]:
         """Iterate over the entries of the backlog that end after a position. It may have holes."""
 
@@ -346,7 +351,7 @@ class ReadTransaction(Protocol):
     def usage(self, account: AccountId) -> Usage: ...
 
     def all_usage(self) -> Iterator[tuple[AccountId, Usage]]:
-        """Iterate over the accounts that have anything."""
+        """Iterate over the accounts whose usage is not zero."""
 
     @property
     def state_hash(self) -> int:
@@ -425,6 +430,8 @@ class WriteTransaction(ReadTransaction, Protocol):
 
     def put_journal_row(self, keyed_row: KeyedRow) -> bool:
         """Add a row to the journal. Return False if the journal has it already."""
+
+    def set_journal_fork(self, version: Version) -> None: ...
 
     def delete_journal_row(self, keyed_row: KeyedRow) -> None: ...
 

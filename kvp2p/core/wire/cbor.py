@@ -1,4 +1,4 @@
-"""The subset of CBOR that kvp2p uses, and the checks of the fields of decoded messages.
+"""The subset of CBOR that kvp2p uses.
 
 Decides: which bytes are valid. Allowed are integers from 0 to 2**64 - 1, byte strings, text,
 arrays, false, true and null. Lengths are definite, the head of each item (its type and length) is
@@ -6,8 +6,6 @@ as short as possible, arrays are nested at most 8 levels deep, and nothing follo
 Keeps true
 * I9: time and memory are proportional to the length of the payload, which has a limit.
 * Each value has exactly one encoding: `encode` turns a decoded value into the same bytes again.
-* A field that passes its check has the exact type and is within its limits. `True` is not a
-  number. A check that fails raises RemoteProtocolError with the name of the field.
 In and out: `decode` checks the raw bytes before cbor2 reads them, because cbor2 6.3 also accepts
 indefinite lengths, duplicate keys, cyclic references, regular expressions and huge decimals.
 Source: RFC 8949 (2020), section 4.2.1, deterministic encoding, without maps, tags, floats and
@@ -16,8 +14,6 @@ negative numbers.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import cbor2
 
 from kvp2p.core.errors import RemoteProtocolError
@@ -25,10 +21,6 @@ from kvp2p.core.limits import CBOR_DEPTH_MAX
 
 CborValue = int | bytes | str | bool | None | list["CborValue"]
 
-UINT32_MAX = (1 << 32) - 1
-UINT64_MAX = (1 << 64) - 1
-# The limit of numbers to which the receiver adds something: the sum must fit into 64 bits.
-INT64_MAX = (1 << 63) - 1
 _TRUNCATED = "the payload ends inside an item"
 
 
@@ -65,7 +57,7 @@ def _check(data: bytes) -> None:
     left = 1  # how many items of the innermost open array must still come
     outer: list[int] = []  # the same number for each array around it
     try:
-        while True:
+        while left:
             head = data[at]
             width = _WIDTH_OF_HEAD[head]
             if width:
@@ -74,8 +66,13 @@ def _check(data: bytes) -> None:
                 at += 2 + data[at + 1]
             elif head == _BYTES_16 and data[at + 1]:
                 at += 3 + (data[at + 1] << 8 | data[at + 2])
+            elif head == _NUMBER_64 and data[at + 1 : at + 5] != b"\0\0\0\0":
+                at += 9
             else:
-                argument, at = _argument(data, at, head)
+                is_short_array = 0x80 <= head < 0x98
+                argument, at = (
+                    (head & 0x1F, at + 1) if is_short_array else _argument(data, at, head)
+                )
                 if head >= 0x80:
                     # Each item has at least one byte. So an array cannot have more items than
                     # there are bytes left. Otherwise cbor2 would allocate memory for them.
@@ -92,8 +89,6 @@ def _check(data: bytes) -> None:
             left -= 1
             while not left and outer:
                 left = outer.pop() - 1
-            if not left:
-                break
     except IndexError:
         raise RemoteProtocolError(_TRUNCATED) from None
     if at != size:
@@ -103,14 +98,12 @@ def _check(data: bytes) -> None:
 def _argument(data: bytes, at: int, head: int) -> tuple[int, int]:
     """Return the argument of an item (its number or length), and the index of the byte after it.
 
-    A small argument is a part of `head`. A larger one is in the bytes after the head. Raises
-    IndexError if `data` ends too early.
+    The argument is in the bytes after the head: `_check` handles those that are a part of `head`.
+    Raises IndexError if `data` ends too early.
     """
     argument = head & 0x1F
     if head >= 0xA0 or 0x20 <= head < 0x40:
         raise RemoteProtocolError(f"{_FORBIDDEN[head >> 5]} at byte {at} is not allowed")
-    if argument < 24:
-        return argument, at + 1
     if argument == 24:
         argument = data[at + 1]
         if argument < 24:
@@ -135,9 +128,11 @@ def _long_argument(data: bytes, at: int, code: int) -> tuple[int, int]:
     return argument, end
 
 
-# The heads of byte strings with a length of 8 or 16 bits: keys, rows and values. `_check` handles
-# them without a call, because most messages consist of them.
-_BYTES_8, _BYTES_16 = 0x58, 0x59
+# The heads of byte strings with a length of 8 or 16 bits (keys, rows and values), and of numbers of
+# 64 bits (times). `_check` handles them without a call, because most messages consist of them.
+_BYTES_8 = 0x58
+_BYTES_16 = 0x59
+_NUMBER_64 = 0x1B
 _ARRAY_OF_WIDTH = {1: 0x98, 2: 0x99, 4: 0x9A}
 _LEAST_OF_WIDTH = {2: 1 << 8, 4: 1 << 16, 8: 1 << 32}
 # The length of an item, by its first byte: for small numbers, short strings, false, true and null.
@@ -156,70 +151,3 @@ _FORBIDDEN = {
     6: "a tag",
     7: "a float or an unknown simple value",
 }
-
-
-def number(value: CborValue, what: str, greatest: int = UINT64_MAX, least: int = 0) -> int:
-    """Return `value` if it is an integer from `least` to `greatest`."""
-    if type(value) is int and least <= value <= greatest:
-        return value
-    raise RemoteProtocolError(
-        f"{what} must be a number from {least} to {greatest}, not {_describe(value)}"
-    )
-
-
-def fixed(value: CborValue, count: int, what: str) -> bytes:
-    """Return `value` if it is a byte string of exactly `count` bytes."""
-    if type(value) is bytes and len(value) == count:
-        return value
-    raise RemoteProtocolError(f"{what} must be {count} bytes, not {_describe(value)}")
-
-
-def blob(value: CborValue, what: str, greatest: int, least: int = 0) -> bytes:
-    """Return `value` if it is a byte string of `least` to `greatest` bytes."""
-    if type(value) is bytes and least <= len(value) <= greatest:
-        return value
-    raise RemoteProtocolError(f"{what} must be {least} to {greatest} bytes, not {_describe(value)}")
-
-
-def text(value: CborValue, what: str, greatest: int, least: int = 0) -> str:
-    """Return `value` if it is text of `least` to `greatest` characters."""
-    if type(value) is str and least <= len(value) <= greatest:
-        return value
-    raise RemoteProtocolError(
-        f"{what} must be text of {least} to {greatest} characters, not {_describe(value)}"
-    )
-
-
-def flag(value: CborValue, what: str) -> bool:
-    """Return `value` if it is true or false."""
-    if type(value) is bool:
-        return value
-    raise RemoteProtocolError(f"{what} must be true or false, not {_describe(value)}")
-
-
-def items(value: CborValue, what: str, greatest: int, least: int = 0) -> list[CborValue]:
-    """Return `value` if it is an array of `least` to `greatest` items."""
-    if type(value) is list and least <= len(value) <= greatest:
-        return value
-    raise RemoteProtocolError(
-        f"{what} must be an array of {least} to {greatest} items, not {_describe(value)}"
-    )
-
-
-def record(value: CborValue, what: str, fields: Sequence[str]) -> list[CborValue]:
-    """Return `value` if it is an array with one item for each name in `fields`."""
-    if type(value) is list and len(value) == len(fields):
-        return value
-    raise RemoteProtocolError(
-        f"{what} must be an array of {', '.join(fields)}, not {_describe(value)}"
-    )
-
-
-def _describe(value: CborValue) -> str:
-    """Describe a value without its contents, which may be long or confidential."""
-    if value is None or type(value) in {int, bool}:
-        return str(value)
-    kinds: dict[type, str] = {bytes: "byte string", str: "text", list: "array"}
-    length = len(value) if isinstance(value, bytes | str | list) else 0
-    # The unix socket uses MessagePack, which also has maps and floats.
-    return f"a {kinds.get(type(value), type(value).__name__)} of length {length}"

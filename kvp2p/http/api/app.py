@@ -43,8 +43,9 @@ from kvp2p.http.api.cloudflare_rest.route_table import cloudflare_routes
 from kvp2p.http.api.endpoints import Endpoints
 from kvp2p.http.api.guard import ApiGuard
 from kvp2p.http.api.json_responses import json_response
-from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, TrafficHistory, exposition
+from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, exposition
 from kvp2p.http.api.request_arrival import ArrivalMiddleware, IdleClock
+from kvp2p.http.api.traffic_history import TrafficHistory
 from kvp2p.http.pause_detector import PauseDetector
 from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.addresses import CONSOLE_PATH
@@ -58,8 +59,10 @@ from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 
 T = TypeVar("T")
-# The bucket process may not have started.
-_BUCKET_ZEROS = {one: 0 for one in METRIC_HELP if one.startswith(("kvp2p_cache_", "kvp2p_bucket_"))}
+# These metrics are 0 until the bucket process has started.
+_BUCKET_ZEROS = {
+    name: 0 for name in METRIC_HELP if name.startswith(("kvp2p_cache_", "kvp2p_bucket_"))
+}
 
 
 class Api:
@@ -91,13 +94,20 @@ class Api:
 
     def application(self) -> Starlette:
         """Return the ASGI application."""
-        permissions, node, route = self._permissions, self._node, self.endpoints.route
+        permissions = self._permissions
+        node = self._node
+        route = self.endpoints.route
         edges = AdminEdges(permissions, node, self.edges)
-        accounts, tokens = AdminAccounts(permissions, node), AdminTokens(permissions, node)
-        cluster, journal = AdminCluster(permissions, node), JournalRoutes(permissions, node)
-        authority, archive = AdminAuthority(permissions, node), AdminArchive(permissions, node)
-        namespaces, bucket = AdminNamespaces(permissions, node), AdminBucket(permissions, node)
-        join_tokens, access = AdminJoinTokens(permissions, node), AdminAccess(permissions, node)
+        accounts = AdminAccounts(permissions, node)
+        tokens = AdminTokens(permissions, node)
+        cluster = AdminCluster(permissions, node)
+        journal = JournalRoutes(permissions, node)
+        authority = AdminAuthority(permissions, node)
+        archive = AdminArchive(permissions, node)
+        namespaces = AdminNamespaces(permissions, node)
+        bucket = AdminBucket(permissions, node)
+        join_tokens = AdminJoinTokens(permissions, node)
+        access = AdminAccess(permissions, node)
         nodes = AdminNodes(
             permissions,
             self._status,
@@ -118,9 +128,9 @@ class Api:
             route("/admin/v1/self", GET=(self.own_token, SHOW_CLUSTER)),
             route(
                 "/admin/v1/nodes/{node_id}/{route:path}",
-                GET=(nodes.relay, SHOW_CLUSTER),
-                POST=(nodes.relay, audit_log.RELAY_COMMAND),
-                DELETE=(nodes.relay, audit_log.REMOVE_MEMBER),
+                GET=(nodes.proxy, SHOW_CLUSTER),
+                POST=(nodes.proxy, audit_log.PROXY_COMMAND),
+                DELETE=(nodes.proxy, audit_log.REMOVE_MEMBER),
             ),
             route("/admin/v1/members", GET=(cluster.members, SHOW_CLUSTER)),
             route(
@@ -140,7 +150,9 @@ class Api:
             route("/admin/v1/leader/force", POST=(cluster.force_leader, audit_log.FORCE_LEADER)),
             route("/admin/v1/leader/rejoin", POST=(cluster.rejoin, audit_log.REJOIN)),
             route("/admin/v1/leader/journal", GET=(journal.show, SHOW_CLUSTER)),
-            route("/admin/v1/leader/journal/merge", POST=(journal.merge, audit_log.MERGE_JOURNAL)),
+            route(
+                "/admin/v1/leader/journal/export", GET=(journal.export, audit_log.EXPORT_JOURNAL)
+            ),
             route(
                 "/admin/v1/leader/journal/forget", POST=(journal.forget, audit_log.FORGET_JOURNAL)
             ),
@@ -258,23 +270,29 @@ class Api:
         status = await self._status()
         if self._replica.is_edge:
             with self._permissions.view_for_any_token(request) as (view, _):
-                seen = {one.namespace.hex() for one in self._permissions.namespaces(view, token)}
-            status.namespaces = [one for one in status.namespaces if one.id in seen]
+                seen = {
+                    namespace.namespace.hex()
+                    for namespace in self._permissions.namespaces(view, token)
+                }
+            status.namespaces = [
+                namespace for namespace in status.namespaces if namespace.id in seen
+            ]
         return json_response(status)
 
     async def _status(self) -> NodeStatus:
         status = await self._query_node("status", NodeStatus)
-        known, status.bucket = self._replica.namespaces(), bucket_status(self._replica)
+        known = self._replica.namespaces()
+        status.bucket = bucket_status(self._replica)
         with self._replica.view() as view:
             status.archive = archive_status(view.transaction)
-            status.accounts = [account_info(view, one) for one in all_accounts(view)]
-            for one in known:
-                totals = view.transaction.totals(one.namespace)
+            status.accounts = [account_info(view, account) for account in all_accounts(view)]
+            for namespace in known:
+                totals = view.transaction.totals(namespace.namespace)
                 status.namespaces.append(
                     NamespaceStatus(
-                        id=one.namespace.hex(),
-                        title=one.title,
-                        account=one.account.hex(),
+                        id=namespace.namespace.hex(),
+                        title=namespace.title,
+                        account=namespace.account.hex(),
                         keys=0 if totals is None else totals.live,
                         rows=0 if totals is None else totals.rows,
                         state_hash=f"{0 if totals is None else totals.state_hash:032x}",

@@ -32,6 +32,7 @@ _QUERY_PARAMETERS = {
     "/admin/v1/access": ("granted_by",),
     "/admin/v1/edges": ("site", "search", "limit"),
     "/admin/v1/leader/journal": ("after",),
+    "/admin/v1/leader/journal/export": ("after",),
     "/admin/v1/nodes/{node_id}/{route:path}": ("after",),
     "/admin/v1/tokens/{token_id}": ("with_children",),
     "/admin/v1/traffic": ("after",),
@@ -70,7 +71,8 @@ class Endpoints:
             needs_member = route.startswith("/admin/") and route not in _ROUTES_OF_EDGES
             is_admin = operation is not None
             self.guard.check(request, operation, is_admin=is_admin, needs_member=needs_member)
-            if route.startswith("/admin/") and guarded(request).token is not None:  # else 401
+            # Without a valid token, the handler returns 401 whatever the query is.
+            if route.startswith("/admin/") and guarded(request).token is not None:
                 _require_known_query(request, _QUERY_PARAMETERS.get(route, ()))
             await self._wait_if_linearizable(request)
             return await handler(request)
@@ -104,7 +106,7 @@ class Endpoints:
         status = error.status_code if isinstance(error, HTTPException) else 500
         if status == 404:
             code = "route_not_found"
-            message = "this path is unknown; see docs/http-api.md"
+            message = "this path is unknown; see docs/reference/http-api.md"
         elif status == 405:
             code = "method_not_allowed"
             message = "this path does not support this method; see the Allow header"

@@ -1,4 +1,4 @@
-"""The metrics of a node: their help texts, the text format of Prometheus, and the console's plots.
+"""The metrics of a node: their help texts, and the text format of Prometheus.
 
 Decides: the type of a metric, by its name. A name that ends in `_total` is a counter. A metric with
 samples whose names end in `_bucket` is a histogram. All others are gauges.
@@ -9,23 +9,12 @@ already the sum over all processes of the node.
 
 from __future__ import annotations
 
-import math
 import re
-import time
-from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
-from itertools import pairwise
+from collections.abc import Mapping
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
-import trio
-from starlette.requests import Request
-from starlette.responses import Response
-
-from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
-from kvp2p.http.api.admin.permissions import ClusterPermissions
-from kvp2p.http.api.json_responses import json_response
+from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.runtime.log_output import LOGGED_PROBLEMS
 
 if TYPE_CHECKING:
@@ -43,7 +32,8 @@ def parse_sample(sample: str) -> tuple[str, dict[str, str]]:
     if found is None:
         raise RemoteProtocolError(f"invalid sample {sample[:200]!r}")
     labels: dict[str, str] = {}
-    text, at = found[2] or "", 0
+    text = found[2] or ""
+    at = 0
     while at < len(text):
         label = _LABEL.match(text, at)
         if label is None:
@@ -108,7 +98,8 @@ CERTIFICATE_EXPIRY: Final = "kvp2p_node_certificate_expiry_timestamp_seconds"
 
 # All metrics of a node. The help says what an operator learns from the metric. Names follow the
 # conventions of Prometheus, and `promtool check metrics` finds no fault. A test compares this table
-# with the metrics of a real node. `scripts/docs_tables metrics` shows it in docs/metrics.md.
+# with the metrics of a real node. `scripts/docs_tables metrics` shows it in
+# docs/reference/metrics.md.
 METRIC_HELP: Final = {
     # --- the node
     "kvp2p_node_ready": "1 if `/readyz` answers 200: the node has the data that its peers have.",
@@ -370,103 +361,3 @@ METRIC_HELP: Final = {
     "kvp2p_node_tasks": "Tasks in the node process. A number that grows for days means a leak.",
     "kvp2p_gateway_tasks": "Tasks in all gateways. A number that grows for days means a leak.",
 }
-
-
-# Gateways report once a second. In a shorter interval, one late report would distort the rate.
-INTERVAL_S: Final = 10
-INTERVALS_MAX: Final = 3_600 // INTERVAL_S
-_HISTOGRAMS: Final = {
-    "reads": 'kvp2p_gateway_read_duration_seconds_bucket{le="',
-    "writes": 'kvp2p_gateway_write_duration_seconds_bucket{le="',
-}
-
-
-class _Reading(NamedTuple):
-    """The counts of all buckets of each histogram, at a time in unix seconds."""
-
-    at: int
-    counts: dict[str, list[int]]
-
-
-class TrafficHistory:
-    """Samples the reads and writes of the data port, and serves the last hour at /admin/v1/traffic.
-
-    Intervals end at multiples of their length on the wall clock, so the console can add up those of
-    several nodes. Each has the number of requests in each bucket of the latency histograms, because
-    percentiles cannot be added up.
-    """
-
-    def __init__(
-        self, permissions: ClusterPermissions, metrics: Callable[[], Awaitable[dict[str, Any]]]
-    ) -> None:
-        self._permissions = permissions
-        self._metrics = metrics
-        self.intervals = Intervals()
-
-    async def run(self) -> None:
-        """Take a sample at the end of each interval."""
-        while True:
-            await trio.sleep(INTERVAL_S - time.time() % INTERVAL_S)
-            try:
-                samples = await self._metrics()
-            except NodeUnavailable:
-                continue
-            self.intervals.add(round(time.time() / INTERVAL_S) * INTERVAL_S, samples)
-
-    async def show(self, request: Request) -> Response:  # async is required by Endpoints
-        """Return the intervals that end later than the query parameter `after`."""
-        self._permissions.require(request, Permission.ADMIN)
-        after = request.query_params.get("after", "0")
-        if not (after.isascii() and after.isdigit() and len(after) <= 12):
-            raise RequestError("bad_query", "after must be a time in unix seconds")
-        return json_response(self.document(int(after)))
-
-    def document(self, after: int) -> dict[str, object]:
-        """Return the intervals that end later than a time in unix seconds, and their scales."""
-        return {
-            "now": int(time.time()),
-            "interval_s": INTERVAL_S,
-            "bounds_s": self.intervals.bounds_s,
-            "intervals": [one for one in self.intervals.kept if one["end"] > after],
-        }
-
-
-class Intervals:
-    """Turns counters into intervals.
-
-    `bounds_s` are the upper bounds of the buckets. One more bucket counts all slower requests.
-    I9. At most INTERVALS_MAX intervals are kept, in memory only. If the node process does not
-    answer, or its counters have started again, the interval is missing rather than wrong.
-    """
-
-    def __init__(self) -> None:
-        self.kept: deque[dict[str, Any]] = deque(maxlen=INTERVALS_MAX)
-        self.bounds_s: list[float] = []
-        self._last: _Reading | None = None
-
-    def add(self, at: int, samples: Mapping[str, float]) -> None:
-        """Add the interval that ends at `at`, if the previous sample was taken at its start."""
-        counts = {}
-        for kind, prefix in _HISTOGRAMS.items():
-            buckets = sorted(
-                (float(name.removeprefix(prefix).removesuffix('"}')), int(count))
-                for name, count in samples.items()
-                if name.startswith(prefix)
-            )
-            if not buckets:
-                return  # no gateway has reported yet
-            self.bounds_s = [bound for bound, _ in buckets if math.isfinite(bound)]
-            # The buckets of Prometheus are cumulative.
-            counts[kind] = [more - less for (_, less), (_, more) in pairwise([(0, 0), *buckets])]
-        last, self._last = self._last, _Reading(at, counts)
-        if last is None or at != last.at + INTERVAL_S:
-            return
-        grown = {
-            kind: [new - old for new, old in zip(counts[kind], last.counts[kind], strict=True)]
-            for kind in counts
-        }
-        if any(min(one) < 0 for one in grown.values()):
-            # The node process has restarted. This sample may lack gateways that will report soon.
-            self._last = None
-        else:
-            self.kept.append({"end": at, **grown})

@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from time import monotonic
 
+from msgspec import structs
+
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission, Token
 from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import NamespaceId
@@ -57,7 +59,7 @@ class CurrentView:
         return self.token_checker.token(self.open(), authorization or b"")
 
     def holder(self, authorization: bytes | None) -> Holder:
-        """Return whose share a request uses. Raises StoreError."""
+        """Return the holder whose share a request uses. Raises StoreError."""
         if not authorization:
             return NO_TOKEN
         return self.token_checker.holder(self.view or self.open(), authorization)
@@ -96,7 +98,8 @@ def assume_stored_lag(node: NodeClient, replica: Replica) -> None:
         current_ms = current_ms_of(view.transaction)
     lag_ms = int(replica.leader_time_from_file() * 1_000) - current_ms
     if current_ms and lag_ms >= LAG_SHOWN_MS_MIN:
-        node.readiness.behind_since_ms = int(monotonic() * 1_000) - lag_ms or -1
+        since_ms = int(monotonic() * 1_000) - lag_ms or -1
+        node.readiness = structs.replace(node.readiness, behind_since_ms=since_ms)
 
 
 def node_lag_s(node: NodeClient) -> float:
@@ -104,7 +107,8 @@ def node_lag_s(node: NodeClient) -> float:
 
     While the node process is down, this node receives no writes. So that time counts, too.
     """
-    behind_since_ms, lost_ms = node.readiness.behind_since_ms, node.lost_ms()
+    behind_since_ms = node.readiness.behind_since_ms
+    lost_ms = node.lost_ms()
     if not (behind_since_ms or lost_ms):
         return 0.0
     lag_ms = max(lost_ms, monotonic() * 1_000 - behind_since_ms if behind_since_ms else 0.0)

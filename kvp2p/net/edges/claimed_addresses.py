@@ -1,4 +1,4 @@
-"""Which addresses an edge dials on the word of another edge.
+"""Checks an address that only a neighbour has announced, before an edge dials it.
 
 Decides: it dials a loopback or link-local address only if it advertises one of that kind itself.
 Services at such addresses often trust whatever connects. But a whole site may run on one machine.
@@ -19,7 +19,7 @@ from kvp2p.net.rate_limited_log import RateLimitedLog
 
 
 class ClaimedAddresses:
-    """`is_claimed` says whether only another edge has named a URL."""
+    """The check of one edge. `is_claimed` returns whether a URL comes only from another edge."""
 
     def __init__(self, own_url: str, is_claimed: Callable[[str], bool]) -> None:
         self._own_host, _ = parse_mesh_url(own_url)

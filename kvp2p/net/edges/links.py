@@ -76,7 +76,8 @@ _FAILURES: Final = (
     trio.ClosedResourceError,
 )
 
-# By whether this end has dialled. Only that end masks its frames (RFC 6455, section 5.3).
+# The key is whether this end has dialled. Only the dialler masks its frames (RFC 6455, section
+# 5.3).
 _FRAMERS: Final = {
     False: Connection(ConnectionType.SERVER),
     True: Connection(ConnectionType.CLIENT),
@@ -116,8 +117,8 @@ class EdgeLinks:
     """All links of one machine. Their tasks run in `nursery`.
 
     `on_event` must handle its event before it returns, and may call `perform`. `perform` never
-    calls `on_event`. `certificate` is a chain and its private key in PEM, for `accept`. Nobody
-    checks the chain, so it need not be renewed. Only with `ways` does `accept` open tunnels.
+    calls `on_event`. `certificate` is a chain and its private key in PEM, for `accept`. No peer
+    checks the chain, so it need not be renewed. `accept` opens tunnels only if `ways` is given.
     HTTP clients are sent to `data_url`.
     """
 
@@ -166,7 +167,8 @@ class EdgeLinks:
     # --- sending
 
     def _transmit(self, effect: Transmit) -> None:
-        payload, is_delta = encode(effect.message), isinstance(effect.message, Push)
+        payload = encode(effect.message)
+        is_delta = isinstance(effect.message, Push)
         frames: dict[bool, bytes] = {}
         for number in effect.links:
             link = self._links.get(number)
@@ -189,7 +191,8 @@ class EdgeLinks:
             sent = link.stream.send_nowait(frame)
             if sent == len(frame):
                 return
-            frame, link.flushed = frame[sent:], trio.Event()
+            frame = frame[sent:]
+            link.flushed = trio.Event()
             self._nursery.start_soon(_write, link)
         link.queue.append(frame)
         link.queued_bytes += len(frame) + _FRAME_COST_BYTES
@@ -197,7 +200,9 @@ class EdgeLinks:
     # --- opening
 
     async def _dial(self, link: _EdgeConnection, dial: Dial) -> None:
-        stream, tls_key, address = None, b"", ""
+        stream = None
+        tls_key = b""
+        address = ""
         try:
             with link.reading, trio.move_on_after(OPENING_SECONDS):
                 try:
@@ -207,7 +212,8 @@ class EdgeLinks:
                         dial_from=self._dial_from,
                         claims=self._claims,
                     )
-                    address, stream = _address_of(plain), TcpStream(plain)
+                    address = _address_of(plain)
+                    stream = TcpStream(plain)
                     tls_key = await _upgrade_dialled(link, stream)
                 except _FAILURES as error:
                     link.reason = _reason_of(error)
@@ -225,9 +231,11 @@ class EdgeLinks:
         """Serve a connection to the mesh port until it ends, and close it."""
         assert self._listener is not None, "a listener needs a certificate"
         context, tls_key = self._listener
-        link, address = _EdgeConnection(next(self._numbers)), _address_of(plain)
+        link = _EdgeConnection(next(self._numbers))
+        address = _address_of(plain)
         stream: TcpStream | trio.SocketStream = plain
-        is_open, hops = False, None
+        is_open = False
+        hops = None
         try:
             with (
                 trio.move_on_after(OPENING_SECONDS),
@@ -296,7 +304,10 @@ class EdgeLinks:
                 return bytes(message)
 
     async def _linger(self, link: _EdgeConnection, address: str) -> None:
-        """Send what waits. Then read on: to close with unread bytes could destroy the Goodbye."""
+        """Send the queued frames.
+
+        Then keep reading, because a close with unread bytes can lose the Goodbye.
+        """
         with (
             trio.move_on_after(_CLOSING_SECONDS),
             place_in(self._closing, address),
@@ -342,7 +353,8 @@ async def _next_event(link: _EdgeConnection) -> Event:
 
 async def _upgrade_dialled(link: _EdgeConnection, stream: TcpStream) -> bytes:
     """Return the `tls_key` of the other end."""
-    link.stream, link.websocket = stream, WSConnection(ConnectionType.CLIENT)
+    link.stream = stream
+    link.websocket = WSConnection(ConnectionType.CLIENT)
     await stream.start_tls(edge_client_context(), server_side=False)
     await stream.send_all(link.websocket.send(Request(host="kvp2p", target="/")))
     if not isinstance(await _next_event(link), AcceptConnection) or not stream.peer_certificate:
@@ -351,7 +363,8 @@ async def _upgrade_dialled(link: _EdgeConnection, stream: TcpStream) -> bytes:
 
 
 async def _upgrade_accepted(link: _EdgeConnection, stream: TcpStream) -> None:
-    link.stream, link.websocket = stream, WSConnection(ConnectionType.SERVER)
+    link.stream = stream
+    link.websocket = WSConnection(ConnectionType.SERVER)
     await _next_event(link)
     await stream.send_all(link.websocket.send(AcceptConnection()))
 

@@ -5,7 +5,8 @@
                                       <---    200
     TLS                               <--->   copies the bytes          <--->
 
-Decides: these two messages, and which of its ways a relay takes.
+Decides: these two messages, and which way a relay uses. A *way* is the mesh URL of a member, or of
+the next relay.
 Keeps true
 * The dialler cannot name a target. So a relay is no proxy to other hosts.
 * E4: a relay only sees encrypted bytes.
@@ -143,7 +144,7 @@ class Tunnels:
 
     @staticmethod
     async def read_request(stream: trio.SocketStream) -> int:
-        """Return how many relays the dialler allows. Raises LinkClosed if it asks for more."""
+        """Read a CONNECT, and return its limit of relays. Raises LinkClosed for other requests."""
         request = _REQUEST_FORM.fullmatch(await _read_head(stream))
         if request is None:
             raise LinkClosed("the request for a tunnel is invalid")
@@ -172,7 +173,9 @@ class Tunnels:
             await _copy_both(near, far)
 
     async def _open_onward(self, hops: int) -> trio.SocketStream:
-        """Take the first way that opens. Only the first may be a tunnel, so none branches.
+        """Dial the ways, and return the first connection that opens.
+
+        Only the first way of the list may lead to another relay, so a request cannot multiply.
 
         Raises LinkClosed.
         """

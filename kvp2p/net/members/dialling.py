@@ -196,7 +196,8 @@ class Dialler:
                 await trio.sleep(target.backoff.next_seconds())
 
     def _note_failure(self, target: DialTarget, opening: Opening) -> None:
-        node, failure = target.node, opening.failure
+        node = target.node
+        failure = opening.failure
         if node is None:
             failure = None if opening.node else failure
         elif opening.node not in {None, node} or opening.reason == Refusal.SELF:
@@ -217,7 +218,8 @@ class Dialler:
         """
         async with trio.open_nursery() as nursery:
             connect = partial(self._connect, nursery, target)
-            node, url = target.node, target.url
+            node = target.node
+            url = target.url
             opening = await self._opener.dial(connect, node, url, has_failed=node in self.failures)
             task_status.started(opening)
             await self._serve(opening)

@@ -41,7 +41,7 @@ from kvp2p.core.limits import (
     QUEUE_RESERVE_BYTES,
     SHARED_PAYLOAD_BYTES_MAX,
 )
-from kvp2p.core.wire.mesh_encoder import pack
+from kvp2p.core.wire.mesh_codec import pack
 from kvp2p.core.wire.mesh_format import PACK_HEAD_BYTES, Credit, LinkMessage
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 

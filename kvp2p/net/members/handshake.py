@@ -1,4 +1,4 @@
-"""Authenticates the two nodes of a new link by challenge and response, without I/O.
+"""Authenticates the two members of a new link by challenge and response, without I/O.
 
     dialler                                acceptor
     hello: versions, cluster, node,  --->
@@ -28,8 +28,8 @@ Keeps true:
   nodes agree on an older version.
 * The dialler proves itself first. So a stranger who connects to the mesh port never receives a MAC.
 * An attacker who poses as the acceptor does receive the dialler's MAC. But this MAC is valid only
-  for the nonces of this connection. So the attacker can only relay the connection to the real node.
-  TLS prevents that, and also keeps the attacker from changing the relayed messages.
+  for the nonces of this connection. So the attacker can only forward the connection to the real
+  node. TLS prevents that, and also keeps the attacker from changing the forwarded messages.
 In and out: `receive` takes a message of the peer, and returns the answer. It raises
 HandshakeRefused when either node refuses the link.
 Source: ISO/IEC 9798-4 (three-pass mutual authentication) and SKID3, which put both identities into
@@ -41,12 +41,22 @@ from __future__ import annotations
 import hmac
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
-from typing import Final
+from typing import Annotated, Final
 
 from kvp2p.core.errors import HandshakeRefused, LocalProtocolError, RemoteProtocolError
+from kvp2p.core.formats import (
+    UINT32_MAX,
+    ArrayStruct,
+    ClusterField,
+    NodeField,
+    between,
+    exact_length,
+    length,
+)
 from kvp2p.core.ids import ID_BYTES, ClusterId, NodeId
 from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
-from kvp2p.core.wire.cbor import UINT32_MAX, CborValue, decode, encode, fixed, items, number, text
+from kvp2p.core.wire import cbor
+from kvp2p.core.wire.array_codec import ArrayCodec
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 
 NONCE_BYTES: Final = 32
@@ -57,10 +67,69 @@ PROTOCOL: Final = "kvp2p"
 WORD_CHARS_MAX: Final = 32
 ADDRESS_CHARS_MAX: Final = 64
 _DOMAIN: Final = b"kvp2p link"
-_HELLO, _PROOF, _ACCEPT, _REFUSE = 1, 2, 3, 4
-_COPY_FIELDS: Final = 5  # of a refusal with the reason `copied_node_id`
-_VERSION_FIELDS: Final = 4  # of a refusal with the reason `other_version`
-_HELLO_FIELDS: Final = 9  # later versions may add fields: they are ignored, but the MAC covers them
+
+WordField = Annotated[str, length(0, WORD_CHARS_MAX)]
+_WireVersion = Annotated[int, between(0, UINT32_MAX)]
+_Mac = Annotated[bytes, exact_length(MAC_BYTES)]
+_Address = Annotated[str, length(0, ADDRESS_CHARS_MAX)]
+
+
+class LinkHello(ArrayStruct, frozen=True, tag=1, forbid_unknown_fields=False):
+    """The first message. Fields of later versions are ignored, but the MAC covers them."""
+
+    protocol: WordField
+    least_version: _WireVersion
+    greatest_version: _WireVersion
+    cluster: ClusterField
+    node: NodeField
+    instance: Annotated[bytes, exact_length(INSTANCE_BYTES)]
+    nonce: Annotated[bytes, exact_length(NONCE_BYTES)]
+    is_copy: bool
+
+    def check(self) -> None:
+        """Check the name of the protocol."""
+        if self.protocol != PROTOCOL:
+            raise RemoteProtocolError("the hello is not a kvp2p hello")
+
+
+class LinkProof(ArrayStruct, frozen=True, tag=2):
+    """Proves that the sender has the cluster's key."""
+
+    mac: _Mac
+
+
+class LinkAccept(ArrayStruct, frozen=True, tag=3):
+    """The deciding node opens the link."""
+
+
+class LinkRefusal(ArrayStruct, frozen=True, tag=4):
+    """Refuses the link. `reason` is a `Refusal`, or a word of a later version."""
+
+    reason: WordField
+
+    def check(self) -> None:
+        """Reject the reason that counts only in a `CopyRefusal`."""
+        if self.reason == Refusal.COPIED_NODE_ID:
+            raise RemoteProtocolError("the refusal of a copy has no MAC")
+
+
+class VersionRefusal(ArrayStruct, frozen=True, tag=13):
+    """Refuses the link with `other_version`, and names the versions of the sender."""
+
+    least_version: _WireVersion
+    greatest_version: _WireVersion
+
+
+class CopyRefusal(ArrayStruct, frozen=True, tag=14):
+    """Refuses the link with `copied_node_id`. `Handshake.refuse_copy` explains the addresses."""
+
+    mac: _Mac
+    addresses: tuple[_Address, _Address]
+
+
+HandshakeMessage = LinkHello | LinkProof | LinkAccept | LinkRefusal | VersionRefusal | CopyRefusal
+HANDSHAKE_CODEC: Final = ArrayCodec[HandshakeMessage](HandshakeMessage, "a handshake message")
+_encode: Final = HANDSHAKE_CODEC.encode
 
 
 class Refusal(StrEnum):
@@ -161,17 +230,17 @@ class Handshake:
         self.version = 0  # the agreed protocol version; set when the peer's hello arrives
         self._identity = identity
         self._is_dialler = is_dialler
-        self._own_hello = encode(
-            [
-                _HELLO,
-                PROTOCOL,
-                *identity.versions,
-                identity.cluster,
-                identity.node,
-                identity.instance,
-                nonce,
-                is_copy,
-            ]
+        self._own_hello = _encode(
+            LinkHello(
+                protocol=PROTOCOL,
+                least_version=identity.versions[0],
+                greatest_version=identity.versions[1],
+                cluster=identity.cluster,
+                node=identity.node,
+                instance=identity.instance,
+                nonce=nonce,
+                is_copy=is_copy,
+            )
         )
         self._other_hello = b""
         # None until its hello arrives. It is authenticated only when the phase is PROVEN or OPEN.
@@ -204,24 +273,28 @@ class Handshake:
             raise HandshakeRefused(Refusal.MALFORMED, str(error)) from error
 
     def _receive(self, data: bytes) -> bytes | None:
-        message = decode(data, HANDSHAKE_BYTES_MAX)
-        fields = items(message, "handshake message", HANDSHAKE_BYTES_MAX, 1)
-        tag = number(fields[0], "message kind", UINT32_MAX)
-        if tag == _REFUSE:
-            raise self._refused_by_peer(fields)
-        match self.phase, tag:
-            case HandshakePhase.HELLO, 1:
-                self._read_hello(data, fields)
+        message = HANDSHAKE_CODEC.decode(data, HANDSHAKE_BYTES_MAX)
+        match message:
+            case LinkRefusal():
+                # Any program may have sent the reason, and it is logged. So keep only known words.
+                word = message.reason if message.reason in set(Refusal) else "unknown"
+                raise HandshakeRefused(word, f"the peer refused the link: {word}", by_peer=True)
+            case VersionRefusal(least, greatest):
+                raise self._other_version((least, greatest), by_peer=True)
+            case CopyRefusal():
+                raise self._refused_as_copy(message)
+            case LinkHello() if self.phase is HandshakePhase.HELLO:
+                self._read_hello(data, message)
                 self.phase = HandshakePhase.PROOF
                 return self._proof(self._is_dialler) if self._is_dialler else self._own_hello
-            case HandshakePhase.PROOF, 2:
-                self._check_proof(fields)
+            case LinkProof() if self.phase is HandshakePhase.PROOF:
+                self._check_proof(message.mac)
                 self.phase = HandshakePhase.PROVEN
                 return None if self._is_dialler else self._proof(self._is_dialler)
-            case HandshakePhase.PROVEN, 3 if self._peer_decides:
+            case LinkAccept() if self.phase is HandshakePhase.PROVEN and self._peer_decides:
                 self.phase = HandshakePhase.OPEN
                 return None
-        raise RemoteProtocolError(f"unexpected message {tag} in phase {self.phase.name}")
+        raise RemoteProtocolError(f"unexpected {type(message).__name__} in phase {self.phase.name}")
 
     def accept(self) -> bytes:
         """Accept the link, and return the `accept` message for the peer. Only the deciding node may
@@ -230,14 +303,14 @@ class Handshake:
         if self.phase is not HandshakePhase.PROVEN or not self.decides:
             raise LocalProtocolError(f"this node cannot accept the link in phase {self.phase.name}")
         self.phase = HandshakePhase.OPEN
-        return encode([_ACCEPT])
+        return _encode(LinkAccept())
 
     def refuse(self, error: HandshakeRefused) -> bytes:
         """Return the message that tells the peer of a refusal by this node."""
         if error.addresses:
             return self.refuse_copy(error.addresses)
         if error.versions:
-            return encode([_REFUSE, *self._identity.versions, error.reason])
+            return _encode(VersionRefusal(*self._identity.versions))
         return refuse(error.reason)
 
     def refuse_copy(self, addresses: tuple[str, str]) -> bytes:
@@ -248,50 +321,32 @@ class Handshake:
         """
         if self.phase is not HandshakePhase.PROVEN:
             raise LocalProtocolError(f"the peer is not authenticated in phase {self.phase.name}")
-        shown: list[CborValue] = [
-            one.encode("ascii", "replace")[:ADDRESS_CHARS_MAX].decode() for one in addresses
-        ]
-        mac = self._mac(self._is_dialler, encode(shown))
-        return encode([_REFUSE, mac, *shown, str(Refusal.COPIED_NODE_ID)])
-
-    def _refused_by_peer(self, fields: list[CborValue]) -> HandshakeRefused:
-        reason = text(fields[-1], "reason", WORD_CHARS_MAX)
-        if reason == Refusal.COPIED_NODE_ID:
-            return self._refused_as_copy(fields)
-        if reason == Refusal.OTHER_VERSION and len(fields) == _VERSION_FIELDS:
-            least, greatest = (number(one, "version", UINT32_MAX) for one in fields[1:3])
-            return self._other_version((least, greatest), by_peer=True)
-        # The reason will be logged, and any program may have sent it. So only known words are kept.
-        word = reason if reason in set(Refusal) else "unknown"
-        return HandshakeRefused(word, f"the peer refused the link: {word}", by_peer=True)
+        first, second = (
+            address.encode("ascii", "replace")[:ADDRESS_CHARS_MAX].decode() for address in addresses
+        )
+        mac = self._mac(self._is_dialler, cbor.encode([first, second]))
+        return _encode(CopyRefusal(mac, (first, second)))
 
     def _other_version(self, versions: tuple[int, int], *, by_peer: bool) -> HandshakeRefused:
         own = versions_text(self._identity.versions)
         message = f"the peer has wire version {versions_text(versions)} instead of {own}"
         return HandshakeRefused(Refusal.OTHER_VERSION, message, by_peer, versions=versions)
 
-    def _refused_as_copy(self, fields: list[CborValue]) -> HandshakeRefused:
-        _, mac, *shown, reason = items(fields, "refusal", _COPY_FIELDS, _COPY_FIELDS)
-        first, second = (text(one, "address", ADDRESS_CHARS_MAX) for one in shown)
-        expected = self._mac(not self._is_dialler, encode([first, second]))
-        if not hmac.compare_digest(fixed(mac, MAC_BYTES, "MAC"), expected):
+    def _refused_as_copy(self, refusal: CopyRefusal) -> HandshakeRefused:
+        expected = self._mac(not self._is_dialler, cbor.encode([*refusal.addresses]))
+        if not hmac.compare_digest(refusal.mac, expected):
             return HandshakeRefused(Refusal.WRONG_KEY, "the peer's refusal has an invalid MAC")
         return HandshakeRefused(
-            str(reason),
+            str(Refusal.COPIED_NODE_ID),
             "the peer is linked to another process with this node's id",
             by_peer=True,
-            addresses=(first, second),
+            addresses=refusal.addresses,
         )
 
-    def _read_hello(self, data: bytes, fields: list[CborValue]) -> None:
-        if len(fields) < _HELLO_FIELDS or text(fields[1], "protocol", WORD_CHARS_MAX) != PROTOCOL:
-            raise RemoteProtocolError("the hello is not a kvp2p hello")
-        least = number(fields[2], "least version", UINT32_MAX)
-        greatest = number(fields[3], "greatest version", UINT32_MAX)
-        cluster = fixed(fields[4], ID_BYTES, "cluster id")
-        node = NodeId(fixed(fields[5], ID_BYTES, "node id"))
-        instance = fixed(fields[6], INSTANCE_BYTES, "instance")
-        fixed(fields[7], NONCE_BYTES, "nonce")
+    def _read_hello(self, data: bytes, hello: LinkHello) -> None:
+        least = hello.least_version
+        greatest = hello.greatest_version
+        cluster = hello.cluster
         local = self._identity
         self.version = min(greatest, local.versions[1])
         if self.version < max(least, local.versions[0]):
@@ -301,18 +356,17 @@ class Handshake:
                 Refusal.OTHER_CLUSTER,
                 f"the peer belongs to cluster {cluster.hex()}, this node to {local.cluster.hex()}",
             )
-        if (node, instance) == (local.node, local.instance):
+        if (hello.node, hello.instance) == (local.node, local.instance):
             raise HandshakeRefused(Refusal.SELF, "this node has dialled itself")
         self._other_hello = data
-        self.peer = RemoteIdentity(node, instance, is_copy=fields[8] is True)
+        self.peer = RemoteIdentity(hello.node, hello.instance, is_copy=hello.is_copy)
 
-    def _check_proof(self, fields: list[CborValue]) -> None:
-        mac = fixed(fields[-1], MAC_BYTES, "proof")
+    def _check_proof(self, mac: bytes) -> None:
         if not hmac.compare_digest(mac, self._mac(not self._is_dialler)):
             raise HandshakeRefused(Refusal.WRONG_KEY, "the peer does not have this cluster's key")
 
     def _proof(self, by_dialler: bool) -> bytes:
-        return encode([_PROOF, self._mac(by_dialler)])
+        return _encode(LinkProof(self._mac(by_dialler)))
 
     def _mac(self, by_dialler: bool, refusal: bytes = b"") -> bytes:
         hellos = (self._own_hello, self._other_hello)
@@ -332,4 +386,4 @@ def versions_text(versions: tuple[int, int]) -> str:
 
 def refuse(reason: str) -> bytes:
     """Return the message that refuses a link for `reason`."""
-    return encode([_REFUSE, reason])
+    return _encode(LinkRefusal(reason))

@@ -24,24 +24,24 @@ last messages may be lost.
 
 A link on which the host sends nothing is *quiet*. The quiet links of a node share one ping in each
 `ping_interval_ms`, so their cost does not grow with their number. Silence counts only from one
-interval before an unanswered ping. The first message on a quiet link takes a ping along.
+interval before an unanswered ping. A ping is sent with the first message on a quiet link.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 import trio
+from msgspec import structs
 
 from kvp2p.core.data.messages import DROPPABLE, Forward, Lane, Message
 from kvp2p.core.errors import LinkClosed, RemoteProtocolError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import LINK_PROGRESS_BYTES_MIN, MESH_MESSAGE_BYTES_MAX
-from kvp2p.core.wire.mesh_decoder import unpack_link
-from kvp2p.core.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.mesh_codec import encode_message, unpack_link
 from kvp2p.core.wire.mesh_format import LINK_MESSAGES, Credit, LinkMessage, Ping, Pong
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, Reading
 from kvp2p.net.members.flow_control import ReceiveLanes, SendLanes, lane_of
@@ -52,8 +52,8 @@ from kvp2p.net.websocket_transport import CLOSE_GRACE_SECONDS, CODE_NORMAL, CODE
 # answers. They must not fill the queue, because `try_send` needs room in it.
 SEND_WAITS_ABOVE_BYTES: Final = 2 * MESH_MESSAGE_BYTES_MAX
 _PINGS_REMEMBERED: Final = 16
-# After this many intervals without a ping, a Forward waits for a Pong. Otherwise the age of the
-# last one would take too much of its time (`PeerClock`).
+# After this many intervals without a ping, a Forward waits for a Pong. With an older Pong, its
+# translated deadline would be much too early (`PeerClock`).
 _STALE_INTERVALS: Final = 3
 _DIVERGENCE_DIVISOR: Final = 5  # two clocks diverge by at most a fifth of the time, see `PeerClock`
 
@@ -285,10 +285,10 @@ class Link:
 
     def _with_local_deadlines(self, messages: list[Message]) -> list[Message]:
         return [
-            replace(one, deadline_ns=self._peer_clock.to_local(one.deadline_ns))
-            if isinstance(one, Forward)
-            else one
-            for one in messages
+            structs.replace(message, deadline_ns=self._peer_clock.to_local(message.deadline_ns))
+            if isinstance(message, Forward)
+            else message
+            for message in messages
         ]
 
     async def _read(self) -> None:
@@ -301,7 +301,8 @@ class Link:
             self.close(str(error))
 
     def _process_payload(self, payload: bytes) -> None:
-        self._received_at, self._asked_at = trio.current_time(), None
+        self._received_at = trio.current_time()
+        self._asked_at = None
         self._received_bytes = self._pipe.received_bytes
         messages = unpack_link(payload)
         lane = lane_of(messages[-1])
@@ -325,7 +326,7 @@ class Link:
         if not (control or others):
             return
         is_stale = self._received_at - self._pinged_at > _STALE_INTERVALS * self._interval
-        if is_stale and any(isinstance(one, Forward) for one in others):
+        if is_stale and any(isinstance(message, Forward) for message in others):
             self._awaits_pong = True
             self._ping()
         # While `receive` waits and no Pong is awaited, no earlier message is queued. It does not
@@ -386,7 +387,8 @@ class Link:
         return True
 
     async def _heartbeat(self) -> None:
-        interval, timeout = self._interval, self._settings.link_timeout_ms / 1_000
+        interval = self._interval
+        timeout = self._settings.link_timeout_ms / 1_000
         ping_at = -math.inf
         left_out = 0  # pings, since the last one that this task has sent
         answered_by = trio.current_time() + timeout
@@ -412,7 +414,8 @@ class Link:
                 # of rounding, that could be false at `wake_at`, and the loop would run again and
                 # again without sleeping.
                 if self._pipe.received_bytes - self._received_bytes >= LINK_PROGRESS_BYTES_MIN:
-                    self._received_at, self._received_bytes = now, self._pipe.received_bytes
+                    self._received_at = now
+                    self._received_bytes = self._pipe.received_bytes
                     continue
                 self.close(f"the peer was silent for {timeout:g} s")
                 return
@@ -421,13 +424,15 @@ class Link:
                 return
 
     def _silent_since(self) -> float:
-        """Return since when the peer is silent, or infinity if it owes no answer."""
+        """Return when the peer's silence began, or infinity if no ping waits for an answer."""
         if self._asked_at is None:
             return math.inf
         return max(self._received_at, self._asked_at - self._interval)
 
     def _ping(self) -> None:
-        self._pinged_at, self._is_used, self._is_quiet = trio.current_time(), False, False
+        self._pinged_at = trio.current_time()
+        self._is_used = False
+        self._is_quiet = False
         if self._asked_at is None:
             self._asked_at = self._pinged_at
         self._last_ping = serial = self._last_ping + 1
@@ -440,7 +445,8 @@ class Link:
         ping = self._pings.pop(serial, None)
         if ping is not None:
             sent_at, pinged = ping
-            self._last_pong, self._awaits_pong = serial, False
+            self._last_pong = serial
+            self._awaits_pong = False
             self._answer.unpark_all()
             self.rtt_ms = (trio.current_time() - sent_at) * 1_000
             self._peer_clock.update(pinged, clock_ns)
@@ -517,7 +523,8 @@ class PeerClock:
             old_bound_ns = _reduced(self._bound_ns, self._pinged, now_ns, slept_ns)
             if _reduced(new_ns, pinged, now_ns, slept_ns) <= old_bound_ns <= now_ns - answered_ns:
                 return
-        self._bound_ns, self._pinged = new_ns, pinged
+        self._bound_ns = new_ns
+        self._pinged = pinged
 
     def to_local(self, peer_ns: int) -> int:
         """Translate a time of the peer's clock to the local clock. The result is never too late."""

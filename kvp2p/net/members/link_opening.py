@@ -132,8 +132,10 @@ class LinkOpener:
             return await self._open(connect, url, handshake_over, node, has_failed=has_failed)
         finally:
             handshake_over.set()
-            for one in [key for key, event in self._own_dials.items() if event is handshake_over]:
-                del self._own_dials[one]
+            for dialled in [
+                key for key, event in self._own_dials.items() if event is handshake_over
+            ]:
+                del self._own_dials[dialled]
 
     async def _open(
         self,
@@ -250,8 +252,15 @@ class LinkOpener:
             handshake.receive(await transport.receive())
         # There must be no `await` between `objection` and `add`. Otherwise another link to the peer
         # could be registered in between.
-        parts = (self._settings, self._encoder, acceptance, self._clock)
-        link = Link(peer.node, transport, *parts, count_links=lambda: len(self._registry.all()))
+        link = Link(
+            peer=peer.node,
+            pipe=transport,
+            settings=self._settings,
+            encoder=self._encoder,
+            acceptance=acceptance,
+            clock=self._clock,
+            count_links=lambda: len(self._registry.all()),
+        )
         session = self._registry.add(peer, link, is_dialled)
         session.address = _host_of(remote)
         session.certificate = transport.peer_certificate
@@ -285,7 +294,7 @@ class LinkOpener:
             # opened. If it still runs, it will dial this node, and is then refused as a copy.
             raise refusal(Refusal.ALREADY_LINKED, peer.node)
         else:
-            # The linked process ran before this handshake began, and still runs. So both run now.
+            # The linked process ran before this handshake and after it, so this is no restart.
             address = present.address
         raise HandshakeRefused(
             Refusal.COPIED_NODE_ID,

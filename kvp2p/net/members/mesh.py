@@ -1,4 +1,4 @@
-"""The mesh of one node: all links to its peers, and the listener for new ones.
+"""The mesh of one member: all links to the other members, and the listener for new ones.
 
 Decides: when a peer counts as up or down.
 Keeps true:
@@ -123,7 +123,7 @@ class Mesh:
         self._edges = edges
         self._silent = Places[trio.CancelScope](SILENT_CONNECTIONS_MAX)
         self._silence_seconds = settings.handshake_timeout_ms / 1_000
-        # Age alone ends no handshake before its timeout, because a join may wait for its write.
+        # A handshake never loses its place because of its age: a join may wait for its write.
         self._strangers = Places[trio.CancelScope](UNAUTHENTICATED_LINKS_MAX, math.inf)
         self._members = Places[trio.CancelScope](UNAUTHENTICATED_LINKS_MAX, math.inf)
         self._member_protocol = member_protocol(key)
@@ -259,7 +259,8 @@ class Mesh:
     ) -> Places[trio.CancelScope] | None:
         """Wait for the first message, and return the places for this kind of connection.
 
-        Return None if it is silent, or from an edge. That one is handed over.
+        Return None if the connection is silent, or from an edge. The connection of an edge is
+        handed over to the publisher process.
         """
         if self._edges is None or not isinstance(stream, trio.SocketStream):
             return self._strangers
@@ -306,7 +307,8 @@ class Mesh:
             self.traffic.end(session.link)
 
     async def _serve_up(self, session: RegisteredLink) -> None:
-        peer, link = session.peer.node, session.link
+        peer = session.peer.node
+        link = session.link
         session.is_up = True
         self._dialler.failures.pop(peer, None)
         _log.info(
@@ -358,5 +360,8 @@ class TrafficCounters:
 
 def _sum(*parts: Traffic) -> Traffic:
     return Traffic(
-        **{one.name: sum(getattr(part, one.name) for part in parts) for one in fields(Traffic)}
+        **{
+            counter.name: sum(getattr(part, counter.name) for part in parts)
+            for counter in fields(Traffic)
+        }
     )

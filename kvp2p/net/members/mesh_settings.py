@@ -32,7 +32,7 @@ class MeshSettings:
 
     def __post_init__(self) -> None:
         """Reject values that cannot work."""
-        for name in (one for one in self.__dataclass_fields__ if one != "dial_from"):
+        for name in (name for name in self.__dataclass_fields__ if name != "dial_from"):
             value = getattr(self, name)
             if not isinstance(value, int) or not 1 <= value <= 3_600_000:
                 raise ConfigError(

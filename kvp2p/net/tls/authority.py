@@ -24,7 +24,6 @@ import os
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
@@ -41,6 +40,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from msgspec import structs
 
 from kvp2p.core.data.admission import Authority, encode_authority
 from kvp2p.core.errors import StoreCorrupt
@@ -54,11 +54,11 @@ from kvp2p.net.tls.names import (
     is_covered,
 )
 
-# When each authority is valid. So it never has to be replaced because of its age, and a clock that
-# is wrong when it is created does no harm.
+# Every authority is valid for this fixed, long period. So it never has to be replaced because of
+# its age, and a clock that is wrong when it is created does no harm.
 AUTHORITY_BEGIN: Final = datetime(2000, 1, 1, tzinfo=UTC)
 AUTHORITY_END: Final = datetime(2100, 1, 1, tzinfo=UTC)
-# A node renews its certificate when half of this time is over.
+# A member renews its certificate when half of this time is over.
 CERTIFICATE_DAYS: Final = 14
 # A certificate is already valid this long before it is issued, so that it also works on machines
 # whose clocks are behind.
@@ -134,7 +134,7 @@ def create_authority(
     authority = Authority(certificate, sealed, bridges, previous, names, lasting_names)
     while len(encode_authority(authority)) > INLINE_VALUE_BYTES_MAX:  # with many names
         previous = previous[:-1]
-        authority = replace(authority, previous=previous, bridges=bridges[: len(previous)])
+        authority = structs.replace(authority, previous=previous, bridges=bridges[: len(previous)])
     return authority
 
 
@@ -175,9 +175,11 @@ def issue_for_edge(node: NodeId, private_key: str, names: Sequence[str]) -> Issu
     """
     if not is_above(machine := socket.gethostname(), names):
         names = (*names, machine)
-    key, allowed = ec.generate_private_key(ec.SECP256R1()), authority_names(names)
+    key = ec.generate_private_key(ec.SECP256R1())
+    allowed = authority_names(names)
     issuer = _name(f"kvp2p edge {node.hex()[:8]} {os.urandom(3).hex()}")
-    names, validity = covered(names, allowed), (AUTHORITY_BEGIN, AUTHORITY_END)
+    names = covered(names, allowed)
+    validity = (AUTHORITY_BEGIN, AUTHORITY_END)
     certificate = _certify(key, issuer, node, private_key, names, validity)
     authority = _sign(key, issuer, key, issuer, allowed)
     return Issued(certificate + authority, int(AUTHORITY_END.timestamp()), names)
@@ -260,7 +262,8 @@ def _sign(
 
 
 def _constraints(names: Sequence[str]) -> x509.NameConstraints:
-    # Servers identify clients by mail addresses and URIs. None has this domain (RFC 2606).
+    # Servers identify clients by mail addresses and URIs. Allow these only in a reserved domain
+    # that no client has (RFC 2606).
     permitted: list[x509.GeneralName] = [
         x509.RFC822Name("invalid"),
         x509.UniformResourceIdentifier("invalid"),

@@ -32,7 +32,7 @@ _UNKNOWN_LENGTH: Final = 0x80  # the element ends at a mark; DER does not allow 
 
 
 def link_server_context(chain: str, private_key: str, trusted: str) -> ssl.SSLContext:
-    """Return the settings for links that other nodes open."""
+    """Return the settings for links that other members open."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, ssl.TLSVersion.TLSv1_3)
     load_certificate(context, chain, private_key)
     context.load_verify_locations(cadata=trusted)
@@ -43,7 +43,7 @@ def link_server_context(chain: str, private_key: str, trusted: str) -> ssl.SSLCo
 
 
 def link_client_context(chain: str, private_key: str, trusted: str) -> ssl.SSLContext:
-    """Return the settings for links that this node opens."""
+    """Return the settings for links that this member opens."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, ssl.TLSVersion.TLSv1_3)
     load_certificate(context, chain, private_key)
     context.load_verify_locations(cadata=trusted)
@@ -179,7 +179,8 @@ def _element(data: bytes, at: int, tag: int) -> tuple[int, int]:
     if len(head) < 2 or head[0] != tag or head[1] == _UNKNOWN_LENGTH:
         raise ValueError("the certificate is not in DER")
     if head[1] < _UNKNOWN_LENGTH:
-        begin, length = at + 2, head[1]
+        begin = at + 2
+        length = head[1]
     else:
         begin = at + 2 + (head[1] & 0x7F)
         length = int.from_bytes(data[at + 2 : begin], "big")

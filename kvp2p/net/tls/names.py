@@ -5,8 +5,8 @@ A name of an authority is a host name, or a domain such as `*.example.com`. A do
 
 Decides: which names of a node its certificate may have. An authority vouches for all IP addresses:
 if it limited them, workerd (BoringSSL) would reject every certificate that has one.
-Keeps true: each authority has a host name, `localhost`. X.509 would not limit a kind of name of
-which it has none (RFC 5280, section 4.2.1.10).
+Keeps true: each authority has a host name, `localhost`. Without one, X.509 would let it vouch for
+all host names (RFC 5280, section 4.2.1.10).
 In and out: texts. This module does not import `cryptography`.
 """
 
@@ -83,7 +83,7 @@ def authority_names(wanted: Iterable[str]) -> tuple[str, ...]:
 
 
 def is_above(host: str, names: Iterable[str]) -> bool:
-    """Return whether one of the names is in the domain that has the name of this host."""
+    """Return whether one of the names is below `host`, as `till.shop` is below `shop`."""
     return any(name.lower().removesuffix(".").endswith(f".{host.lower()}") for name in names)
 
 

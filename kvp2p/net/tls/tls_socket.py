@@ -52,7 +52,8 @@ class TlsSocket:
 
     def _with_next_records(self, data: bytes, count: int) -> bytes:
         """Also return the records behind a full one. So a large message takes few calls."""
-        records, left = [data], count - len(data)
+        records = [data]
+        left = count - len(data)
         # Read only whole records. The rest of a record would wait in the TLS library, and the
         # kernel would not report it.
         while left >= _RECORD_BYTES_MAX:

@@ -54,7 +54,7 @@ WARNING_SECONDS: Final = 60.0  # between two warnings that the log cannot be wri
 CLOSE_SECONDS: Final = 0.5  # how long the end of a process may wait for the last lines
 _LINES_PER_WRITE: Final = 1_000  # guess
 _NAME_CHARS_MAX: Final = 40  # of a name that a client made up; guess
-_SUBJECT_CHARS_MAX: Final = 512  # of a change: the longest title, or settings with nine voters
+_SUBJECT_CHARS_MAX: Final = 512  # room for the longest title, or for settings with nine voters
 
 # The client had no permission, or was over its limit.
 _DENIED_STATUSES: Final = frozenset({401, 403, 429})
@@ -94,7 +94,7 @@ class AuditLog:
         self._node = node
         self._output: Output = output_of(settings, directory)
         self._clock = clock
-        self._second = 0  # `_second_text` is its text
+        self._second = 0  # the unix second that `_second_text` shows
         self._second_text = ""
         self._minute_ends = 0.0
         self._refusals = 0  # in this minute
@@ -255,9 +255,11 @@ class AuditLog:
             if not lines:
                 continue
             try:
-                count, failure = self._output.write(lines), ""
+                count = self._output.write(lines)
+                failure = ""
             except OSError as error:
-                count, failure = 0, error.strerror or str(error)
+                count = 0
+                failure = error.strerror or str(error)
             with self._changed:
                 for _ in range(count):
                     self._buffered_bytes -= len(self._lines.popleft())
@@ -274,7 +276,9 @@ class AuditLog:
         """Drop the refusals that the output has no room for. `lines` are the first of `_lines`."""
         if not any(isinstance(line, _RefusalLine) for line in lines):
             return lines
-        room, kept, omitted = self._output.room_for_refusals(), [], 0
+        room = self._output.room_for_refusals()
+        kept = []
+        omitted = 0
         for line in lines:
             if isinstance(line, _RefusalLine) and len(line) > room:
                 omitted += line.attempts
@@ -409,8 +413,8 @@ CHANGE_SETTINGS: Final = Operation("settings.change")
 MOVE_LEADER: Final = Operation("leader.move")
 FORCE_LEADER: Final = Operation("leader.force")
 REJOIN: Final = Operation("leader.rejoin")
-RELAY_COMMAND: Final = Operation("leader.relay")
-MERGE_JOURNAL: Final = Operation("journal.merge")
+PROXY_COMMAND: Final = Operation("leader.proxy")
+EXPORT_JOURNAL: Final = Operation("journal.export")  # always logged: it reads all accounts' values
 FORGET_JOURNAL: Final = Operation("journal.forget")
 BEGIN_TO_LEAD: Final = Operation("leader.begin")
 STOP_LEADING: Final = Operation("leader.end")

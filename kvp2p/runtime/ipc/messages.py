@@ -1,4 +1,4 @@
-"""Messages between a node and the other kvp2p processes of its machine, over a unix socket.
+"""Messages between the node process and the other processes of its node, over a unix socket.
 
 Keeps true: I10, a write is never sent again. When the socket closes before the outcome arrives, the
 sender reports the outcome `unknown`.
@@ -9,25 +9,38 @@ Deadlines are times on CLOCK_MONOTONIC, which all processes of a machine share. 
 request spends in a queue counts towards its deadline.
 
 A packet is its length in 4 bytes, big-endian, then one message in MessagePack. The format has no
-version number, because both ends belong to one installation. Operations and outcomes have the form
-and the checks of the mesh, so a node accepts only writes that it can forward.
+version number, because both ends belong to one installation. Operations and outcomes have the
+limits and the checks of the mesh, so a node accepts only writes that it can forward.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import reduce
-from operator import or_
-from typing import Annotated, Any, Final, cast, get_args
+from collections.abc import Sequence
+from typing import Annotated, Final
 
 import msgspec
-from msgspec import Meta, Struct
 
-from kvp2p.core.data.operations import Acknowledge, Operation, Outcome, Tokens
-from kvp2p.core.data.row import CHUNK_ID_BYTES, ChunkId
-from kvp2p.core.data.system_rows import TOKEN_HASH_BYTES
+from kvp2p.core.data.operations import (
+    TOKENS_PER_WRITE_MAX,
+    Acknowledge,
+    Operation,
+    Outcome,
+    TokenHashField,
+    Tokens,
+    check_conditions,
+    check_write,
+)
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
-from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NodeId, Version
+from kvp2p.core.formats import (
+    ArrayStruct,
+    ChunkField,
+    NodeField,
+    Unsigned,
+    VersionField,
+    between,
+    length,
+)
+from kvp2p.core.ids import TOKEN_HASH_BYTES
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     CLOCK_OFFSET_MS_MAX,
@@ -35,53 +48,39 @@ from kvp2p.core.limits import (
     LOCAL_COUNTERS_MAX,
     LOCAL_MESSAGE_BYTES_MAX,
     LOCAL_NAME_CHARS_MAX,
-)
-from kvp2p.core.wire.operation_codec import (
-    decode_operations,
-    decode_outcome,
-    decode_tokens,
-    encode_operations,
-    encode_outcome,
+    OPS_PER_WRITE_MAX,
 )
 
-
-def _bytes(count: int) -> Meta:
-    return Meta(min_length=count, max_length=count)
-
-
-_Count = Annotated[int, Meta(ge=0)]
-_Name = Annotated[str, Meta(max_length=LOCAL_NAME_CHARS_MAX)]
-_CounterName = Annotated[str, Meta(min_length=1, max_length=LOCAL_COUNTER_NAME_CHARS_MAX)]
-_NodeId = Annotated[NodeId, _bytes(ID_BYTES)]
-_Version = Annotated[Version, _bytes(VERSION_BYTES)]
-_TokenText = Annotated[list[Annotated[bytes, Meta(max_length=4_096)]], Meta(max_length=1)]
+_Name = Annotated[str, length(0, LOCAL_NAME_CHARS_MAX)]
+_CounterName = Annotated[str, length(1, LOCAL_COUNTER_NAME_CHARS_MAX)]
+_Token = Annotated[bytes, length(0, 4_096)]
 
 
-class _Message(Struct, array_like=True, tag=True, forbid_unknown_fields=True):
-    """A message is encoded as an array: the name of its class, then its fields."""
-
-
-class Hello(_Message):
-    """The first message of a process: its role (`gateway` or `api`) and process id."""
+class Hello(ArrayStruct, frozen=True, tag=1):
+    """The first message of a process: its role, such as `gateway` or `api`, and its process id."""
 
     role: _Name
-    process_id: _Count
+    process_id: Unsigned
 
 
-class SubmitWrite(_Message):
+class SubmitWrite(ArrayStruct, frozen=True, tag=2):
     """A write. The node answers with a LocalOutcome.
 
     On an edge, `tokens` has the text of the caller's token instead of its hash [E6].
     """
 
-    request: _Count
-    deadline_ns: _Count
-    operations: tuple[Operation, ...]
+    request: Unsigned
+    deadline_ns: Unsigned
+    operations: Annotated[tuple[Operation, ...], length(0, OPS_PER_WRITE_MAX)]
     acknowledge: Acknowledge = Acknowledge.DEFAULT
-    tokens: Tokens = ()
+    tokens: Annotated[tuple[_Token, ...], length(0, TOKENS_PER_WRITE_MAX)] = ()
+
+    def check(self) -> None:
+        """Check the write."""
+        check_write(self.operations)
 
 
-class LocalStageChunk(_Message):
+class LocalStageChunk(ArrayStruct, frozen=True, tag=3):
     """Store a chunk of a large value.
 
     The node answers with a LocalOutcome when the chunk is durable. The sender chooses an `upload`
@@ -89,118 +88,116 @@ class LocalStageChunk(_Message):
     closes.
     """
 
-    request: _Count
-    upload: _Count
-    chunk: Annotated[ChunkId, _bytes(CHUNK_ID_BYTES)]
-    content: Annotated[bytes, Meta(min_length=1, max_length=CHUNK_BYTES)]
+    request: Unsigned
+    upload: Unsigned
+    chunk: ChunkField
+    content: Annotated[bytes, length(1, CHUNK_BYTES)]
 
 
-class LocalEndUpload(_Message):
+class LocalEndUpload(ArrayStruct, frozen=True, tag=4):
     """End an upload, because its write has ended or was never sent. There is no answer."""
 
-    upload: _Count
+    upload: Unsigned
 
 
-class LocalRejoin(_Message):
+class LocalRejoin(ArrayStruct, frozen=True, tag=5):
     """Change to the epoch of a linked peer. The journal keeps the rows that this node loses."""
 
-    request: _Count
-    peer: _NodeId
+    request: Unsigned
+    peer: NodeField
 
 
-class LocalForgetJournal(_Message):
+class LocalForgetJournal(ArrayStruct, frozen=True, tag=6):
     """Remove the rows with versions up to `upto` from this node's journal."""
 
-    request: _Count
-    upto: _Version
+    request: Unsigned
+    upto: VersionField
 
 
-class LocalRepair(_Message):
+class LocalRepair(ArrayStruct, frozen=True, tag=7):
     """Repair this node's store from its peers. The node answers when the repair has begun."""
 
-    request: _Count
+    request: Unsigned
 
 
-class LocalForceLeader(_Message):
+class LocalForceLeader(ArrayStruct, frozen=True, tag=8):
     """Make this node the leader and the only voter, because a majority of the voters are lost.
 
     The node answers with a LocalOutcome when it leads.
     """
 
-    request: _Count
+    request: Unsigned
 
 
-class LocalMoveLeader(_Message):
-    """Hand over the leadership to the node `successor`. Only the leader can do this.
+class LocalMoveLeader(ArrayStruct, frozen=True, tag=9):
+    """Hand over the leadership to the member `successor`. Only the leader can do this.
 
     The node answers with a LocalOutcome when the successor leads.
     """
 
-    request: _Count
-    successor: _NodeId
+    request: Unsigned
+    successor: NodeField
 
 
-class RecoverToken(_Message):
+class RecoverToken(ArrayStruct, frozen=True, tag=10):
     """Create an admin token whose text has this hash, because all others are lost.
 
     If `is_undone` is set, revoke this token again: its text could not be printed. The node answers
     with a LocalOutcome. Only the leader does this.
     """
 
-    request: _Count
-    token_hash: Annotated[bytes, _bytes(TOKEN_HASH_BYTES)]
+    request: Unsigned
+    token_hash: TokenHashField
     is_undone: bool = False
 
 
-class AwaitVersion(_Message):
+class AwaitVersion(ArrayStruct, frozen=True, tag=11):
     """Wait until readers of this node see all writes up to a version.
 
     The node answers with a LocalOutcome: acked, or refused with the code `not_caught_up`.
     """
 
-    request: _Count
-    version: _Version
-    deadline_ns: _Count
+    request: Unsigned
+    version: VersionField
+    deadline_ns: Unsigned
 
 
-class Report(_Message):
+class Report(ArrayStruct, frozen=True, tag=12):
     """All counters of a process since its start. Sent about once a second, if they have changed.
 
     The name of a counter is a Prometheus metric with its labels.
     """
 
-    counters: Annotated[
-        tuple[tuple[_CounterName, _Count], ...], Meta(max_length=LOCAL_COUNTERS_MAX)
-    ]
+    counters: Annotated[tuple[tuple[_CounterName, Unsigned], ...], length(0, LOCAL_COUNTERS_MAX)]
 
 
-class Query(_Message):
+class Query(ArrayStruct, frozen=True, tag=13):
     """Request a JSON document, such as `status`. The node answers with a QueryAnswer.
 
     With `member`, the node asks that member over the links. There, the node sends a Query to its
     api process. Such a document is compressed, and empty if there is none.
     """
 
-    request: _Count
+    request: Unsigned
     what: _Name
-    member: _NodeId | None = None
+    member: NodeField | None = None
 
 
-class LocalOutcome(_Message):
+class LocalOutcome(ArrayStruct, frozen=True, tag=14):
     """The outcome of a write, a chunk, a wait for a version, SetClock or an admin command."""
 
-    request: _Count
+    request: Unsigned
     outcome: Outcome
 
 
-class QueryAnswer(_Message):
+class QueryAnswer(ArrayStruct, frozen=True, tag=15):
     """The document that a Query has asked for."""
 
-    request: _Count
+    request: Unsigned
     body: bytes
 
 
-class ReadinessReport(_Message):
+class ReadinessReport(ArrayStruct, frozen=True, tag=16):
     """Whether this node has all data, and if not, why. Sent at the start and after each change,
     unless only the leader's clock has risen a little.
 
@@ -218,21 +215,21 @@ class ReadinessReport(_Message):
 
     ready: bool
     reason: str
-    clock_ahead_ms: _Count = 0
+    clock_ahead_ms: Unsigned = 0
     behind_since_ms: int = 0
     write_refusal: str = ""
 
 
-class SetClock(_Message):
+class SetClock(ArrayStruct, frozen=True, tag=17):
     """Make the node's wall clock differ from the system's clock by `offset_ms`, in a test.
 
     The node answers with a LocalOutcome: acked, or refused with the code `clock_fixed` when the
     node was started without `--clock-offset-ms`.
     """
 
-    request: _Count
+    request: Unsigned
     # negative: behind the system's clock
-    offset_ms: Annotated[int, Meta(ge=-CLOCK_OFFSET_MS_MAX, le=CLOCK_OFFSET_MS_MAX)]
+    offset_ms: Annotated[int, between(-CLOCK_OFFSET_MS_MAX, CLOCK_OFFSET_MS_MAX)]
 
 
 LocalMessage = (
@@ -256,25 +253,11 @@ LocalMessage = (
 )
 
 
-class _EncodedWrite(_Message, tag="SubmitWrite"):
-    request: _Count
-    deadline_ns: _Count
-    operations: Any
-    acknowledge: Acknowledge
-    tokens: Any
-
-
-class _EncodedOutcome(_Message, tag="LocalOutcome"):
-    request: _Count
-    outcome: Any
-
-
 _PREFIX_BYTES: Final = 4
-_PLAIN: Final = [one for one in get_args(LocalMessage) if one not in (SubmitWrite, LocalOutcome)]
+# These were checked before, and are too frequent for a second check.
+_CHECKED_BEFORE: Final = frozenset((SubmitWrite, LocalOutcome, LocalStageChunk))
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(
-    reduce(or_, _PLAIN, _EncodedWrite | _EncodedOutcome)
-).decode
+_decode: Final = msgspec.msgpack.Decoder(LocalMessage).decode
 
 
 def encode_local(messages: Sequence[LocalMessage]) -> bytes:
@@ -295,15 +278,13 @@ def encode_local(messages: Sequence[LocalMessage]) -> bytes:
 
 
 def _encode_one(message: LocalMessage) -> bytes:
-    # Writes, outcomes and chunks were checked before, and are too frequent for a second check.
-    if isinstance(message, SubmitWrite):
-        write = (encode_operations(message.operations), message.acknowledge, message.tokens)
-        return _encode(_EncodedWrite(message.request, message.deadline_ns, *write))
-    if isinstance(message, LocalOutcome):
-        return _encode(_EncodedOutcome(message.request, encode_outcome(message.outcome)))
+    if type(message) is SubmitWrite:
+        check_conditions(message.operations)
+    elif type(message) is LocalOutcome:
+        message = LocalOutcome(message.request, message.outcome.shortened())
     try:
         body = _encode(message)
-        if not isinstance(message, LocalStageChunk):
+        if type(message) not in _CHECKED_BEFORE:
             _decode(body)
     except (msgspec.MsgspecError, OverflowError, UnicodeEncodeError) as error:
         name = type(message).__name__
@@ -314,11 +295,11 @@ def _encode_one(message: LocalMessage) -> bytes:
 class LocalDecoder:
     """Decodes a stream of packets, and buffers at most one [I9]. An error ends the stream."""
 
-    __slots__ = ("_buffer", "_decode_tokens")
+    __slots__ = ("_buffer", "_is_edge")
 
     def __init__(self, *, is_edge: bool = False) -> None:
         self._buffer = bytearray()
-        self._decode_tokens = _decode_token_text if is_edge else decode_tokens
+        self._is_edge = is_edge
 
     def feed(self, data: bytes) -> list[LocalMessage]:
         """Add received bytes, and return the messages of all complete packets.
@@ -330,37 +311,37 @@ class LocalDecoder:
         messages: list[LocalMessage] = []
         at = 0
         while len(buffer) - at >= _PREFIX_BYTES:
-            length = int.from_bytes(buffer[at : at + _PREFIX_BYTES], "big")
-            if length > LOCAL_MESSAGE_BYTES_MAX:
+            body_bytes = int.from_bytes(buffer[at : at + _PREFIX_BYTES], "big")
+            if body_bytes > LOCAL_MESSAGE_BYTES_MAX:
                 raise RemoteProtocolError(
-                    f"a packet has {length} bytes; the limit is {LOCAL_MESSAGE_BYTES_MAX}"
+                    f"a packet has {body_bytes} bytes; the limit is {LOCAL_MESSAGE_BYTES_MAX}"
                 )
-            end = at + _PREFIX_BYTES + length
+            end = at + _PREFIX_BYTES + body_bytes
             if len(buffer) < end:
                 break
-            messages.append(_decode_one(buffer[at + _PREFIX_BYTES : end], self._decode_tokens))
+            messages.append(self._decode_one(buffer[at + _PREFIX_BYTES : end]))
             at = end
         del buffer[:at]
         return messages
 
+    def _decode_one(self, body: bytearray) -> LocalMessage:
+        try:
+            message: LocalMessage = _decode(body)
+        except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
+            raise RemoteProtocolError(f"invalid message: {error}") from error
+        # msgspec fills in the defaults of missing fields. A Put would lose its condition.
+        if type(message) in (SubmitWrite, LocalOutcome) and _encode(message) != body:
+            raise RemoteProtocolError("a message lacks a field, or is not in its shortest form")
+        message.check()
+        if type(message) is SubmitWrite:
+            self._check_tokens(message.tokens)
+        return message
 
-def _decode_token_text(value: Any) -> Tokens:
-    try:
-        return tuple(msgspec.convert(value, _TokenText))
-    except msgspec.ValidationError as error:
-        raise RemoteProtocolError(f"invalid token of a write: {error}") from error
-
-
-def _decode_one(body: bytearray, tokens_of: Callable[[Any], Tokens]) -> LocalMessage:
-    try:
-        message = _decode(body)
-    except (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
-        raise RemoteProtocolError(f"invalid message: {error}") from error
-    if isinstance(message, _EncodedWrite):
-        operations, tokens = decode_operations(message.operations), tokens_of(message.tokens)
-        return SubmitWrite(
-            message.request, message.deadline_ns, operations, message.acknowledge, tokens
-        )
-    if isinstance(message, _EncodedOutcome):
-        return LocalOutcome(message.request, decode_outcome(message.outcome))
-    return cast("LocalMessage", message)
+    def _check_tokens(self, tokens: Tokens) -> None:
+        if self._is_edge:
+            if len(tokens) > 1:
+                raise RemoteProtocolError("a write has two tokens; the limit of an edge is 1")
+            return
+        for token_hash in tokens:
+            if len(token_hash) != TOKEN_HASH_BYTES:
+                raise RemoteProtocolError(f"the hash of a token must be {TOKEN_HASH_BYTES} bytes")

@@ -40,6 +40,7 @@ from kvp2p.core.ids import LAST_POSITION, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
 from kvp2p.core.state.system_state import uses_bucket
 from kvp2p.runtime.objects.object_store import (
+    KEY_FINGERPRINT,
     Bucket,
     has_other_key,
     key_fingerprint,
@@ -52,7 +53,7 @@ from kvp2p.store.write_transaction import StoreWriteTransaction
 _PARTS_DONE: Final = b"restored_parts"  # in the table `meta`, until the snapshot is complete
 _DOWNLOADS_MAX: Final = 16
 _DOWNLOAD_BYTES_MAX: Final = 4 * ARCHIVE_OBJECT_BYTES
-_DAMAGED_OBJECTS_MAX: Final = 8  # that a restore tries to do without; guess
+_DAMAGED_OBJECTS_MAX: Final = 8  # how many damaged objects a restore tries to avoid; guess
 
 
 class WritableStore(Protocol):
@@ -66,14 +67,14 @@ OpenStore = Callable[[StoreOrigin, str], AbstractContextManager[WritableStore]]
 
 
 class RestoredState(NamedTuple):
-    """The state that a store has got. `detours` describes damaged objects that were avoided."""
+    """The state of a restored store. `detours` describes the damaged objects that were avoided."""
 
     origin: StoreOrigin
     position: Version
     data_hash: str
     keys: int
     detours: tuple[str, ...]
-    uses_bucket: bool = False  # the archive lacks the values that are there
+    uses_bucket: bool = False  # if so, the archive lacks the values that are in the bucket
 
 
 class _Damage(Exception):
@@ -114,12 +115,15 @@ class ArchiveReader:
     def check_key(self, folder: str) -> None:
         """Raise ArchiveError if the snapshots of an epoch were encrypted with another key."""
         # One changed byte can name another key, so look at two snapshots.
-        heads = [self._get(one.name, one.size) or b"" for one in self._snapshots(folder)[-2:]]
+        heads = [
+            self._get(snapshot.name, snapshot.size) or b""
+            for snapshot in self._snapshots(folder)[-2:]
+        ]
         if heads and all(has_other_key(self.key, head) for head in heads):
             raise ArchiveError(
                 f"the archive in {self.bucket.url} has the key with the fingerprint "
-                f"{heads[-1][1:9].hex()}, not {key_fingerprint(self.key).hex()}. Name the key "
-                "that `kvp2p archive start` was given"
+                f"{heads[-1][KEY_FINGERPRINT].hex()}, not {key_fingerprint(self.key).hex()}. "
+                "Name the key that `kvp2p archive start` was given"
             )
 
     def choose_epoch(self, epoch: str | None, at_ms: int) -> str:
@@ -129,7 +133,8 @@ class ArchiveReader:
         """
         # The whole name of a folder needs no listing of the prefix, whatever else is stored there.
         named = epoch_folders(FolderListing([f"{epoch}/"], {}))
-        url, found = self.bucket.url, named or self.epochs()
+        url = self.bucket.url
+        found = named or self.epochs()
         begun = {
             folder: version_ms(snapshots[0].position)
             for folder in found
@@ -142,20 +147,24 @@ class ArchiveReader:
             )
         ordered = sorted(begun, key=begun.__getitem__)
         if epoch is None:
-            fitting = [one for one in ordered if begun[one] <= at_ms] or ordered[:1]
+            fitting = [folder for folder in ordered if begun[folder] <= at_ms] or ordered[:1]
         else:
-            fitting = [one for one in ordered if epoch in (found[one][1], one.rstrip("/"))]
+            fitting = [
+                folder for folder in ordered if epoch in (found[folder][1], folder.rstrip("/"))
+            ]
         # An epoch without a snapshot may have replaced the others. The operator must know that.
         unfinished = sorted(found.keys() - begun.keys())
         if len(fitting) == 1 and not (unfinished and epoch is None):
             return fitting[0]
         is_one_cluster = len({cluster for cluster, _ in found.values()}) == 1
         lines = "".join(
-            f"\n  --epoch {found[one][1] if is_one_cluster else one.rstrip('/')}  from "
-            f"{shown_time(begun[one])} to {shown_time(self._newest_ms(one))}"
-            for one in ordered
+            f"\n  --epoch {found[folder][1] if is_one_cluster else folder.rstrip('/')}  from "
+            f"{shown_time(begun[folder])} to {shown_time(self._newest_ms(folder))}"
+            for folder in ordered
         )
-        lines += "".join(f"\n  {found[one][1]} has no complete snapshot" for one in unfinished)
+        lines += "".join(
+            f"\n  {found[folder][1]} has no complete snapshot" for folder in unfinished
+        )
         problem = "several epochs" if fitting else f"no epoch {epoch!r}"
         raise ArchiveError(
             f"{url} has {problem}. A restored cluster and a forced leader each begin one. "
@@ -165,7 +174,9 @@ class ArchiveReader:
     def _newest_ms(self, folder: str) -> int:
         hours = hour_folders(self._list(folder + LOG))
         segments = objects_in(self._list(hours[-1])) if hours else []
-        return max(version_ms(one.position) for one in (*segments, *self._snapshots(folder)))
+        return max(
+            version_ms(archived.position) for archived in (*segments, *self._snapshots(folder))
+        )
 
     # --- restoring
 
@@ -183,14 +194,14 @@ class ArchiveReader:
         to the same state. Raises ArchiveError, BucketError and the errors of the store.
         """
         self.check_key(folder)
-        snapshots = [one for one in self._snapshots(folder) if one.position <= upto]
+        snapshots = [snapshot for snapshot in self._snapshots(folder) if snapshot.position <= upto]
         damaged: dict[str, str] = {}
         reach: Version | None = None  # the end of the first plan
         while True:
             plan = plan_restore(snapshots, partial(self._segments, folder, upto), at_ms, damaged)
             if isinstance(plan, MissingTimes):
                 raise self._missing(plan, at_ms, list(damaged.values()))
-            end = max(one.position for one in (plan.snapshot, *plan.segments))
+            end = max(archived.position for archived in (plan.snapshot, *plan.segments))
             if at_ms < self._present_ms < version_ms(end):
                 raise ArchiveError(
                     f"{self.bucket.url} cannot give the state at {shown_time(at_ms)}: the next "
@@ -207,7 +218,7 @@ class ArchiveReader:
                 reach = reach or end
                 continue
             if reach is not None and version_ms(reach) <= at_ms and state.position < reach:
-                # The damaged object has been removed since, so the plan took it for the end.
+                # The damaged object has been removed meanwhile, so the new plan ends too early.
                 missing = MissingTimes(version_ms(state.position), 0)
                 raise self._missing(missing, at_ms, list(damaged.values()))
             return state._replace(detours=tuple(damaged.values()))
@@ -231,16 +242,18 @@ class ArchiveReader:
             )
         else:
             cause = "the archive begins later"
-        times = " or ".join(f"--at {shown_time(one)}" for one in missing if one)
+        times = " or ".join(f"--at {shown_time(time_ms)}" for time_ms in missing if time_ms)
         advice = f"The nearest times are: {times}" if times else "Use a copy of the bucket"
         return ArchiveError(f"{self.bucket.url} cannot give {wanted}: {cause}. {advice}")
 
     def _follow(
         self, plan: RestorePlan, at_ms: int, open_store: OpenStore, on_progress: OnProgress | None
     ) -> RestoredState:
-        snapshot, manifest = plan.snapshot, self._manifest(plan.snapshot)
-        parts, replay = manifest.parts, Replay(snapshot, manifest, at_ms)
-        total = sum(size for _, size in parts) + sum(one.size for one in plan.segments)
+        snapshot = plan.snapshot
+        manifest = self._manifest(plan.snapshot)
+        parts = manifest.parts
+        replay = Replay(snapshot, manifest, at_ms)
+        total = sum(size for _, size in parts) + sum(segment.size for segment in plan.segments)
 
         def apply(txn: StoreWriteTransaction, name: str, sealed: bytes | None) -> int:
             """Apply an object. Return the size of its content."""
@@ -257,19 +270,35 @@ class ArchiveReader:
             with store.write() as txn:
                 left = [] if txn.bootstrapped else parts[_parts_done(txn) :]
                 # The last segment is applied again, so that its hash is compared.
-                left += [one[2:] for one in plan.segments if one.position >= txn.position]
+                left += [
+                    (segment.name, segment.size)
+                    for segment in plan.segments
+                    if segment.position >= txn.position
+                ]
             done = total - sum(size for _, size in left)
             with closing(self._downloads(left)) as downloads:
                 while True:
                     with _blaming_rows_of(snapshot.name), store.write() as txn:
                         size = 0  # small segments share a transaction
-                        while size < ARCHIVE_OBJECT_BYTES and (one := next(downloads, None)):
-                            size, done = size + apply(txn, *one), done + len(one[1] or b"")
+                        while size < ARCHIVE_OBJECT_BYTES and (download := next(downloads, None)):
+                            name, sealed = download
+                            size += apply(txn, name, sealed)
+                            done += len(sealed or b"")
                         if not size and replay.finish(txn):
                             txn.tables.delete(META, _PARTS_DONE)
-                            keys = sum(one.live for name, one in txn.all_totals() if any(name))
-                            state = (txn.position, data_hash(txn), keys)
-                            return RestoredState(manifest.origin, *state, (), uses_bucket(txn))
+                            keys = sum(
+                                totals.live
+                                for namespace, totals in txn.all_totals()
+                                if any(namespace)
+                            )
+                            return RestoredState(
+                                origin=manifest.origin,
+                                position=txn.position,
+                                data_hash=data_hash(txn),
+                                keys=keys,
+                                detours=(),
+                                uses_bucket=uses_bucket(txn),
+                            )
                     if on_progress is not None:
                         on_progress(min(done, total), total)
 
@@ -289,18 +318,21 @@ class ArchiveReader:
         """
         snapshots = self._snapshots(folder)
         # The time just before a snapshot needs the whole log since the previous one.
-        lasts = [version_ms(one.position) - 1 for one in snapshots]
+        lasts = [version_ms(snapshot.position) - 1 for snapshot in snapshots]
         times = sorted(
             {at for span in spans_ms for at in (*span, *lasts) if span[0] <= at <= span[1]}
         )
-        segments, checked = partial(self._segments, folder, LAST_POSITION), None
+        segments = partial(self._segments, folder, LAST_POSITION)
+        checked = None
         for at_ms in times:
             plan = plan_restore(snapshots, segments, at_ms)
             if isinstance(plan, MissingTimes):
                 raise self._missing(plan, at_ms, [])
             try:
                 if reads_all:
-                    self._decrypt([one[2:] for one in plan.segments], Segment)
+                    self._decrypt(
+                        [(segment.name, segment.size) for segment in plan.segments], Segment
+                    )
                 if reads_all and plan.snapshot != checked:
                     checked = plan.snapshot
                     self._decrypt(self._manifest(checked).parts, RowPart)
@@ -335,7 +367,7 @@ class ArchiveReader:
                 # second listing has all objects up to the end of the first.
                 upto = min(upto, found[-1].position)
                 found = objects_in(self._list(hour))
-            yield from (one for one in found if one.position <= upto)
+            yield from (segment for segment in found if segment.position <= upto)
 
     def _downloads(
         self, wanted: Iterable[tuple[str, int]]
@@ -347,12 +379,14 @@ class ArchiveReader:
             for name, size in wanted:
                 while loading and (
                     len(loading) == self._downloads_max
-                    or sum(one[1] for one in loading) > _DOWNLOAD_BYTES_MAX
+                    or sum(object_bytes for _, object_bytes, _ in loading) > _DOWNLOAD_BYTES_MAX
                 ):
-                    yield loading[0][0], loading.popleft()[2].result()
+                    first_name, _, future = loading.popleft()
+                    yield first_name, future.result()
                 loading.append((name, size, pool.submit(self._get, name, size)))
             while loading:
-                yield loading[0][0], loading.popleft()[2].result()
+                first_name, _, future = loading.popleft()
+                yield first_name, future.result()
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
 
@@ -369,7 +403,7 @@ def _parts_done(txn: StoreWriteTransaction) -> int:
 
 @contextmanager
 def _blaming(name: str, unusable: str) -> Iterator[None]:
-    """Turn ObjectDamaged into the damage of the object `name`, which makes `unusable` useless."""
+    """Turn ObjectDamaged of the object `name` into a `_Damage` that excludes `unusable`."""
     try:
         yield
     except ObjectDamaged as error:

@@ -17,6 +17,8 @@ from contextlib import closing
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from kvp2p.core.data.bucket_row import object_name, object_names
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.data.operations import Outcome, Put, Tokens
@@ -69,7 +71,7 @@ class BucketObjects:
     def __init__(self, store: LmdbStore, moved_to: str | None = None) -> None:
         self._store = store
         self._moved_to = moved_to
-        self._marker = ("", 0.0)  # the one that was last found, and until when that counts
+        self._marker = ("", 0.0)  # the marker that was last found, and when to check it again
         self.bucket_at: Callable[[str], ObjectStoreBucket] = lru_cache(maxsize=1)(ObjectStoreBucket)
 
     def upload(self, put: Put, clock_ms: int, deadline: float) -> UploadedObject:
@@ -78,10 +80,14 @@ class BucketObjects:
         `clock_ms` is the leader's clock. No request begins after `deadline` (monotonic seconds).
         Raises BucketError, and StoreCorrupt if a chunk is gone.
         """
-        chunks, key, content = chunks_of_put(put), os.urandom(32), bytearray()
+        chunks = chunks_of_put(put)
+        key = os.urandom(32)
+        content = bytearray()
         cipher = ValueCipher(chunks, key)
         with self._store.read() as txn:
-            row, cluster, epoch = bucket_of(txn), txn.identity.cluster, txn.epoch.id
+            row = bucket_of(txn)
+            cluster = txn.identity.cluster
+            epoch = txn.epoch.id
             if row is None:
                 raise BucketRefused(_NO_BUCKET)
             uploaded_ms = max(clock_ms, version_ms(txn.position), row.cutoff_ms)
@@ -89,7 +95,8 @@ class BucketObjects:
                 chunk = read_chunk(txn, chunks, index) if put.is_chunked else put.value
                 content += cipher.encrypt(index, chunk)
         stored = ValueObject(chunks, epoch, make_object_id(uploaded_ms, os.urandom(10)), key)
-        bucket, name = self.bucket_at(row.url), object_name(cluster, epoch, stored.id)
+        bucket = self.bucket_at(row.url)
+        name = object_name(cluster, epoch, stored.id)
         pauses = iter(_PAUSES_SECONDS)
         while True:
             try:
@@ -119,17 +126,24 @@ class BucketObjects:
     def condition_refusal(self, put: Put, tokens: Tokens, clock_ms: int) -> Outcome | None:
         """Return the refusal if the condition of a put fails in this store.
 
-        It must also fail a little later, because the leader's clock may be ahead.
+        The condition must fail both now and a little later, because the leader's clock may be
+        ahead.
         """
-        small = put._replace(value=b"", is_chunked=False)
+        small = structs.replace(put, value=b"", is_chunked=False)
         with self._store.read() as txn:
             if not txn.bootstrapped or txn.uncovered != VERSION_ZERO:
                 return None
-            head = (version_term(txn.position), Tail(txn.position), ((small,),))
-            now, later = (
-                judge(txn, WriteGroup(*head, clock_ms + ahead_ms, tokens=(tokens,))).outcomes[0]
+            groups = (
+                WriteGroup(
+                    term=version_term(txn.position),
+                    tail=Tail(txn.position),
+                    writes=((small,),),
+                    wall_ms=clock_ms + ahead_ms,
+                    tokens=(tokens,),
+                )
                 for ahead_ms in (0, LEADER_SKEW_MS_MAX)
             )
+            now, later = (judge(txn, group).outcomes[0] for group in groups)
         return now if now == later and now.code == "precondition_failed" else None
 
     def download(self, row: bytes) -> Generator[tuple[bytes, bytes]]:
@@ -140,12 +154,15 @@ class BucketObjects:
         """
         stored = decode_object(row[row_value_at(row) :])
         with self._store.read() as txn:
-            found, names = bucket_of(txn), object_names(txn.identity.cluster, txn.epoch, stored)
+            found = bucket_of(txn)
+            names = object_names(txn.identity.cluster, txn.epoch, stored)
         if found is None:
             raise BucketRefused(_NO_BUCKET)
         bucket = self.bucket_at(self._moved_to or found.url)
         cipher = ValueCipher(stored.chunks, stored.key)
-        index, pauses, damage = 0, iter(_PAUSES_SECONDS), "is missing"
+        index = 0
+        pauses = iter(_PAUSES_SECONDS)
+        damage = "is missing"
         while names:
             try:
                 offset = cipher.span(index)[1]
@@ -176,9 +193,11 @@ def decrypted_chunks(
     cipher: ValueCipher, first: int, parts: Iterable[bytes]
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the chunks in the parts of an object, as `download` does. Raises ObjectDamaged."""
-    arriving, rest = iter(parts), memoryview(b"")
+    arriving = iter(parts)
+    rest = memoryview(b"")
     for index in range(first, len(cipher.chunks.ids)):
-        pieces, missing = [], cipher.span(index)[0]
+        pieces = []
+        missing = cipher.span(index)[0]
         while len(rest) < missing:
             if (part := next(arriving, None)) is None:
                 raise ObjectDamaged("is too short")

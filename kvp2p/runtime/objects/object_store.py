@@ -46,9 +46,11 @@ from kvp2p.store.atomic_file import sync_directory
 # A request may take this long, and a second more for each _SLOWEST_BYTES_PER_SECOND. Guesses.
 REQUEST_SECONDS: Final = 10
 _SLOWEST_BYTES_PER_SECOND: Final = 50_000
-_AWAITED_SECONDS: Final = WRITE_TIMEOUT_MS_MAX // 2_000  # a write of 25 MiB has as long
+_AWAITED_SECONDS: Final = WRITE_TIMEOUT_MS_MAX // 2_000  # the deadline of a write of 25 MiB
 PROBE_PAUSES_SECONDS: Final = (0.2, 0.5)
-_FORMAT: Final = b"\x01"
+_OTHER_RELEASE: Final = "is from another release of kvp2p"
+_FORMAT: Final = b"\x02"
+KEY_FINGERPRINT: Final = slice(1, 9)  # where an object has the fingerprint of its key
 _HEAD_BYTES: Final = 33
 _NONCE: Final = bytes(12)
 _URL: Final = re.compile(r"(s3|gs|az)://[\w.-]+(/[\w.=+-]+)*|file://(/[^/?#]+)+", re.ASCII)
@@ -110,7 +112,7 @@ def create_directory(url: str) -> None:
 
 
 def repeated(request: Callable[[], _T], pauses_s: Sequence[float] = PROBE_PAUSES_SECONDS) -> _T:
-    """Return the result of a request. Repeat it after errors that may pass."""
+    """Return the result of a request. Repeat it after temporary errors."""
     for pause_s in pauses_s:
         try:
             return request()
@@ -127,7 +129,7 @@ def request_seconds(size: int) -> int:
 
 
 class ObjectStoreBucket:
-    """A `Bucket` in S3 or a relative, GCS, Azure or a directory. Threads may share it."""
+    """A `Bucket` in an S3-compatible store, GCS, Azure or a directory. Threads may share it."""
 
     def __init__(self, url: str) -> None:
         self.url = checked_url(url)
@@ -135,7 +137,7 @@ class ObjectStoreBucket:
         self._stores: dict[int | None, Any] = {}  # by timeout
 
     def put(self, name: str, content: bytes | bytearray, *, is_awaited: bool = False) -> None:
-        """If the put `is_awaited` by a client, it takes no longer than that client waits."""
+        """Store an object. If it `is_awaited` by a client, give up when that client does."""
         seconds = request_seconds(len(content))
         seconds = min(seconds, _AWAITED_SECONDS) if is_awaited else seconds
         with self._store("write to", seconds) as store:
@@ -177,7 +179,8 @@ class ObjectStoreBucket:
         options: Any = {"range": {"offset": offset}} if offset else None
         with self._store("read from", None) as store, suppress(FileNotFoundError):
             found = store.get(name, options=options)
-            if found.meta["size"] != size:  # a reader can still get an error, and not a part
+            # Check the size before the first part, while a reader can still get an error.
+            if found.meta["size"] != size:
                 raise ObjectDamaged("is too short" if found.meta["size"] < size else "is too long")
             yield from found.stream(1)  # with a greater minimum, obstore would copy the parts
             return
@@ -303,17 +306,21 @@ def unseal(key: bytes, name: str, sealed: bytes | None, kind: type[_T]) -> _T:
     try:
         body = memoryview(sealed)[_HEAD_BYTES:]
         compressed = _cipher(key, head).decrypt(_NONCE, body, head + name.encode())
+        if not head.startswith(_FORMAT):
+            raise ObjectDamaged(_OTHER_RELEASE)
         return msgspec.msgpack.decode(zstandard.decompress(compressed), type=kind)
     except InvalidTag as error:
         raise ObjectDamaged("is truncated, was changed, or is a copy of another one") from error
     except msgspec.DecodeError as error:
-        raise ObjectDamaged("is from another release of kvp2p") from error
+        raise ObjectDamaged(_OTHER_RELEASE) from error
 
 
 def has_other_key(key: bytes, sealed: bytes) -> bool:
     """Return whether the head of an object names another key."""
     return (
-        len(sealed) > _HEAD_BYTES and sealed[:1] == _FORMAT and sealed[1:9] != key_fingerprint(key)
+        len(sealed) > _HEAD_BYTES
+        and sealed[:1] == _FORMAT
+        and sealed[KEY_FINGERPRINT] != key_fingerprint(key)
     )
 
 

@@ -12,7 +12,7 @@ still found as a descendant, when tokens between them are revoked.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec import structs
 
 from kvp2p.core.data.system_rows import Ancestor, Token, token_key
 from kvp2p.core.errors import RequestError
@@ -23,7 +23,7 @@ from kvp2p.runtime.tokens.token_limits import EXCLUDED, parse_range
 
 def child_of(txn: ReadTransaction, parent: Token, wanted: Token) -> Token:
     """Return `wanted` as a child of `parent`. Raises RequestError if it asks for more."""
-    return replace(
+    return structs.replace(
         wanted,
         expires_at=_at_most(wanted.expires_at, parent.expires_at, "expire at the unix time {}"),
         requests_per_second=_at_most(
@@ -51,16 +51,16 @@ def _at_most(wanted: int, limit: int, what: str) -> int:
 
 def _addresses(wanted: tuple[str, ...], own: tuple[str, ...]) -> tuple[str, ...]:
     """Return ranges that allow only addresses that both lists allow."""
-    own_allowed = [one for one in own if not one.startswith(EXCLUDED)]
-    allowed = [one for one in wanted if not one.startswith(EXCLUDED)]
-    for one in allowed if own_allowed else ():
-        if not any(_contains(outer, one) for outer in own_allowed):
+    own_allowed = [cidr for cidr in own if not cidr.startswith(EXCLUDED)]
+    allowed = [cidr for cidr in wanted if not cidr.startswith(EXCLUDED)]
+    for cidr in allowed if own_allowed else ():
+        if not any(_contains(outer, cidr) for outer in own_allowed):
             raise RequestError(
                 "bad_request",
-                f"the range {one} is not inside one range of your own token: "
+                f"the range {cidr} is not inside one range of your own token: "
                 f"{', '.join(own_allowed)[:400]}. Leave the ranges out to inherit these",
             )
-    inherited = [one for one in own if one.startswith(EXCLUDED) or not allowed]
+    inherited = [cidr for cidr in own if cidr.startswith(EXCLUDED) or not allowed]
     ranges = tuple(dict.fromkeys([*wanted, *inherited]))
     if len(ranges) > TOKEN_ADDRESSES_MAX:
         raise RequestError(
@@ -73,7 +73,8 @@ def _addresses(wanted: tuple[str, ...], own: tuple[str, ...]) -> tuple[str, ...]
 
 
 def _contains(outer: str, inner: str) -> bool:
-    network, part = parse_range(outer), parse_range(inner)
+    network = parse_range(outer)
+    part = parse_range(inner)
     return part.network_address in network and part.broadcast_address in network
 
 
@@ -83,13 +84,15 @@ def _ancestors(txn: ReadTransaction, parent: Token) -> tuple[Ancestor, ...]:
     requests, bytes_rate = parent.requests_per_second, parent.bytes_per_second
     newest = Ancestor(
         parent.token_id,
-        0 if requests in {one.requests_per_second for one in older} else requests,
-        0 if bytes_rate in {one.bytes_per_second for one in older} else bytes_rate,
+        0 if requests in {ancestor.requests_per_second for ancestor in older} else requests,
+        0 if bytes_rate in {ancestor.bytes_per_second for ancestor in older} else bytes_rate,
     )
     if len(older) >= TOKEN_ANCESTORS_MAX:
         # Admin tokens may replace each other without end. An ancestor stays at least as long as its
         # tombstone, so that no descendant escapes while the ancestor is being revoked.
-        older = tuple(one for one in older if any(one[1:]) or _has_row(txn, one.token_id))
+        older = tuple(
+            ancestor for ancestor in older if ancestor.has_rates or _has_row(txn, ancestor.token_id)
+        )
     if len(older) >= TOKEN_ANCESTORS_MAX:
         raise RequestError(
             "bad_request",

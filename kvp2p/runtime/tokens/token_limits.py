@@ -18,10 +18,11 @@ import ipaddress
 import mmap
 import socket
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from functools import lru_cache
 from time import monotonic_ns
 from typing import Final
+
+from msgspec import structs
 
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
@@ -31,7 +32,8 @@ from kvp2p.net.tls.tls_socket import TlsSocket
 
 SECOND_NS: Final = 1_000_000_000
 EXCLUDED: Final = "!"  # begins a range from which a token may not be used
-UNKNOWN_ADDRESS: Final = "unknown"  # of a client behind a proxy. No range contains it
+# For a client whose proxy does not name it, or is not trusted. No range contains it.
+UNKNOWN_ADDRESS: Final = "unknown"
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -53,22 +55,24 @@ class TokenRules:
                 "address_not_allowed",
                 f"the token {token.name!r} must not be used from {describe_address(address)}",
             )
-        rates, now_ns = self._rates, self._clock_ns()
-        wait_ns, limit, costs = 0, "", []
+        rates = self._rates
+        now_ns = self._clock_ns()
+        wait_ns = 0
+        limit = ""
+        costs = []
         for owner, requests_per_second, bytes_per_second in _rates_of(token):
             if requests_per_second:
                 cost_ns = SECOND_NS // requests_per_second
                 costs.append((owner, cost_ns))
                 if (own_wait_ns := rates.wait_ns(owner, REQUESTS, cost_ns, now_ns)) > wait_ns:
-                    wait_ns, limit = (
-                        own_wait_ns,
-                        _limit(token, owner, requests_per_second, "request"),
-                    )
+                    wait_ns = own_wait_ns
+                    limit = _limit(token, owner, requests_per_second, "request")
             if (
                 bytes_per_second
                 and (own_wait_ns := rates.wait_ns(owner, BYTES, 1, now_ns)) > wait_ns
             ):
-                wait_ns, limit = own_wait_ns, _limit(token, owner, bytes_per_second, "byte")
+                wait_ns = own_wait_ns
+                limit = _limit(token, owner, bytes_per_second, "byte")
         if wait_ns:
             raise self._over_limit(limit, wait_ns)
         for owner, cost_ns in costs:
@@ -118,15 +122,17 @@ def for_revocations(token: Token) -> Token:
     """
     if Permission.ADMIN not in token.permissions:
         return token
-    return replace(token, token_hash=token.token_hash[::-1], ancestors=())
+    return structs.replace(token, token_hash=token.token_hash[::-1], ancestors=())
 
 
 def _rates_of(token: Token) -> list[tuple[bytes, int, int]]:
     """Return the hash or id, and the two rates, of a token and of its ancestors with rates."""
     rates = [(token.token_hash, token.requests_per_second, token.bytes_per_second)]
-    for token_id, requests_per_second, bytes_per_second in token.ancestors:
-        if requests_per_second or bytes_per_second:
-            rates.append((bytes.fromhex(token_id), requests_per_second, bytes_per_second))
+    rates += [
+        (bytes.fromhex(ancestor.token_id), ancestor.requests_per_second, ancestor.bytes_per_second)
+        for ancestor in token.ancestors
+        if ancestor.has_rates
+    ]
     return rates
 
 
@@ -161,8 +167,8 @@ def is_allowed(ranges: tuple[str, ...], address: str) -> bool:
     """Return whether an address is in one of the ranges, and in none of the excluded ranges."""
     try:
         client = ipaddress.ip_address(address)
-        allowed = [parse_range(one) for one in ranges if not one.startswith(EXCLUDED)]
-        excluded = [parse_range(one[1:]) for one in ranges if one.startswith(EXCLUDED)]
+        allowed = [parse_range(cidr) for cidr in ranges if not cidr.startswith(EXCLUDED)]
+        excluded = [parse_range(cidr[1:]) for cidr in ranges if cidr.startswith(EXCLUDED)]
     except ValueError:
         return False
 
@@ -192,15 +198,15 @@ def parse_addresses(value: object) -> tuple[str, ...]:
             TOKEN_ADDRESSES_MAX,
         )
     ranges = []
-    for one in value:
-        text = one if isinstance(one, str) else ""
+    for cidr in value:
+        text = cidr if isinstance(cidr, str) else ""
         mark = EXCLUDED if text.startswith(EXCLUDED) else ""
         try:
             ranges.append(mark + str(parse_range(text.removeprefix(EXCLUDED))))
         except ValueError as error:
             raise RequestError(
                 "bad_request",
-                f"invalid address range {str(one)[:80]!r}; write 10.0.0.0/8 or 2001:db8::1",
+                f"invalid address range {str(cidr)[:80]!r}; write 10.0.0.0/8 or 2001:db8::1",
             ) from error
     return tuple(ranges)
 

@@ -21,7 +21,7 @@ The proof is that of SCRAM (RFC 5802, 2010, section 3): the parent's `client_key
 of the name, keyed with the parent's hash. So the stored hash verifies a proof, but cannot make one.
 The name is the id of the namespace, or the hash of its title. The token for a title opens the
 namespace that has this title at the moment, if the parent may evaluate its flags.
-Each node that is shown the parent can make it, also an edge. It is always the same, and ends only
+Any member or edge that receives the parent token can make it. It is always the same, and ends only
 with its parent: a provider keeps the URL of its stream. It reveals only when flags change.
 """
 
@@ -31,10 +31,11 @@ import base64
 import re
 import struct
 from collections.abc import Iterable
-from dataclasses import replace
 from hashlib import blake2b
 from hmac import compare_digest
 from typing import Final, NamedTuple
+
+from msgspec import structs
 
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
 from kvp2p.core.data.system_rows import (
@@ -84,7 +85,8 @@ class UrlTokenClaims(NamedTuple):
             )
         from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 
-        salt, credentials = _signing_row(txn).salt, txn.credentials
+        salt = _signing_row(txn).salt
+        credentials = txn.credentials
         assert credentials is not None, "`kvp2p init` has created them"
         covered = context(Purpose.URL_TOKEN, txn.identity.cluster, parent.token_hash)
         content = PrivateKey(credentials.cluster_key, salt).sign(covered, self._signed_bytes())
@@ -101,7 +103,7 @@ class UrlTokenClaims(NamedTuple):
             return None
         if not parent.allows(Permission.READ, self.namespace, None, [self.prefix]):
             return None
-        return replace(
+        return structs.replace(
             parent,
             permissions=frozenset({Permission.READ}),
             namespaces=frozenset({self.namespace}),
@@ -128,7 +130,9 @@ class StreamTokenClaims(NamedTuple):
             if parent.allows(Permission.EVALUATE, stored.namespace, stored.account, parent.prefixes)
             and self.name in (stored.namespace, _title_hash(stored.title))
         )
-        return replace(parent, permissions=frozenset({Permission.EVALUATE}), namespaces=allowed)
+        return structs.replace(
+            parent, permissions=frozenset({Permission.EVALUATE}), namespaces=allowed
+        )
 
 
 def stream_token(authorization: bytes, namespace: NamespaceId, title: str) -> bytes:
@@ -137,7 +141,8 @@ def stream_token(authorization: bytes, namespace: NamespaceId, title: str) -> by
     `authorization` is the header with the parent token. The caller has checked it.
     """
     key = client_key(authorization.partition(b" ")[2].strip().decode("utf-8", "surrogateescape"))
-    token_hash, name = hash_client_key(key), _title_hash(title) if title else namespace
+    token_hash = hash_client_key(key)
+    name = _title_hash(title) if title else namespace
     content = _STREAM_FIELDS.pack(token_hash[:8], name, _masked(key, token_hash, name))
     return b"kvf_" + base64.urlsafe_b64encode(content).rstrip(b"=")
 

@@ -16,6 +16,7 @@ from random import SystemRandom
 from typing import Final, TypeVar
 
 import trio
+from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.bucket.keeper import (
@@ -48,7 +49,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 
 TICK_SECONDS: Final = 0.1
 BUSY_SECONDS: Final = 0.002  # between two slices, so a scan takes at most half of a core
-_MOVE_DEADLINE_MS: Final = WRITE_TIMEOUT_MS_MAX // 2  # that of the largest value of a client
+_MOVE_DEADLINE_MS: Final = WRITE_TIMEOUT_MS_MAX // 2  # the deadline of a client's largest value
 # obstore limits each request, but not those to a directory. A listing may have many pages. Guess.
 _REQUEST_SECONDS_MAX: Final = 600
 _THREADS_MAX: Final = 20  # for a batch, the sweep, and a few that hang
@@ -71,7 +72,10 @@ class Housekeeping:
             credentials = txn.credentials
         assert credentials is not None, "the node process does not start without them"
         self._key = credentials.cluster_key
-        self._store, self._node, self._objects, self._writes = store, node, objects, writes
+        self._store = store
+        self._node = node
+        self._objects = objects
+        self._writes = writes
         self._clock_s = clock_s
         self._threads = trio.CapacityLimiter(_THREADS_MAX)
 
@@ -145,17 +149,20 @@ class Housekeeping:
         raise BucketError("the bucket does not answer. Check the object store, or its disk")
 
     async def _move_back(self, put: Put, row: bytes) -> Outcome:
-        node, chunks = self._node, decode_object(put.value).chunks
+        node = self._node
+        chunks = decode_object(put.value).chunks
         contents = await self._in_thread(partial(self._objects.checked_chunks, row))
         if chunks.value_bytes <= INLINE_VALUE_BYTES_MAX:
-            return await node.submit([put._replace(value=b"".join(contents))], _MOVE_DEADLINE_MS)
+            return await node.submit(
+                [structs.replace(put, value=b"".join(contents))], _MOVE_DEADLINE_MS
+            )
         upload = node.open_upload()
         try:
             for chunk, content in zip(chunks.ids, contents, strict=True):
                 node.stage_nowait(upload, chunk, content, staged := OutcomeWaiter())
                 if (outcome := await staged.wait()).ending is not Ending.ACKED:
                     return outcome
-            put = put._replace(value=encode_chunk_list(chunks), is_chunked=True)
+            put = structs.replace(put, value=encode_chunk_list(chunks), is_chunked=True)
             node.submit_nowait([put], _MOVE_DEADLINE_MS, ended := OutcomeWaiter(), upload=upload)
             return await ended.wait()
         finally:

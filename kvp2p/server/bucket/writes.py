@@ -16,9 +16,11 @@ import socket
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -68,7 +70,10 @@ class BucketWrites:
         clock_s: Callable[[], float],
     ) -> None:
         self.open_writes = self.uploads = self.failed_uploads = self.uploaded_bytes = 0
-        self._nursery, self._node, self._objects, self._clock_s = nursery, node, objects, clock_s
+        self._nursery = nursery
+        self._node = node
+        self._objects = objects
+        self._clock_s = clock_s
         self._open_bytes = 0
         self._threads = trio.CapacityLimiter(BUCKET_UPLOADS_MAX)
         self._removals = trio.CapacityLimiter(BUCKET_UPLOADS_MAX)
@@ -94,8 +99,14 @@ class BucketWrites:
                 nursery.cancel_scope.cancel()
 
     async def _answer(self, connection: LocalConnection, write: SubmitWrite) -> None:
-        options = (write.deadline_ns, write.acknowledge, write.tokens)
-        connection.answer(write.request)(await self.write(write.operations, *options))
+        reply = connection.answer(write.request)
+        outcome = await self.write(
+            write.operations,
+            deadline_ns=write.deadline_ns,
+            acknowledge=write.acknowledge,
+            tokens=write.tokens,
+        )
+        reply(outcome)
         connection.send_answers()
 
     async def write(
@@ -128,12 +139,14 @@ class BucketWrites:
                 operations, tokens, deadline_ns
             ) or await self._upload_all(operations, uploaded, deadline_ns / 1e9)
             if outcome is None:
-                named = (_naming(one, uploaded.get(at)) for at, one in enumerate(operations))
+                named = (
+                    _naming(operation, uploaded.get(at)) for at, operation in enumerate(operations)
+                )
                 outcome = await submit(tuple(named))
             if outcome.ending is Ending.REFUSED and uploaded:
                 self._nursery.start_soon(self._remove, list(uploaded.values()))
             if outcome.code == NOT_IN_BUCKET.code:
-                outcome = await submit(tuple(_naming(one, None) for one in operations))
+                outcome = await submit(tuple(_naming(operation, None) for operation in operations))
         finally:
             self.open_writes -= 1
             self._open_bytes -= size
@@ -166,9 +179,13 @@ class BucketWrites:
     ) -> Outcome | None:
         """Fill `uploaded` by the index of the operation. Return a refusal if an upload fails."""
         puts = [
-            (at, one) for at, one in enumerate(operations) if isinstance(one, Put) and one.to_bucket
+            (at, operation)
+            for at, operation in enumerate(operations)
+            if isinstance(operation, Put) and operation.to_bucket
         ]
-        waiting, failures, deadline = iter(puts), [], deadline - _COMMIT_SECONDS
+        waiting = iter(puts)
+        failures = []
+        deadline = deadline - _COMMIT_SECONDS
 
         async def upload_next() -> None:
             for at, put in waiting:
@@ -191,18 +208,19 @@ class BucketWrites:
         return failures[0] if failures else _TOO_SLOW
 
     async def _upload(self, put: Put, deadline: float) -> UploadedObject | Outcome:
-        """If this is cancelled, its thread goes on, and keeps its place and its bytes."""
+        """Upload one value, or return the refusal.
+
+        If this call is cancelled, its thread goes on, and still counts towards the limits.
+        """
         size = decode_chunk_list(put.value).value_bytes if put.is_chunked else len(put.value)
         results: list[UploadedObject | Outcome] = []
         ended = trio.Event()
 
         async def run() -> None:
-            arguments = (put, int(self._clock_s() * 1_000), deadline)
+            clock_ms = int(self._clock_s() * 1_000)
             try:
-                upload = self._objects.upload
-                results.append(
-                    await trio.to_thread.run_sync(upload, *arguments, abandon_on_cancel=True)
-                )
+                upload = partial(self._objects.upload, put, clock_ms, deadline)
+                results.append(await trio.to_thread.run_sync(upload, abandon_on_cancel=True))
                 self.uploads += 1
                 self.uploaded_bytes += size
             except BucketError as error:
@@ -231,7 +249,7 @@ class BucketWrites:
             with suppress(BucketError):
                 await trio.to_thread.run_sync(
                     uploaded[0].bucket.delete,
-                    [one.name for one in uploaded],
+                    [stored.name for stored in uploaded],
                     abandon_on_cancel=True,
                     limiter=self._removals,
                 )
@@ -255,6 +273,8 @@ def _naming(operation: Operation, uploaded: UploadedObject | None) -> Operation:
     if not isinstance(operation, Put):
         return operation
     if uploaded is None:
-        return operation._replace(to_bucket=False)
+        return structs.replace(operation, to_bucket=False)
     value = encode_object(uploaded.stored)
-    return operation._replace(value=value, is_chunked=False, to_bucket=False, is_object=True)
+    return structs.replace(
+        operation, value=value, is_chunked=False, to_bucket=False, is_object=True
+    )

@@ -1,12 +1,12 @@
 """The certificate of this node, and who may have a link to it.
 
-Decides: when the certificate is renewed, whether a node may have a link, and when the leader
+Decides: when the certificate is renewed, whether a member may have a link, and when the leader
 replaces the signing key.
 Keeps true:
 * Each link has TLS with certificates on both sides.
 * A renewal ends no link and no process. Gateways and the api process read the new certificate from
   the store.
-In and out: system rows in. The certificate and the admissions of new nodes go into the store.
+In and out: system rows in. The certificate and the admissions of new members go into the store.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from __future__ import annotations
 import secrets
 import ssl
 import time
-from dataclasses import replace
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -22,6 +21,7 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec import structs
 
 from kvp2p.core.data.admission import (
     ADMITTED_PREFIX,
@@ -57,6 +57,7 @@ from kvp2p.core.state.system_state import (
     voters_of,
 )
 from kvp2p.net.clocks import WallClock
+from kvp2p.net.join_messages import EdgeWelcome, Welcome
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.members.handshake import KEY_BYTES, Refusal
 from kvp2p.net.members.mesh import Mesh
@@ -85,11 +86,12 @@ log = structlog.get_logger("kvp2p.certificates")
 def edge_credentials(store: LmdbStore, config: NodeConfig, *, follows_address: bool) -> Credentials:
     """Return the credentials of an edge, with a new certificate if its settings have a new name.
 
-    A new certificate has a new authority. So an address that has changed by itself causes none:
-    that would stop the clients that use a host name, too.
+    A new certificate has a new authority. That stops all clients with the old `ca.pem`, also those
+    that use a host name. So an automatic change of the address causes no new certificate.
     """
     with store.read() as txn:
-        credentials, node = _credentials_of(txn, config), txn.identity.node
+        credentials = _credentials_of(txn, config)
+        node = txn.identity.node
     missing = config.names_missing_in(credentials.names)
     is_found = follows_address and config.host not in (config.advertise, *config.certificate_names)
     if is_found and missing == [config.host]:
@@ -99,7 +101,7 @@ def edge_credentials(store: LmdbStore, config: NodeConfig, *, follows_address: b
         from kvp2p.net.tls.authority import issue_for_edge
 
         issued = issue_for_edge(node, credentials.private_key, config.names)
-        credentials = replace(credentials, certificate=issued.chain, names=issued.names)
+        credentials = structs.replace(credentials, certificate=issued.chain, names=issued.names)
         with store.write(may_use_reserve=True) as txn:
             txn.set_credentials(credentials)
         log.warning("ca_file_replaced", names=missing, check="give HTTPS clients the new ca.pem")
@@ -166,7 +168,7 @@ class Certificates:
         return (
             present.authority != authority
             or present.names != _covered(self._names, self._authority.names)
-            # It would last too long if the clock was ahead when it was issued. Then it may not be
+            # A certificate that lasts too long was issued while the clock was ahead. It may not be
             # valid yet.
             or not RENEW_SECONDS_BEFORE_END < left < VALID_SECONDS_MAX
         ) and decode_authority(authority) is not None
@@ -178,7 +180,8 @@ class Certificates:
         """
         from kvp2p.net.tls.authority import issue
 
-        decoded, present = decode_authority(authority), self.credentials
+        decoded = decode_authority(authority)
+        present = self.credentials
         assert decoded is not None, "`_needs_renewal` has checked it"
         issued = issue(
             decoded,
@@ -188,7 +191,7 @@ class Certificates:
             self._names,
             self._now(),
         )
-        renewed = replace(
+        renewed = structs.replace(
             present,
             certificate=issued.chain,
             expires_at=issued.expires_at,
@@ -203,13 +206,15 @@ class Certificates:
 
     def _chain_for_links(self) -> str:
         """Return a certificate that members also accept if they have missed a new authority."""
-        authority, own = self._authority, self.credentials
+        authority = self._authority
+        own = self.credentials
         names = covered(own.names, authority.lasting_names)
         if names == own.names:
             return own.certificate
         from kvp2p.net.tls.authority import CERTIFICATE_DAYS, issue
 
-        node, issued_at = self._identity.node, own.expires_at - CERTIFICATE_DAYS * 86_400
+        node = self._identity.node
+        issued_at = own.expires_at - CERTIFICATE_DAYS * 86_400
         return issue(authority, own.cluster_key, node, own.private_key, names, issued_at).chain
 
     def _now(self) -> float:
@@ -218,7 +223,7 @@ class Certificates:
     # --- the rules for links
 
     def client_context(self, node: NodeId | None) -> ssl.SSLContext:
-        """Return the settings for a link to a node."""
+        """Return the settings for a link to a member."""
         with self._store.read() as txn:
             is_known = node is not None and _key_of(txn, node) is not None
         return self._client_context if self._has_rows or is_known else self._strict_context
@@ -238,25 +243,26 @@ class Certificates:
             return None if is_dialled else Refusal.LACKS_ADMISSIONS
         return None if admitted == key_hash(certificate.public_key) else Refusal.NOT_ADMITTED
 
-    async def admit(
-        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
-    ) -> list[bytes]:
-        """Admit a new node that has the secret of a join token."""
+    async def admit(self, secret: bytes, node: NodeId, public_key: bytes, remote: str) -> Welcome:
+        """Admit a new member that has the secret of a join token."""
         await self._admissions.admit_member(secret, node, public_key, remote)
-        identity, credentials = self._identity, self.credentials
-        return [identity.cluster, identity.account, credentials.cluster_key, credentials.authority]
+        identity = self._identity
+        credentials = self.credentials
+        return Welcome(
+            identity.cluster, identity.account, credentials.cluster_key, credentials.authority
+        )
 
-    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> EdgeWelcome:
         """Admit a new edge that has the secret of a join token."""
         enrolment = await self._admissions.admit_edge(secret, edge, remote)
-        return [self._identity.cluster, self._identity.account, enrolment]
+        return EdgeWelcome(self._identity.cluster, self._identity.account, enrolment)
 
     def unseen_members(self) -> list[NodeId]:
-        """Return the nodes that have joined, but have never started."""
+        """Return the members that have joined, but have never started."""
         with self._store.read() as txn:
             rows = islice(system_rows_under(txn, ADMITTED_PREFIX), ADMISSIONS_MAX)
             admitted = {admitted_node(key) for key, row in rows if is_value(row)}
-            seen = {one.node for one in txn.members} | removed_members_of(txn)
+            seen = {member.node for member in txn.members} | removed_members_of(txn)
         return sorted(node for node in admitted - seen if node is not None)
 
     async def run(self, mesh: Mesh) -> None:
@@ -282,11 +288,12 @@ class Certificates:
             return
         from kvp2p.core.edges.signatures import next_signing_row
 
-        cluster, key = self._identity.cluster, self.credentials.cluster_key
+        cluster = self._identity.cluster
+        key = self.credentials.cluster_key
         present = decode_row_value(row, SigningRow)
         new = next_signing_row(cluster, key, secrets.token_bytes(KEY_BYTES), present, occasion)
         put = Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(new), condition=Condition.VERSION_IS)
-        put = put._replace(if_version=row_version(row))
+        put = structs.replace(put, if_version=row_version(row))
         outcome = await self._submit((put,), acknowledge=Acknowledge.MAJORITY)
         if outcome.ending is Ending.ACKED:
             log.info("signing_key_replaced", generation=new.keys[-1].generation)
@@ -294,13 +301,16 @@ class Certificates:
     def _use(self) -> None:
         """Use the present certificate for new links."""
         authority = self._authority
-        material = (self._chain_for_links(), self.credentials.private_key)
+        chain = self._chain_for_links()
+        private_key = self.credentials.private_key
         self.authority_certificate = authority.certificate  # in PEM
-        self.server_context = link_server_context(*material, authority.trusted)
-        self._client_context = link_client_context(*material, authority.trusted)
+        self.server_context = link_server_context(chain, private_key, trusted=authority.trusted)
+        self._client_context = link_client_context(chain, private_key, trusted=authority.trusted)
         # For nodes that may not have been admitted. A removed member still has the keys of the
         # older authorities, so trust only the newest one.
-        self._strict_context = link_client_context(*material, authority.certificate)
+        self._strict_context = link_client_context(
+            chain, private_key, trusted=authority.certificate
+        )
 
     async def _submit(
         self,
@@ -331,7 +341,8 @@ def _write_ca_file(certificate: str) -> None:
 
     It has only the newest authority: a removed member may know the keys of the older ones.
     """
-    path, content = Path(CA_FILE), certificate.encode()
+    path = Path(CA_FILE)
+    content = certificate.encode()
     try:
         if not path.exists() or path.read_bytes() != content:
             with replace_atomically(path) as file:
@@ -341,7 +352,7 @@ def _write_ca_file(certificate: str) -> None:
 
 
 def _key_of(txn: ReadTransaction, node: NodeId) -> bytes | None:
-    """Return the hash of the key with which a node was admitted, or None."""
+    """Return the hash of the key with which a member was admitted, or None."""
     return admitted_with(txn.row(SYSTEM_NAMESPACE, admitted_key(node)))
 
 
@@ -350,7 +361,8 @@ def _has_rows(txn: ReadTransaction) -> bool:
 
     A new member does not, and a restored node does not know who has joined since its backup.
     """
-    voters, node = voters_of(txn), txn.identity.node
+    voters = voters_of(txn)
+    node = txn.identity.node
     is_restored = node in voters.nodes() and VoterId(node, txn.disk) not in voters.voter_ids()
     return txn.bootstrapped and not is_restored
 

@@ -38,7 +38,7 @@ def salvage_if_damaged(store: LmdbStore) -> None:
                 advice="check the disk. The node fetches what it has lost from its peers",
             )
             if removed.get(JOURNAL):
-                advice = "these lost writes can be merged only if another node's journal has them"
+                advice = "these lost writes can be exported only if another node's journal has them"
                 log.error("journal_damaged", rows=removed[JOURNAL], advice=advice)
             if txn.disk == disk:
                 log.error(

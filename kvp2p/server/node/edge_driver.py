@@ -3,8 +3,8 @@
 Decides: when events are handled, and the advice in the log.
 Keeps true:
 * Everything that `core/edges/events.py` demands of the host of an edge machine.
-* I9. Each source of events has them handled before it reads on. So the inbox holds at most what one
-  read of a socket or one transaction brings.
+* I9. Each source calls the machine with its events before it reads more. So the inbox holds at most
+  what one read of a socket or one transaction brings.
 In and out: events from links, local processes, the store thread and the clock in; messages, batches
 and replies out. An error of the machine or of the store thread ends the node process.
 """
@@ -47,7 +47,8 @@ from kvp2p.net.edges.links import EdgeLinks
 from kvp2p.runtime.cache.slice_server import SliceServer
 from kvp2p.runtime.cache.value_cache import Fetch
 from kvp2p.runtime.config import NodeConfig
-from kvp2p.server.node.member_driver import MS, OutcomeCallback, StoreWriter
+from kvp2p.server.node.member_driver import MS, OutcomeCallback
+from kvp2p.server.node.store_writer import StoreWriter
 from kvp2p.store.lmdb_store import LmdbStore
 
 STOPPING: Final = "this edge is stopping"
@@ -81,11 +82,19 @@ class EdgeDriver:
         self._alarm = trio.CancelScope()  # its deadline wakes `run`
         self._failure: Exception | None = None
         with store.read() as txn:
-            summary, credentials = summarize_edge(txn), txn.credentials
+            summary = summarize_edge(txn)
+            credentials = txn.credentials
         assert credentials is not None, "an edge has them since it has joined"
-        secret, chance = credentials.cluster_key, random.SystemRandom()
-        facts = (summary, secret, config.mesh_url, config.replica, chance, self._now())
-        self.machine = EdgeMachine(*facts, config.join, config.store.cached_namespaces)
+        self.machine = EdgeMachine(
+            summary=summary,
+            secret=credentials.cluster_key,
+            url=config.mesh_url,
+            settings=config.replica,
+            random=random.SystemRandom(),
+            now=self._now(),
+            join=config.join,
+            cached=config.store.cached_namespaces,
+        )
 
     # --- requests of local processes. After the last one, the caller must call `handle_events`.
 
@@ -101,7 +110,8 @@ class EdgeDriver:
         if self.is_stopping:
             callback(not_applied("node_unavailable", STOPPING))
             return
-        request, token = self._register(callback), b"".join(tokens)
+        request = self._register(callback)
+        token = b"".join(tokens)
         self._inbox.append(CallerWrite(request, operations, deadline_ns, acknowledge, token))
 
     async def await_version(  # async is required by Driver
@@ -127,7 +137,7 @@ class EdgeDriver:
     async def fetch(self, fetch: Fetch) -> None:
         """Bring a value from other nodes into the cache. This is a `ValueSource`."""
         number = next(self._numbers)
-        # It holds one value at most, and one chunk unless `begin` has to wait.
+        # The channel holds one value at most, and only one chunk unless `begin` has to wait.
         self._fetches[number], chunks = trio.open_memory_channel[Fetched](math.inf)
         try:
             self.handle(FetchValue(number, fetch.at, fetch.row))
@@ -199,14 +209,16 @@ class EdgeDriver:
 
     def _now(self) -> Now:
         reading = MONOTONIC_CLOCK.read()
-        # `read` may return too short a sleep, never too long a one. So the longest is the best.
+        # `read` may underestimate how long the machine has slept, so keep the greatest reading.
         self._slept_ns = max(self._slept_ns, reading.slept_ns)
         return Now(reading.mono_ns, self.wall_clock.now_ms(), self._slept_ns // MS)
 
     def _on_results(self, results: Sequence[tuple[int, EdgeResult | StoreFull]]) -> None:
         self._inbox.extend(
-            PersistFailed(ticket, str(one)) if isinstance(one, StoreFull) else Stored(ticket, one)
-            for ticket, one in results
+            PersistFailed(ticket, str(result))
+            if isinstance(result, StoreFull)
+            else Stored(ticket, result)
+            for ticket, result in results
         )
         self.handle_events()
 

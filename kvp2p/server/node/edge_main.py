@@ -44,11 +44,12 @@ from kvp2p.server.node.certificates import certificate_gauges, edge_credentials
 from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
 from kvp2p.server.node.ipc_server import LocalConnection, LocalServer
 from kvp2p.server.node.member_driver import MS
-from kvp2p.server.node.status import ProcessFacts, node_process
+from kvp2p.server.node.process import ProcessFacts, node_process
 from kvp2p.version import __version__
 
 _WARNING_NS: Final = 60_000 * MS  # between two warnings that no member is reached; guess
-_OWN_COUNTERS: Final = -1  # in place of a connection: this process reads the cache for neighbours
+# The number under which this process reports the cache reads that it makes for neighbours.
+_OWN_COUNTERS: Final = -1
 _DIAL_ADVICE: Final = (
     "this edge answers reads from its own data, and keeps dialling. Check its network, and that "
     "the mesh port of a member can be reached"
@@ -65,7 +66,8 @@ def run(config: NodeConfig, process: ChildProcess, follows_address: bool) -> Non
 async def _serve(
     process: ChildProcess, facts: ProcessFacts, reads: socket.socket, follows_address: bool
 ) -> None:
-    config, store = facts.config, facts.store
+    config = facts.config
+    store = facts.store
     driver = EdgeDriver(store, config, facts.clock)
     machine = driver.machine
     credentials = edge_credentials(store, config, follows_address=follows_address)
@@ -138,7 +140,7 @@ class EdgeServer(LocalServer[EdgeDriver]):
 
 
 class Reports:
-    """What an edge says about itself."""
+    """Creates the readiness reports and the status of an edge."""
 
     def __init__(self, driver: EdgeDriver, config: NodeConfig) -> None:
         self._driver = driver
@@ -146,11 +148,12 @@ class Reports:
         self._config = config
         self._warn_at_ns = 0
         self._signed_ms = 0  # the last signed time at which the store had all writes
-        self._signed_ahead_ms = 0  # by at least this, the cluster's clock is ahead of monotonic
+        self._signed_ahead_ms = 0  # a lower bound of the cluster's clock minus CLOCK_MONOTONIC
 
     def update(self) -> ReadinessReport:
-        """Return the report for the gateways, and log what the machine does not."""
-        machine, state = self._machine, self._machine.state
+        """Return the report for the gateways. Log a warning if the edge has no upstream."""
+        machine = self._machine
+        state = self._machine.state
         if state.upstream is None and machine.links.failure and state.now_ns >= self._warn_at_ns:
             self._warn_at_ns = state.now_ns + _WARNING_NS
             log.warning("dial_failed", reason=machine.links.failure, check=_DIAL_ADVICE)
@@ -162,7 +165,10 @@ class Reports:
         )
 
     def _clock_ahead_ms(self) -> int:
-        """Return 0 while the gateways should use this machine's clock and the stored offset."""
+        """Return the cluster's clock minus CLOCK_MONOTONIC.
+
+        Return 0 while the gateways should use this machine's clock and the stored offset.
+        """
         state = self._machine.state
         mono_ms = state.now_ns // MS
         if state.clock.is_known:
@@ -178,10 +184,11 @@ class Reports:
         return self._signed_ahead_ms
 
     def _unready_reason(self, lag_ms: int) -> str:
-        machine, lag_ms_max = self._machine, self._config.ready_lag_ms_max
+        machine = self._machine
+        lag_ms_max = self._config.ready_lag_ms_max
         reason = machine.unready_reason()
         if machine.state.disk_full_reason and not machine.state.enrolment.refusal:
-            # The machine's reason names directories, and everyone can read this one.
+            # Do not show the detailed reason: it names directories, and `/readyz` needs no token.
             return "the edge's disk is full. Free disk space; the edge then continues by itself"
         if not reason and lag_ms_max is not None and lag_ms > lag_ms_max:
             return f"the edge is {lag_ms} ms behind; ready_lag_ms_max is {lag_ms_max}"
@@ -203,7 +210,8 @@ class Reports:
         return "waiting" if self._is_cut_off() else "running"
 
     def _is_cut_off(self) -> bool:
-        state, links = self._machine.state, self._machine.links
+        state = self._machine.state
+        links = self._machine.links
         has_met_member = state.clock.is_known  # only a member's answer tells the time
         return state.upstream is None and bool(
             links.failure or state.enrolment.refusal or not has_met_member
@@ -211,10 +219,14 @@ class Reports:
 
     def status(self) -> NodeStatus:
         """Return the state of this edge as far as its machine and its store know it."""
-        machine, state, clock = self._machine, self._machine.state, self._driver.wall_clock
+        machine = self._machine
+        state = self._machine.state
+        clock = self._driver.wall_clock
         with self._driver.store.read() as txn:
-            identity, store = txn.identity, state_of(txn)
-        reason, refusal = self._unready_reason(machine.lag_ms()), self._write_refusal()
+            identity = txn.identity
+            store = state_of(txn)
+        reason = self._unready_reason(machine.lag_ms())
+        refusal = self._write_refusal()
         skew_ms = state.clock_ms() - state.now.wall_ms if state.clock.is_known else None
         certificate = state.certificate
         return NodeStatus(
@@ -257,13 +269,14 @@ class Reports:
             site=None if certificate is None else certificate.site,
             patterns=[] if certificate is None else list(certificate.namespaces),
             upstream=None if state.upstream is None else state.upstream.name,
-            neighbours=sorted({one.name for one in state.open_links(to_members=False)}),
+            neighbours=sorted({link.name for link in state.open_links(to_members=False)}),
         )
 
 
 def _metrics(driver: EdgeDriver, own: NodeStatus) -> dict[str, float]:
     """Return the counters and gauges of the node process. `own` is its present status."""
-    state, links = driver.machine.state, driver.links
+    state = driver.machine.state
+    links = driver.links
     totals = asdict(state.counters) | asdict(links.counters)
     return {
         "kvp2p_node_ready": int(own.ready),

@@ -1,4 +1,4 @@
-"""The server for the gateways and the api process, on the unix socket.
+"""The server for the other processes of a node, on the unix socket.
 
 Decides: how requests of local processes reach the driver, and when answers are sent.
 Keeps true:
@@ -9,7 +9,7 @@ Keeps true:
 * When a connection ends, its uploads end too.
 * The api process makes the documents that other members ask for. The publisher process makes
   those with the contacts of edges.
-In and out: messages of `messages.py`. When a connection ends, `on_process_gone` is
+In and out: messages of `runtime/ipc/messages.py`. When a connection ends, `on_process_gone` is
 called, so that the store can clean up: the process may have died inside a read transaction.
 """
 
@@ -25,7 +25,7 @@ from typing import Generic, Protocol, TypeVar
 
 import structlog
 import trio
-from msgspec import to_builtins
+from msgspec import structs, to_builtins
 
 from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens, refused
 from kvp2p.core.data.row import ChunkId
@@ -110,7 +110,7 @@ class LocalConnection:
 
 
 class Driver(Protocol):
-    """What the drivers of a member and of an edge both do for local processes."""
+    """The interface to the driver of a member or an edge that the server needs."""
 
     wall_clock: WallClock
 
@@ -166,15 +166,19 @@ class LocalServer(Generic[_D]):
 
     def publish(self, report: ReadinessReport) -> None:
         """Send all answers, and the report if it has changed."""
-        last, ahead_ms = self._readiness, report.clock_ahead_ms
-        report.reason = report.reason[:EXPLANATION_CHARS_MAX]
-        report.write_refusal = report.write_refusal[:EXPLANATION_CHARS_MAX]
+        last = self._readiness
+        ahead_ms = report.clock_ahead_ms
+        report = structs.replace(
+            report,
+            reason=report.reason[:EXPLANATION_CHARS_MAX],
+            write_refusal=report.write_refusal[:EXPLANATION_CHARS_MAX],
+        )
         # Do not tell the gateways when the estimate of the leader's clock has risen only a little.
         # They then hide expired values a little late, but never too early [I7].
         if last.clock_ahead_ms <= ahead_ms < last.clock_ahead_ms + CLOCK_REPORT_MS_MIN:
-            report.clock_ahead_ms = last.clock_ahead_ms
+            last = structs.replace(last, clock_ahead_ms=ahead_ms)
         if report != last:
-            report.clock_ahead_ms, self._readiness = ahead_ms, report
+            self._readiness = report
             for connection in self._connections.values():
                 connection.queue(report)
         self.send_answers()
@@ -210,7 +214,7 @@ class LocalServer(Generic[_D]):
                     await self._receive(connection)
                     nursery.cancel_scope.cancel()
         except* OSError:
-            pass  # The gateway or api process has closed its socket. Its answers can be dropped.
+            pass  # The local process has closed its socket. Its answers can be dropped.
         except* RemoteProtocolError as errors:
             log.error("local_protocol_error", reason=str(errors.exceptions[0]))
         finally:
@@ -228,9 +232,9 @@ class LocalServer(Generic[_D]):
             try:
                 for message in decoder.feed(data):
                     await self._take(message, connection)
-            finally:  # a message may be invalid, but those before it count
+            finally:  # handle the messages that came before an invalid one
                 self._driver.handle_events()
-            connection.send_answers()  # also those to queries, which are no events
+            connection.send_answers()  # also the answers to queries, which cause no events
 
     async def _take(self, message: LocalMessage, connection: LocalConnection) -> None:
         match message:
@@ -327,8 +331,9 @@ class MemberServer(LocalServer[MemberDriver]):
             connection, request = self._asking.pop(effect.request)
             connection.queue(QueryAnswer(request, effect.document))
             return
-        by_role = {one.role: one for one in self._connections.values()}
-        role, what = "api", effect.what
+        by_role = {connection.role: connection for connection in self._connections.values()}
+        role = "api"
+        what = effect.what
         if what.startswith("contacts?"):
             if "publisher" in by_role:
                 role = "publisher"
@@ -338,7 +343,7 @@ class MemberServer(LocalServer[MemberDriver]):
             by_role[role].queue(Query(effect.number, what))
 
     def is_report_due(self) -> bool:
-        """Return whether `report` may have something to tell.
+        """Return whether `report` may have a change to send.
 
         While all is well, the steps of a write cause no report. Otherwise a report waits for the
         end of a batch that is being written, if the last one was a moment ago.
@@ -354,8 +359,10 @@ class MemberServer(LocalServer[MemberDriver]):
     def report(self, is_ready: bool, reason: str) -> None:
         """Send all answers, and the readiness and the leader's clock if they have changed."""
         machine = self._driver.machine
-        self._reported_ns, self._driver.has_news = machine.shared.now.mono_ns, False
-        ahead_ms, facts = machine.shared.clock_ahead_ms(), machine.readiness
+        self._reported_ns = machine.shared.now.mono_ns
+        self._driver.has_news = False
+        ahead_ms = machine.shared.clock_ahead_ms()
+        facts = machine.readiness
         since_ms = facts.behind_since_ns() // MS if facts.lag_ms() >= LAG_REPORT_MS_MIN else 0
         self.publish(ReadinessReport(is_ready, reason, ahead_ms, since_ms, put_refusal(machine)))
 

@@ -1,4 +1,4 @@
-"""The node process of a member: store, replica machine, mesh and unix socket.
+"""The node process of a member: store, member machine, mesh and unix socket.
 
 Decides: the order in which the parts of the node start and stop.
 Keeps true:
@@ -31,7 +31,8 @@ from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.ipc_server import MemberServer
 from kvp2p.server.node.member_driver import MemberDriver
-from kvp2p.server.node.status import ProcessFacts, node_process, readiness
+from kvp2p.server.node.process import CHECK_SECONDS, ProcessFacts, node_process
+from kvp2p.server.node.status import readiness
 from kvp2p.server.node.token_recovery import TokenRecovery
 from kvp2p.server.node.write_tracing import WriteTracer
 from kvp2p.store.lmdb_store import LmdbStore
@@ -53,10 +54,13 @@ def run(
 async def _serve(
     process: ChildProcess, facts: ProcessFacts, edges: EdgeHandover, archive: int, bucket: int
 ) -> None:
-    config, store, clock, audit = facts.config, facts.store, facts.clock, facts.audit
+    config = facts.config
+    store = facts.store
+    clock = facts.clock
+    audit = facts.audit
     with store.read() as txn:
         identity = txn.identity
-        stored = next((one for one in txn.members if one.node == identity.node), None)
+        stored = next((member for member in txn.members if member.node == identity.node), None)
     # The incarnation must be greater than in all earlier runs. If the store was restored from a
     # backup, it does not know the last incarnation. So use at least the current time.
     incarnation = max((stored.incarnation if stored else 0) + 1, clock.now_ms())
@@ -74,12 +78,14 @@ async def _serve(
         edges=edges,
         settings=config.mesh,
     )
-    driver.dialler, certificates.driver = mesh, driver
-    counters, tracer = facts.counters, WriteTracer(driver)
+    driver.dialler = mesh
+    certificates.driver = driver
+    counters = facts.counters
+    tracer = WriteTracer(driver)
 
     def own_status() -> NodeStatus:
         found = status.status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials)
-        if not any(one.received_messages for one in mesh.traffic.sums().values()):
+        if not any(traffic.received_messages for traffic in mesh.traffic.sums().values()):
             found.moved_from = moved_from
         return found
 
@@ -113,7 +119,8 @@ async def _serve(
             server.send_answers()
         leadership.update()
 
-    driver.on_events_handled, driver.on_judging = report_changes, server.send_answers
+    driver.on_events_handled = report_changes
+    driver.on_judging = server.send_answers
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         await nursery.start(mesh.run, config.host, config.mesh_port)
         await nursery.start(driver.run)
@@ -136,7 +143,7 @@ async def _start_processes_when_needed(store: LmdbStore, archive: int, bucket: i
                 os.eventfd_write(archive, 1)
             if bucket_of(txn) is not None:
                 os.eventfd_write(bucket, 1)
-        await trio.sleep(status.CHECK_SECONDS)
+        await trio.sleep(CHECK_SECONDS)
 
 
 class LeadershipRecord:

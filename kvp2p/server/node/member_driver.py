@@ -1,9 +1,9 @@
-"""Runs the replica machine. One task passes events from an inbox to the machine, and performs the
-effects that the machine returns, in order. A thread, `StoreWriter`, writes the batches.
+"""Runs the member machine. One task passes events from an inbox to the machine, and performs the
+effects that the machine returns, in order. A thread writes the batches (`store_writer.py`).
 
 Decides: when events are handled, and how each effect becomes I/O.
 Keeps true:
-* Everything that `core/member/events.py` demands of the host of a replica machine.
+* Everything that `core/member/events.py` demands of the host of a member machine.
 * I9. The inbox is limited. Events of peers and local clients wait until it has room. Results of the
   store and timers do not wait, because the machine itself limits their number.
 In and out: events from links, local processes, the store thread and timers in; messages, batches
@@ -14,13 +14,10 @@ thread ends the node process.
 from __future__ import annotations
 
 import heapq
-import queue
 import random
-import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import structlog
 import trio
@@ -42,7 +39,6 @@ from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.errors import LinkClosed, StoreFull
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId, Now, Version
 from kvp2p.core.limits import (
-    BATCHES_PER_SYNC_MAX,
     INBOX_EVENTS_MAX,
     INBOX_EVENTS_PER_PEER_MAX,
     STORE_REQUESTS_PER_PEER_MAX,
@@ -88,10 +84,12 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, summarize
 from kvp2p.core.state.batches import Batch, BatchResult
 from kvp2p.core.state.judge import judge
-from kvp2p.core.state.serving.snapshots import next_snapshot_request, serve
-from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
+from kvp2p.core.state.serving.requests import serve
+from kvp2p.core.state.serving.snapshots import next_snapshot_request
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import voters_of
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, WallClock
+from kvp2p.server.node.store_writer import Store, StoreWriter
 
 MS = 1_000_000
 _EVENT_BATCH_MAX = 64  # events handled before other tasks run; guess
@@ -133,7 +131,7 @@ class MeshPort(Protocol):
 
 
 class MemberDriver:
-    """Runs the replica machine of one node, and performs its effects.
+    """Runs the member machine of one node, and performs its effects.
 
     A simulation replaces `machine`, `writer` and `monotonic_clock` before it calls `run`.
     """
@@ -184,7 +182,7 @@ class MemberDriver:
         self._callbacks: dict[int, OutcomeCallback] = {}
         self._next_request = 1
         self._next_upload = 1
-        self._has_started = False  # a peer may send messages before that
+        self._has_started = False  # a peer may send messages before the machine has started
         self._failure: Exception | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -251,7 +249,7 @@ class MemberDriver:
         self._inbox.append(ForceLeader(self._register(callback)))
 
     async def move_leader(self, successor: NodeId, callback: OutcomeCallback) -> None:
-        """Hand over the leadership to another node. `callback` is called with the outcome."""
+        """Hand over the leadership to another member. `callback` is called with the outcome."""
         await self._wait_for_room()
         self._inbox.append(MoveLeader(self._register(callback), successor))
 
@@ -335,8 +333,8 @@ class MemberDriver:
         """Refuse new writes, and wait until all accepted writes are durable and answered, but not
         longer than `patience_s`.
 
-        This includes forwarded and relayed writes, and held replies. If this node leads, also wait
-        until another voter does.
+        This includes forwarded writes, writes in transit, and held replies. If this node leads,
+        also wait until another voter does.
         """
         with trio.move_on_after(patience_s):
             await self.post(Stop())
@@ -345,9 +343,9 @@ class MemberDriver:
                 is_busy = bool(
                     self._inbox
                     or self._callbacks
-                    or self.machine.relay
+                    or self.machine.transit
                     or self.machine.shared.batches_in_flight()
-                    or self.machine.election.is_handing_over
+                    or self.machine.election.handover.is_in_progress
                 )
                 # Also sleep after the last answer, so that it can be sent before this process ends.
                 await trio.sleep(0.01)
@@ -355,7 +353,7 @@ class MemberDriver:
     def now(self) -> Now:
         """Read the monotonic clock and the wall clock."""
         reading = self.monotonic_clock.read()
-        # `read` may return too short a sleep, never too long a one. So the longest is the best.
+        # `read` may underestimate how long the machine has slept, so keep the greatest reading.
         self._slept_ns = max(self._slept_ns, reading.slept_ns)
         return Now(reading.mono_ns, self.wall_clock.now_ms(), self._slept_ns // MS)
 
@@ -434,7 +432,8 @@ class MemberDriver:
     async def _run_timers(self) -> None:
         """Wake up for timers that become due while nothing else happens."""
         while True:
-            self._alarm, self._alarm_ns = trio.CancelScope(), None
+            self._alarm = trio.CancelScope()
+            self._alarm_ns = None
             with self._alarm:
                 self._set_alarm()
                 await trio.sleep_forever()
@@ -552,7 +551,9 @@ class MemberDriver:
                     return  # PeerDown follows, and the peer will repeat its request
             rest = next_snapshot_request(request, messages)
             # A peer that has begun a newer snapshot ignores the rest of this one.
-            if rest is not None and not any(isinstance(one, SnapshotRequest) for one in requests):
+            if rest is not None and not any(
+                isinstance(request, SnapshotRequest) for request in requests
+            ):
                 requests.appendleft(rest)
             await trio.lowlevel.checkpoint()
         if self._store_requests.get(queue_key) is requests:
@@ -580,16 +581,6 @@ def _result_of(ticket: int, outcome: BatchOutcome) -> Event:
     return Persisted(ticket, outcome)
 
 
-class Store(Protocol):
-    """The interface to the store that the driver and the writer need."""
-
-    def read(self) -> AbstractContextManager[ReadTransaction]: ...
-
-    def write(
-        self, *, may_use_reserve: bool = False
-    ) -> AbstractContextManager[WriteTransaction]: ...
-
-
 class Writer(Protocol):
     """The interface to the writer that the driver needs."""
 
@@ -598,135 +589,3 @@ class Writer(Protocol):
     def submit(self, ticket: int, batch: Batch) -> None: ...
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None: ...
-
-
-class _Storable(Protocol):
-    @property
-    def may_use_reserve(self) -> bool: ...
-
-
-_B = TypeVar("_B", bound=_Storable)
-_R = TypeVar("_R")
-
-
-class StoreWriter(trio.abc.Instrument, Generic[_B, _R]):
-    """Applies all batches to the store, on its own thread while `run` runs.
-
-    All batches that are queued while one transaction runs share the next transaction, so that they
-    need only one sync of the disk (group commit). `on_results` gets the tickets and results of one
-    transaction. It runs on the trio thread, as `submit` does. `apply` is `apply_batch` on a member,
-    and `apply_edge_batch` on an edge.
-
-    * I4, I5. Results are reported after their transaction is synced, in the order of the batches.
-    * If the batches of a transaction do not fit into the store, each batch gets a transaction of
-      its own. A batch that still does not fit is applied with the store's reserve, if its
-      `may_use_reserve` is true. If this is not allowed, or the reserve is too small, only this
-      batch fails with `StoreFull`. Any other error ends the node process.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        apply: Callable[..., _R],
-        on_results: Callable[[Sequence[tuple[int, _R | StoreFull]]], None],
-    ) -> None:
-        self._store = store
-        self._apply_batch = apply
-        self._on_results = on_results
-        self._queue: queue.SimpleQueue[tuple[int, _B] | None] = queue.SimpleQueue()
-        self._submitted: list[tuple[int, _B]] = []  # not in the queue yet
-        self._failure: Exception | None = None
-        self._has_ended = trio.Event()
-        self.syncs = 0
-
-    def submit(self, ticket: int, batch: _B) -> None:
-        """Queue a batch. The machine limits the number of queued batches [I9]."""
-        self._submitted.append((ticket, batch))
-
-    def before_io_wait(self, timeout: float) -> None:
-        """Pass the batches to the thread. trio calls this at the end of each scheduler round.
-
-        If the thread woke earlier, it would compete with these tasks for the interpreter's lock,
-        and begin a transaction without their batches.
-        """
-        if self._submitted:
-            for item in self._submitted:
-                self._queue.put(item)
-            self._submitted.clear()
-
-    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the thread until this call is cancelled. Before it ends, the thread applies all
-        batches that are still queued.
-
-        If the thread fails, its error is raised.
-        """
-        token = trio.lowlevel.current_trio_token()
-        thread = threading.Thread(
-            target=self._work, args=(token,), name="store-writer", daemon=True
-        )
-        thread.start()
-        trio.lowlevel.add_instrument(self)
-        task_status.started()
-        try:
-            await self._has_ended.wait()
-        finally:
-            trio.lowlevel.remove_instrument(self)
-            self.before_io_wait(0)
-            self._queue.put(None)
-            with trio.CancelScope(shield=True):
-                await self._has_ended.wait()
-        if self._failure is not None:
-            raise self._failure
-
-    def _work(self, token: trio.lowlevel.TrioToken) -> None:
-        try:
-            while (items := self._take()) is not None:
-                token.run_sync_soon(self._on_results, self._apply(items))
-        except Exception as error:  # noqa: BLE001 - `run` raises it
-            self._failure = error
-        token.run_sync_soon(self._has_ended.set)
-
-    def _take(self) -> list[tuple[int, _B]] | None:
-        """Wait for a batch. Return the queued batches, at most BATCHES_PER_SYNC_MAX, or None if the
-        thread must end.
-        """
-        first = self._queue.get()
-        if first is None:
-            return None
-        items = [first]
-        while len(items) < BATCHES_PER_SYNC_MAX:
-            try:
-                item = self._queue.get_nowait()
-            except queue.Empty:
-                break
-            if item is None:
-                self._queue.put(None)  # so that the next call of `_take` returns None
-                break
-            items.append(item)
-        return items
-
-    def _apply(self, items: list[tuple[int, _B]]) -> list[tuple[int, _R | StoreFull]]:
-        self.syncs += 1
-        try:
-            with self._store.write() as txn:
-                results = [(ticket, self._apply_batch(txn, batch)) for ticket, batch in items]
-        except StoreFull as full:
-            if len(items) == 1:
-                return [self._apply_into_reserve(*items[0], full)]
-            return [outcome for item in items for outcome in self._apply([item])]
-        return list(results)
-
-    def _apply_into_reserve(
-        self, ticket: int, batch: _B, full: StoreFull
-    ) -> tuple[int, _R | StoreFull]:
-        """Apply a batch that does not fit into the store, if the batch may use the reserve. The
-        reserve exists so that clients can still delete data when the disk is full.
-        """
-        if not batch.may_use_reserve:
-            return ticket, full
-        try:
-            with self._store.write(may_use_reserve=True) as txn:
-                result = self._apply_batch(txn, batch, is_full=True)
-        except StoreFull as still_full:
-            return ticket, still_full
-        return ticket, result

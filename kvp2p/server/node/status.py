@@ -6,29 +6,22 @@ a metric that the status document also has is read from it. `http/api/metrics.py
 
 from __future__ import annotations
 
-import gc
-import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
 from dataclasses import asdict
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-import structlog
 import trio
 
 from kvp2p.client.admin_documents import (
-    EncryptionStatus,
     LinkedMember,
     NodeStatus,
     OtherEpoch,
     PeerStatus,
     PurgeStatus,
 )
-from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
@@ -42,40 +35,21 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
-from kvp2p.net.clocks import WallClock
 from kvp2p.net.members.handshake import CHECKS, Refusal, versions_text
 from kvp2p.net.members.link import Traffic
 from kvp2p.net.members.link_opening import FailedDial
-from kvp2p.net.tls.names import advice_on_missing
-from kvp2p.runtime.audit.audit_log import AuditLog
-from kvp2p.runtime.child_process import ChildProcess, Drain
-from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
-from kvp2p.runtime.listeners import has_lost_address
-from kvp2p.runtime.log_output import logged_problems, problem_samples
-from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
-from kvp2p.server.node.member_driver import MemberDriver, Store
-from kvp2p.store.encryption.master_key import restart_problem, setting_of
-from kvp2p.store.encryption.whole_store import encryption_state, key_ring
+from kvp2p.server.node.member_driver import MemberDriver
+from kvp2p.server.node.store_writer import Store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.version import __version__
 
 # The reason why a node is not ready names at most this many URLs that it cannot dial. Guess.
 _FAILED_DIALS_SHOWN_MAX = 3
-CHECK_SECONDS: Final = 1.0  # how often `StoreEncryption` checks the master key
 _NO_ROOM = "the disk of the leader, or of a majority of the voters, is full; only deletes work"
 _NEEDS_ALL = (
     "writes need all voters, but one is missing. Start it, or run "
     "`kvp2p leader acknowledge majority`"
 )
-# How often the store looks for read transactions of dead processes, and removes them. As long as a
-# read transaction exists, the store cannot reuse the pages that were freed after it began.
-_READER_CHECK_S = 10.0
-# How long a busy Python thread may run before another thread runs. Each write switches
-# several times between the store thread and the event loop. With Python's default, each switch
-# could take 5 ms.
-_SWITCH_INTERVAL_S = 0.0005
-_OWN_COUNTERS = 0  # the number under which this process reports. Connections begin with 1
-log = structlog.get_logger("kvp2p.node")
 FailedDials = Mapping[NodeId | str, FailedDial]  # see `Mesh.failed_dials`
 
 
@@ -102,7 +76,7 @@ def readiness(
         elif failed_dials and not driver.machine.shared.peers:
             shown = list(failed_dials.values())[:_FAILED_DIALS_SHOWN_MAX]
             reason = "no peer can be reached "
-            reason += "; ".join(f"at {one.url}: {one.problem}" for one in shown)
+            reason += "; ".join(f"at {dial.url}: {dial.problem}" for dial in shown)
             reason += ". If the address is wrong, correct join in kvp2p.toml and restart this node"
         elif facts.is_diverged:
             reason = "a peer has the same writes, but other data: one of the two stores is damaged"
@@ -137,10 +111,11 @@ def _other_version(machine: MemberMachine, failed_dials: FailedDials) -> tuple[b
             others[failed.versions].add(node)
     if not others:
         return False, ""
-    shared, voters = machine.shared, machine.shared.voters
+    shared = machine.shared
+    voters = machine.shared.voters
     versions, nodes = max(others.items(), key=lambda item: len(item[1]))
     is_left_out = 2 * len(nodes) >= len(machine.members.all()) and voters.is_majority(
-        {one for one in voters.voter_ids() if one.node in nodes}
+        {voter for voter in voters.voter_ids() if voter.node in nodes}
     )
     if shared.peers and machine.takes_writes and not is_left_out:
         return False, ""
@@ -158,7 +133,7 @@ def write_refusal(machine: MemberMachine) -> str:
         return shared.exclusion
     if machine.takes_writes:
         # Only voters are expected to have links to all voters. The leader checks each write.
-        is_lacking = shared.lacks_voter() and shared.is_voter and shared.relay is None
+        is_lacking = shared.lacks_voter() and shared.is_voter and shared.transit_peer is None
         return _NEEDS_ALL if _needs_all(shared) and is_lacking else _stall(machine)
     if shared.is_stopping:
         return "this node is stopping"
@@ -173,14 +148,15 @@ def _needs_all(shared: SharedState) -> bool:
 
 def _stall(machine: MemberMachine) -> str:
     """Return why this node leads, but acknowledges no writes, or ""."""
-    shared, leader = machine.shared, machine.election.leader
+    shared = machine.shared
+    leader = machine.election.leader
     if leader is None:
         return ""
-    replication = leader.replication
-    lacks_acks = _needs_all(shared) and len(replication.keeping_up()) < len(shared.other_voters)
-    if not (replication.is_stalled or lacks_acks):
+    quorum = leader.quorum
+    lacks_acks = _needs_all(shared) and len(quorum.keeping_up()) < len(shared.other_voters)
+    if not (quorum.is_stalled or lacks_acks):
         return ""
-    if lacks_acks or replication.commit < replication.overdue:
+    if lacks_acks or leader.commit.position < quorum.overdue:
         return (
             "too few voters have stored the last writes. Check the links and disks of "
             + machine.members.names_of(late_voters(machine) or shared.voters.nodes())
@@ -192,7 +168,8 @@ def has_room(machine: MemberMachine) -> bool:
     """Return False if the leader refuses puts, because its disk or a majority of the voters are
     full.
     """
-    shared, leader = machine.shared, machine.election.leader
+    shared = machine.shared
+    leader = machine.election.leader
     if leader is not None:
         return leader.has_room
     return shared.leader_has_room()
@@ -208,21 +185,22 @@ def late_voters(machine: MemberMachine) -> set[NodeId]:
     leader = machine.election.leader
     if leader is None:
         return set()
-    late = machine.shared.voters.voter_ids() - leader.replication.able_voters()
+    late = machine.shared.voters.voter_ids() - leader.quorum.able_voters()
     return {voter_id.node for voter_id in late}
 
 
 def spare_voters(machine: MemberMachine) -> int:
-    """Return how many more voters may fail before the others are no majority.
+    """Return how many more voters may fail before the majority is lost.
 
     A voter counts only if this node has a link to it, and if it still has its disk. A number
-    below 0 means that there is no majority. At the leader, a late voter is no spare one.
+    below 0 means that there is no majority. At the leader, a late voter does not count as spare.
     """
-    shared, leader = machine.shared, machine.election.leader
+    shared = machine.shared
+    leader = machine.election.leader
     spare = shared.voters.spare(shared.connected_voter_ids())
     if leader is None or spare < 0:
         return spare
-    return max(0, shared.voters.spare(leader.replication.able_voters()))
+    return max(0, shared.voters.spare(leader.quorum.able_voters()))
 
 
 def other_epochs(machine: MemberMachine) -> list[OtherEpoch]:
@@ -295,14 +273,15 @@ def status_document(
     lag_ms_max: int | None,
     failed_dials: FailedDials,
 ) -> NodeStatus:
-    """Return the state of this node as far as the replica machine knows it."""
+    """Return the state of this node as far as the member machine knows it."""
     machine = driver.machine
     shared = machine.shared
     shared.now = driver.now()
     is_ready, reason = readiness(driver, lag_ms_max, failed_dials)
     refusal = write_refusal(machine)
-    store, sets = shared.store, shared.voters.sets
-    link_problems = {node: one.problem for node, one in failed_dials.items()}
+    store = shared.store
+    sets = shared.voters.sets
+    link_problems = {node: dial.problem for node, dial in failed_dials.items()}
     peers = [
         PeerStatus(
             node_id=node.hex(),
@@ -352,7 +331,7 @@ def status_document(
         repair=str(machine.repair.state),
         repaired_rows=machine.repair.replaced_rows,
         voters=sorted(node.hex() for node in shared.voters.nodes()),
-        next_voters=sorted(one.node.hex() for one in sets[1]) if len(sets) > 1 else None,
+        next_voters=sorted(voter.node.hex() for voter in sets[1]) if len(sets) > 1 else None,
         spare_voters=spare_voters(machine),
         late_voters=sorted(node.hex() for node in late_voters(machine)),
         needs_all_voters=_needs_all(shared),
@@ -381,104 +360,10 @@ def status_document(
     )
 
 
-@contextmanager
-def node_process(
-    config: NodeConfig, process: ChildProcess, *, is_edge: bool = False
-) -> Iterator[ProcessFacts]:
-    """Prepare the node process of a member or an edge, and open its store and its audit log."""
-    sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    # The tuples of a large write are freed without the collector. By default it would visit them
-    # several times, which takes a tenth of the time of a bulk write (measured).
-    gc.set_threshold(10_000)
-    with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
-        store.reader_check()
-        store.history_bytes_max = config.store.history_bytes_max
-        store.backlog_bytes_max = config.store.backlog_bytes_max
-        salvage_if_damaged(store)
-        with store.read() as txn:
-            name = txn.identity.name
-            if is_edge != (txn.enrolment is not None):
-                raise ConfigError("the store could not be read at the start; start the node again")
-        if config.store.cached_namespaces and not is_edge:
-            raise ConfigError(
-                "cached_namespaces is only for edges, and this node is a member; remove the "
-                "setting, and use `kvp2p namespace set-storage` to keep values in a bucket"
-            )
-        process.show_in_ps(name)
-        with closing(AuditLog(config.audit, config.directory, name)) as audit:
-            yield ProcessFacts(config, store, audit)
-
-
-class ProcessFacts:
-    """What the node process of a member and of an edge both have, watch and report."""
-
-    def __init__(self, config: NodeConfig, store: LmdbStore, audit: AuditLog) -> None:
-        self.config = config
-        self.store = store
-        self.audit = audit
-        self._first_commit = store.last_commit
-        self.counters = CounterSums()
-        self.clock = WallClock(config.clock_offset_ms)
-        self._encryption = StoreEncryption(store)
-        if self._encryption.problem:
-            log.warning("master_key_problem", check=self._encryption.problem)
-        if self.clock.is_adjustable:
-            log.warning(
-                "clock_is_adjustable",
-                offset_ms=self.clock.offset_ms,
-                check="use --clock-offset-ms for tests only",
-            )
-
-    async def run(self, process: ChildProcess, drain: Drain) -> None:
-        """Check for damage, the master key and the readers of the store, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(end_at_damage, self.store, self._first_commit, process, drain)
-            nursery.start_soon(self._encryption.run)
-            while True:
-                await trio.sleep(_READER_CHECK_S)
-                self.check_readers()
-
-    def check_readers(self) -> None:
-        """End the read transactions of dead processes."""
-        if freed := self.store.reader_check():
-            log.info("reader_slots_freed", slots=freed)
-
-    def _sums(self) -> dict[str, float]:
-        own = self.audit.samples() | problem_samples()
-        self.counters.report(_OWN_COUNTERS, tuple(own.items()))
-        return self.counters.sums()
-
-    def status(self, status: NodeStatus, credentials: Credentials) -> NodeStatus:
-        """Complete the status document that a machine has begun."""
-        config, sums = self.config, self._sums()
-        if has_lost_address(config.host):
-            status.problems.append(
-                f"this machine does not have the address {config.host} any more. Unless `host` in "
-                'kvp2p.toml is "auto", correct it, and restart the node'
-            )
-        uses_authority = credentials.authority and config.http.certificate_file is None
-        if uses_authority and (missing := config.names_missing_in(credentials.names)):
-            status.problems.append(advice_on_missing(missing))
-        status.certificate_expires_at = credentials.expires_at
-        status.plain_http = config.answers_plain_http_to_others
-        status.audit_log, status.logged_problems = audit_log_problem(sums), logged_problems(sums)
-        for name in status.cache.__struct_fields__:
-            metric = f"kvp2p_cache_{name}"
-            setattr(status.cache, name, int(sums.get(metric, sums.get(f"{metric}_total", 0))))
-        status.encryption = self._encryption.status()
-        status.store_bytes = self.store.used_bytes()
-        status.disk_free_bytes = self.store.free_bytes()
-        return status
-
-    def metrics(self) -> dict[str, float]:
-        """Return the metrics of the other processes, of the logs and of the store."""
-        return {**self._sums(), **store_gauges(self.store), **self._encryption.gauges()}
-
-
 class CounterSums:
-    """Sums the counters and gauges that the gateways and the api process report.
+    """Sums the counters and gauges that the other processes of the node report.
 
-    A counter never decreases while the node process runs. So when a gateway or api process ends,
+    A counter never decreases while the node process runs. So when another process ends,
     its counters stay in the sums. Its gauges, such as the number of open connections, do not.
     Reports have only integers. So a sum of durations arrives in microseconds, and leaves in
     seconds.
@@ -523,10 +408,10 @@ def own_counters(driver: MemberDriver, status: NodeStatus) -> dict[str, float]:
     """Return the counters and gauges of the node process. `status` is its present status."""
     machine = driver.machine
     large_values = machine.large_values
-    others = [one for one in status.members if one.node_id != status.node_id]
+    others = [member for member in status.members if member.node_id != status.node_id]
     return {
         "kvp2p_node_members": len(status.members),
-        "kvp2p_node_links": sum(one.linked for one in others),
+        "kvp2p_node_links": sum(member.linked for member in others),
         "kvp2p_node_missing_links": _missing_links(machine.shared, others),
         "kvp2p_node_ready": int(status.ready),
         "kvp2p_node_leads": int(status.leader),
@@ -566,8 +451,8 @@ def own_counters(driver: MemberDriver, status: NodeStatus) -> dict[str, float]:
 
 def _missing_links(shared: SharedState, others: list[LinkedMember]) -> int:
     """Return how many links this node needs and lacks. Without a route, any link may help."""
-    missing = {NodeId(bytes.fromhex(one.node_id)) for one in others if not one.linked}
-    if shared.relays is None:
+    missing = {NodeId(bytes.fromhex(member.node_id)) for member in others if not member.linked}
+    if shared.route is None:
         return len(missing)
     return len(missing.intersection(shared.other_voters)) if shared.is_voter else 0
 
@@ -606,56 +491,3 @@ class PublisherSamples(NamedTuple):
 
     def named(self) -> dict[str, int]:
         return {f"kvp2p_publisher_{name}": value for name, value in self._asdict().items()}
-
-
-class StoreEncryption:
-    """Whether this node's store is encrypted, and whether the node could start again.
-
-    `problem` says what is wrong with the setting `master_key` or with the key, or is "". The event
-    loop never reads the master key or `kvp2p.toml`, because they may be on a slow network disk. A
-    thread reads them every CHECK_SECONDS.
-    """
-
-    def __init__(self, store: LmdbStore) -> None:
-        self._store = store
-        self.problem = _master_key_problem(store)
-
-    async def run(self) -> None:
-        """Update `problem` until cancelled."""
-        while True:
-            await trio.sleep(CHECK_SECONDS)
-            self.problem = await trio.to_thread.run_sync(
-                _master_key_problem, self._store, abandon_on_cancel=True
-            )
-
-    def status(self) -> EncryptionStatus:
-        """Return the field `encryption` of the status document."""
-        with self._store.read() as reader:
-            state = encryption_state(reader)
-        return EncryptionStatus(
-            is_encrypted=state.is_encrypted, bytes_left=state.bytes_left, problem=self.problem
-        )
-
-    def gauges(self) -> dict[str, int]:
-        status = self.status()
-        return {
-            "kvp2p_node_store_encrypted": int(status.is_encrypted),
-            "kvp2p_node_encryption_left_bytes": status.bytes_left,
-            "kvp2p_node_master_key_lost": int(status.is_encrypted and self.problem != ""),
-        }
-
-
-def _master_key_problem(store: LmdbStore) -> str:
-    ring, directory = key_ring(store), store.directory.parent
-    if ring is not None:
-        reason = restart_problem(ring.fingerprints(), directory)
-        return f"the node works, but could not start again: {reason}" if reason else ""
-    try:
-        is_set = setting_of(directory) is not None
-    except KvError:
-        return ""  # the settings were changed, and will be checked at the next start
-    return (
-        "kvp2p.toml has a master key, but the store is not encrypted; run `kvp2p encrypt`"
-        if is_set
-        else ""
-    )

@@ -31,11 +31,12 @@ from pathlib import Path
 from typing import IO, Annotated, Any, Final
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, field
 
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError
+from kvp2p.core.formats import INT64_MAX, Count, MapStruct, between
 from kvp2p.core.state.whole_state import why_store_is_not_whole
 from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.offline.data_directory import NAME_FORM
@@ -53,26 +54,26 @@ MANIFEST_BYTES: Final = 8_192
 DIGEST_BYTES: Final = 32
 # `make_backup` refuses longer settings. A guess: real files are much shorter.
 _SETTINGS_BYTES_MAX: Final = 1 << 20
-# A busy follower is between two states for moments, so a backup looks again. Both are guesses.
+# For short moments, the store of a busy follower is not at one position of the log. So a backup
+# retries. Both numbers are guesses.
 _WAIT_SECONDS_MAX: Final = 5.0
 _POLL_SECONDS: Final = 0.01
-_COUNT_MAX: Final = (1 << 63) - 1  # the greatest number in a manifest. No file has more bytes
-_Count = Annotated[int, Meta(ge=0, le=_COUNT_MAX)]
+_Time = Annotated[str, Meta(pattern=r"^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}Z\Z")]
 _HexId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
 
-class StoredFile(Struct, frozen=True, kw_only=True):
+class StoredFile(MapStruct, frozen=True, kw_only=True):
     """A file in a backup: its length and its BLAKE2b digest (32 bytes, in hex)."""
 
-    bytes: _Count
-    blake2b: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    bytes: Count = field(name="bytes")
+    blake2b: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")] = field(name="blake2b")
 
 
-class _ManifestHead(Struct, frozen=True, kw_only=True):
+class _ManifestHead(MapStruct, frozen=True, kw_only=True):
     """The fields that manifests of all formats have."""
 
-    backup_format: Annotated[int, Meta(ge=1, le=_COUNT_MAX)]
-    made_by: Annotated[str, Meta(pattern=r"^[0-9A-Za-z.+_-]{1,64}\Z")]
+    backup_format: Annotated[int, between(1, INT64_MAX)] = field(name="backup_format")
+    made_by: Annotated[str, Meta(pattern=r"^[0-9A-Za-z.+_-]{1,64}\Z")] = field(name="made_by")
 
 
 class Manifest(_ManifestHead, frozen=True, kw_only=True):
@@ -83,14 +84,15 @@ class Manifest(_ManifestHead, frozen=True, kw_only=True):
     and `made_by`.
     """
 
-    made_at: Annotated[str, Meta(pattern=r"^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}Z\Z")]
-    cluster_id: _HexId
-    node_id: _HexId
-    name: Annotated[str, Meta(pattern=rf"^{NAME_FORM.pattern}\Z")]
-    state_hash: _HexId
-    other_members: _Count
-    files: dict[str, StoredFile]
-    values_kept_until_ms: _Count  # until then the bucket has all its values; 0 without a bucket
+    made_at: _Time = field(name="made_at")
+    cluster_id: _HexId = field(name="cluster_id")
+    node_id: _HexId = field(name="node_id")
+    name: Annotated[str, Meta(pattern=rf"^{NAME_FORM.pattern}\Z")] = field(name="name")
+    state_hash: _HexId = field(name="state_hash")
+    other_members: Count = field(name="other_members")
+    files: dict[str, StoredFile] = field(name="files")
+    # until then the bucket has all its values; 0 without a bucket
+    values_kept_until_ms: Count = field(name="values_kept_until_ms")
 
     def document(self) -> dict[str, Any]:
         """Return the fields as JSON values."""
@@ -176,7 +178,8 @@ def stream_backup(
     with _contents_of(directory) as (settings, file_copy):
         store = _copy(file_copy, len, lambda done, total: report(done // 2, total))
         manifest = _manifest(file_copy, settings, store)
-        head, end = _head(manifest, settings), _end(store)
+        head = _head(manifest, settings)
+        end = _end(store)
         stream.write(head)
         sent = _copy(
             file_copy, stream.write, lambda done, total: report((total + done) // 2, total)
@@ -216,7 +219,8 @@ def _copy(
     file_copy: FileCopy, write: Callable[[bytes], object], on_progress: OnProgress | None
 ) -> StoredFile:
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
-    done, total = 0, file_copy.bytes_in_use
+    done = 0
+    total = file_copy.bytes_in_use
     for chunk in file_copy.chunks():
         write(chunk)
         digest.update(chunk)
@@ -277,7 +281,8 @@ def describe_store(
 
     The state hash of an encrypted store is left out: one could use it to test a guess of a value.
     """
-    identity, made_ms = txn.identity, 1_000 * int(datetime.fromisoformat(made_at).timestamp())
+    identity = txn.identity
+    made_ms = 1_000 * int(datetime.fromisoformat(made_at).timestamp())
     state_hash = 0 if encryption_state(txn).is_encrypted else txn.state_hash
     return Manifest(
         backup_format=BACKUP_FORMAT,

@@ -45,7 +45,8 @@ from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId, ClusterId, Nod
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.store_port import Identity
 from kvp2p.net.addresses import parse_mesh_url
-from kvp2p.net.joining import JoinToken, Welcome, join_as_edge, join_cluster, parse_join_token
+from kvp2p.net.join_messages import Welcome
+from kvp2p.net.joining import JoinToken, join_as_edge, join_cluster, parse_join_token
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.members.handshake import KEY_BYTES
 from kvp2p.net.tls.authority import (
@@ -123,7 +124,8 @@ def create_cluster(
     leaves a setting out. Raises ConfigError if the directory is not empty or a setting is invalid.
     An error leaves no file behind. The authority also vouches for `more_names`.
     """
-    cluster, key = ClusterId(secrets.token_bytes(ID_BYTES)), secrets.token_bytes(KEY_BYTES)
+    cluster = ClusterId(secrets.token_bytes(ID_BYTES))
+    key = secrets.token_bytes(KEY_BYTES)
     config, _ = checked_settings(directory.absolute(), name, settings or {})
     names = (*more_names, *(own for own in config.names if not is_covered(own, more_names)))
     authority = encode_authority(create_authority(cluster, key, time.time(), names=names))
@@ -219,7 +221,8 @@ def _create(
 ) -> Created:
     directory = directory.absolute()
     config, given = checked_settings(directory, name, settings)
-    node, private_key = NodeId(secrets.token_bytes(ID_BYTES)), create_private_key()
+    node = NodeId(secrets.token_bytes(ID_BYTES))
+    private_key = create_private_key()
     with new_directory(directory) as new:
         write_settings(new / CONFIG_FILE, name, given)
         master = None if config.master_key is None else read_master_key(config.master_key, new)
@@ -302,7 +305,7 @@ def require_unused(directory: Path) -> None:
         return
     if not directory.is_dir():
         raise ConfigError(f"{directory} is a file; choose a directory that does not exist yet")
-    found = sorted(one.name for one in directory.iterdir())
+    found = sorted(path.name for path in directory.iterdir())
     if CONFIG_FILE in found or STORE_DIRECTORY in found:
         raise ConfigError(
             f"{directory} already has a node ({', '.join(found)}); start it with `kvp2p serve`"
@@ -365,13 +368,15 @@ def _first_rows(
         expires_at=0,
         created_ms=wall_ms,
     )
-    salt, occasion = secrets.token_bytes(KEY_BYTES), signing_occasion(credentials.authority, ())
+    salt = secrets.token_bytes(KEY_BYTES)
+    occasion = signing_occasion(credentials.authority, ())
     signing = next_signing_row(identity.cluster, credentials.cluster_key, salt, None, occasion)
+    admitted = admission(identity.node, public_key_of(credentials.private_key))
     rows: tuple[tuple[bytes, bytes], ...] = (
         system_rows.encode_token(token),
         (AUTHORITY_KEY, credentials.authority),
         (SIGNING_KEY, system_rows.encode_value(signing)),
-        admission(identity.node, public_key_of(credentials.private_key))[1:3],
+        (admitted.key, admitted.value),
         (system_rows.VOTERS_KEY, system_rows.encode_voters([VoterId(identity.node)])),
         (
             system_rows.account_key(identity.account),

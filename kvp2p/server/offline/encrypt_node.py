@@ -16,9 +16,7 @@ from __future__ import annotations
 import fcntl
 import os
 import pwd
-import re
 import time
-import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -32,11 +30,10 @@ from kvp2p.runtime.config import (
     LOCK_FILE,
     STORE_DIRECTORY,
     NodeConfig,
+    edit_settings,
     load_config,
-    toml_value,
 )
 from kvp2p.server.supervisor.startup_checks import running_supervisor
-from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.store.encryption.master_key import SETTING, MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import (
     DONE,
@@ -50,8 +47,6 @@ from kvp2p.store.encryption.whole_store import (
 from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
 
-_SETTING_LINE: Final = re.compile(rf"(?m)^{SETTING}\s*=.*$")
-_FIRST_TABLE: Final = re.compile(r"(?m)^\s*\[")
 _CREATE_KEY: Final = "`(umask 077; openssl rand -hex 32 > master.key)` creates a key"
 
 
@@ -117,7 +112,8 @@ def _encrypt(
     sleep: Callable[[float], object],
 ) -> Encrypted:
     master = read_master_key(chosen, directory)
-    path, present = directory / CONFIG_FILE, config.master_key
+    path = directory / CONFIG_FILE
+    present = config.master_key
     process = running_supervisor(directory / LOCK_FILE)
     if process is not None:
         _require_able_node(process, directory / LOCK_FILE, chosen)
@@ -131,10 +127,10 @@ def _encrypt(
             # This also finds out whether the file can be changed, before the store changes. The
             # store must accept the key that the file names. So if it accepts only the old one yet,
             # the file keeps the old setting for now.
-            write_setting(path, present if present and len(masters) == 2 else chosen)
+            edit_settings(path, {SETTING: present if present and len(masters) == 2 else chosen})
         progress = begin(store, masters)
         if chosen != present:
-            write_setting(path, chosen)
+            edit_settings(path, {SETTING: chosen})
         keep_master_key(store, master)
     try:
         while progress.stage != DONE:
@@ -211,7 +207,9 @@ def _require_able_node(process: int, lock: Path, setting: str) -> None:
     variables = []
     with suppress(OSError):
         # If the node runs in another PID namespace, its id means another process here.
-        files = {os.path.realpath(one) for one in Path(f"/proc/{process}/fd").iterdir()}
+        files = {
+            os.path.realpath(descriptor) for descriptor in Path(f"/proc/{process}/fd").iterdir()
+        }
         if os.path.realpath(lock) in files:
             variables = Path(f"/proc/{process}/environ").read_bytes().split(b"\0")
     if f"{name}={os.environ[name]}".encode() not in variables:
@@ -229,36 +227,3 @@ def _refuse_command(setting: str) -> None:
             "the running node does not have this master key yet. It would have to run the command"
             " while requests wait. Stop the node, run this command again, and start the node"
         )
-
-
-def write_setting(path: Path, setting: str) -> None:
-    """Set `master_key` in `kvp2p.toml` durably, and keep everything else in the file.
-
-    Raises ConfigError if the file cannot be changed.
-    """
-    before = path.read_text(encoding="utf-8")
-    line = f"{SETTING} = {toml_value(setting)}"
-    table = _FIRST_TABLE.search(before)
-    end = len(before) if table is None else table.start()
-    top, rest = before[:end], before[end:]
-    if _SETTING_LINE.search(top):
-        top = _SETTING_LINE.sub(lambda _: line, top)
-    else:
-        lines = top.splitlines()
-        # Insert the line behind the last setting. Comments behind it may belong to the next table.
-        settings = [at for at, one in enumerate(lines, 1) if one.strip() and one[0] != "#"]
-        place = settings[-1] if settings else len(lines)
-        top = "\n".join([*lines[:place], line, *lines[place:], ""])
-    after = top + rest
-    try:
-        is_right = tomllib.loads(after) == {**tomllib.loads(before), SETTING: setting}
-    except tomllib.TOMLDecodeError:
-        is_right = False
-    if not is_right:
-        raise ConfigError(f"{path} cannot be changed by this command; add this line to it: {line}")
-    try:
-        with replace_atomically(path) as file:
-            file.write(after.encode())
-        sync_directory(path.resolve().parent)
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be written: {error.strerror}") from error

@@ -17,7 +17,6 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
 
@@ -47,7 +46,7 @@ from kvp2p.store.reads.replica import Replica
 
 
 class _Workplace:
-    """The stores of a restore in a directory. Only that of the latest attempt is kept."""
+    """The directory with the stores of a restore. It keeps only the store of the latest attempt."""
 
     def __init__(self, directory: Path, at_ms: int, master: MasterKey | None = None) -> None:
         self.store_path = directory
@@ -70,7 +69,8 @@ class _Workplace:
             if is_beyond:
                 shutil.rmtree(path)
         if not path.exists():
-            new, node = self._directory / "new", NodeId(secrets.token_bytes(ID_BYTES))
+            new = self._directory / "new"
+            node = NodeId(secrets.token_bytes(ID_BYTES))
             identity = Identity(origin.cluster, origin.account, node, "restored")
             with LmdbStore.create(new, identity, bootstrapped=False) as store:
                 if self._master is not None:
@@ -122,7 +122,7 @@ def restore_archive(
                     row = structs.replace(row, is_append_only=bool(old and old.is_append_only))
                     return [Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(row))]
 
-                txn.set_identity(replace(txn.identity, name=name))
+                txn.set_identity(structs.replace(txn.identity, name=name))
                 old_key = state.origin.cluster_key
                 authority = found_restored_cluster(txn, old_key, config.names, archive_row)
                 (new / CA_FILE).write_text(authority, encoding="ascii")

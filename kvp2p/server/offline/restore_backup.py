@@ -5,9 +5,9 @@ Keeps true:
 * Each file matches its length and digest, and the store matches the node and the state hash in the
   manifest. Otherwise nothing is restored.
 * The new directory is complete or does not exist, as after `kvp2p init`.
-* I2. The store is marked as restored. Its node then leads only after it has reached a peer, because
-  other nodes may have newer acknowledged writes. With `leads_alone` the operator confirms that no
-  other node has newer writes, and the node leads without asking any.
+* I2. A restored member leads only after it has caught up with a peer, because other members may
+  have newer acknowledged writes. With `leads_alone` the operator confirms that no other member has
+  newer writes, and the member leads a new epoch at once.
 * I2. The store gets a new disk id, because it has forgotten the votes of its node since the backup.
 * A node that leads alone has no archive. The archive in the backup may have been stopped since,
   because its key has leaked. And a rehearsal must not write to the bucket of the original.
@@ -44,11 +44,10 @@ from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, DiskId, EpochId
 from kvp2p.core.state.apply import apply_batch, mark_restored, write_alone
 from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.batches import ForkBatch
-from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, load_config
+from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, edit_settings, load_config
 from kvp2p.server.offline import backup
 from kvp2p.server.offline.backup import MANIFEST_FILE, STORE_FILE, Manifest, StoredFile
 from kvp2p.server.offline.data_directory import new_directory
-from kvp2p.server.offline.encrypt_node import write_setting
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import setting_of
 from kvp2p.store.file_locks import DATA_FILE
@@ -62,9 +61,10 @@ _PLACES = {CONFIG_FILE: CONFIG_FILE, STORE_FILE: f"{STORE_DIRECTORY}/{DATA_FILE}
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """A restored data directory. If `is_marked`, the node leads only after it has reached a
-    peer. An edge never leads. `stopped_archive` is the URL of the archive that a node which leads
-    alone does not continue, or "".
+    """A restored data directory.
+
+    If `is_marked`, the member leads only after it has caught up with a peer. An edge never leads. A
+    member that leads alone does not continue its archive: `stopped_archive` has that URL, or "".
     """
 
     directory: Path
@@ -98,7 +98,7 @@ def restore_backup(
             _unpack(archive, file, manifest, new, on_progress)
             setting = setting_of(new)
             if master_key is not None:
-                write_setting(new / CONFIG_FILE, master_key)
+                edit_settings(new / CONFIG_FILE, {"master_key": master_key})
             elif setting is not None and setting.startswith("command:"):
                 raise MasterKeyError(
                     f"{file} names a command that prints its master key. An attacker may have"
@@ -186,7 +186,7 @@ def _unpack(
     on_progress: OnProgress | None,
 ) -> None:
     left = dict(manifest.files)
-    total = sum(one.bytes for one in left.values())
+    total = sum(stored.bytes for stored in left.values())
     done = 0
     while left:
         with _reading(file, ", ".join(left)):
@@ -197,7 +197,8 @@ def _unpack(
                 f"{file} is damaged: it contains {name!r}, which is not in its manifest."
                 " Use another backup"
             )
-        digest, length = hashlib.blake2b(digest_size=backup.DIGEST_BYTES), 0
+        digest = hashlib.blake2b(digest_size=backup.DIGEST_BYTES)
+        length = 0
         descriptor = os.open(new / _PLACES[name], os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as target:
             for chunk in _chunks(content, file, name):
@@ -226,7 +227,8 @@ def _chunks(content: IO[bytes], file: str, name: str) -> Iterator[bytes]:
 
 def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> tuple[bool, str]:
     """Mark the store as restored. Return `is_edge` and `stopped_archive` of `Restored`."""
-    url, clock_ms = "", time.time_ns() // 1_000_000
+    url = ""
+    clock_ms = time.time_ns() // 1_000_000
     config = load_config(new / CONFIG_FILE)
     with (
         LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store,

@@ -15,7 +15,8 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import (
@@ -55,7 +56,8 @@ def found_restored_cluster(
     `names` are the host names and addresses for its certificate. `more` gets the new cluster key,
     and returns further writes. Raises StoreCorrupt if the old key does not belong to these rows.
     """
-    cluster, node = txn.identity.cluster, txn.identity.node
+    cluster = txn.identity.cluster
+    node = txn.identity.node
     authority_row = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY) or b""
     old_authority = decode_authority(authority_row[ROW_HEAD_BYTES:])
     old_signing = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)
@@ -69,17 +71,21 @@ def found_restored_cluster(
             "the restored data lacks the keys of its cluster, or belongs to another cluster key;"
             " restore another time, or from another archive"
         )
-    now, key, private_key = time.time(), secrets.token_bytes(KEY_BYTES), create_private_key()
+    now = time.time()
+    key = secrets.token_bytes(KEY_BYTES)
+    private_key = create_private_key()
     authority = create_authority(cluster, key, now, old_authority, old_cluster_key)
     encoded = encode_authority(authority)
     issued = issue(authority, key, node, private_key, names, now)
     txn.set_credentials(
         Credentials(key, private_key, issued.chain, issued.expires_at, issued.names, encoded)
     )
-    salt, occasion = secrets.token_bytes(KEY_BYTES), signing_occasion(encoded, ())
+    salt = secrets.token_bytes(KEY_BYTES)
+    occasion = signing_occasion(encoded, ())
     signing = next_signing_row(cluster, key, salt, old_signing, occasion, old_cluster_key)
 
-    epoch, disk = EpochId(secrets.token_bytes(EPOCH_BYTES)), DiskId(secrets.token_bytes(DISK_BYTES))
+    epoch = EpochId(secrets.token_bytes(EPOCH_BYTES))
+    disk = DiskId(secrets.token_bytes(DISK_BYTES))
     clock_ms = int(now * 1_000)
     apply_batch(txn, ForkBatch(epoch, disk, clock_ms))
     new_rows = [
@@ -104,5 +110,5 @@ def _forget_members(txn: ReadTransaction) -> Iterator[Operation]:
                 yield Delete(SYSTEM_NAMESPACE, key)
     settings = settings_of(txn)
     if not isinstance(settings.voters, int):
-        value = system_rows.encode_settings(replace(settings, voters=VOTERS_DEFAULT))
+        value = system_rows.encode_settings(structs.replace(settings, voters=VOTERS_DEFAULT))
         yield Put(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY, value)

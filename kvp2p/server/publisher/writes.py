@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from kvp2p.core.data.operations import (
     Delete,
@@ -55,14 +56,14 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.runtime.url_paths import require_key
 
-_DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the audit log needs the rest
+_DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the last second is for the audit log
 _STATUS_DONE: Final = 204
 _TOO_MANY_CHUNKS: Final = not_applied("overloaded", "edges upload too many large values at once")
 
 
 @dataclass(slots=True)
 class _PassedUpload:
-    """`number` is that of the node client. `sizes` has the chunks that were sent, by id."""
+    """An upload of an edge: its `number` in the node client, and the `sizes` of its sent chunks."""
 
     number: int
     sizes: dict[ChunkId, int] = field(default_factory=dict)
@@ -84,7 +85,7 @@ class PassedWrites:
         self._drained: trio.Event | None = None
 
     def perform(self, effect: Submit | StageChunk | EndUpload) -> None:
-        """Perform an effect. A refusal may be replied before this call returns."""
+        """Perform an effect. The reply to a refused one may come before this call returns."""
         if isinstance(effect, Submit):
             self._submit(effect)
         elif isinstance(effect, StageChunk):
@@ -102,13 +103,15 @@ class PassedWrites:
     # --- writes
 
     def _submit(self, submit: Submit) -> None:
-        token, operations, upload = submit.token, submit.operations, None
+        token = submit.token
+        operations = submit.operations
+        upload = None
         request = GuardedRequest(submit.address, token=token, subject=f"edge {submit.edge}")
         # Keep no values in memory while the write is open [I9].
         keys = [
-            one._replace(value=b"") if isinstance(one, Put) else one
-            for one in operations
-            if isinstance(one, Put | Delete)
+            structs.replace(operation, value=b"") if isinstance(operation, Put) else operation
+            for operation in operations
+            if isinstance(operation, Put | Delete)
         ]
         end = partial(self._end, submit.request, request, keys)
         self._unanswered += 1
@@ -141,12 +144,12 @@ class PassedWrites:
             is_acked = outcome.ending is Ending.ACKED
             status = _STATUS_DONE if is_acked else ERROR_STATUSES[failure_of(outcome).code].status
             deletion = replace(request, operation=DELETE_KEY)
-            for one in keys:
-                logged = deletion if isinstance(one, Delete) else request
-                logged.namespace = one.namespace.hex()
-                has_version = is_acked and (one.is_atomic or one is keys[-1])
+            for operation in keys:
+                logged = deletion if isinstance(operation, Delete) else request
+                logged.namespace = operation.namespace.hex()
+                has_version = is_acked and (operation.is_atomic or operation is keys[-1])
                 self._policy.record(
-                    logged, one.key, status, outcome.version if has_version else None
+                    logged, operation.key, status, outcome.version if has_version else None
                 )
         self._unanswered -= 1
         self._on_reply(Reply(number, outcome))
@@ -158,7 +161,7 @@ class PassedWrites:
     def _stage(self, chunk: StageChunk) -> None:
         # Half of each limit of the node process stays for the member's own clients.
         if (
-            sum(len(one.sizes) for one in self._uploads.values()) >= PUBLISHER_CHUNKS_MAX
+            sum(len(upload.sizes) for upload in self._uploads.values()) >= PUBLISHER_CHUNKS_MAX
             or len(self._uploads) + (chunk.upload not in self._uploads) > UPLOADS_MAX // 2
             or len(self._staging) * CHUNK_BYTES >= UPLOAD_BYTES_WAITING_MAX // 2
         ):
@@ -167,7 +170,8 @@ class PassedWrites:
         if chunk.upload not in self._uploads:
             self._uploads[chunk.upload] = _PassedUpload(self._node.open_upload())
         upload = self._uploads[chunk.upload]
-        upload.sizes[chunk.chunk], self._staging[chunk.request] = len(chunk.content), chunk.upload
+        upload.sizes[chunk.chunk] = len(chunk.content)
+        self._staging[chunk.request] = chunk.upload
         staged = partial(self._end_staging, chunk.request)
         self._node.stage_nowait(upload.number, chunk.chunk, chunk.content, staged)
 
@@ -179,7 +183,7 @@ class PassedWrites:
         if number in self._uploads:
             self._node.end_upload(self._uploads.pop(number).number)
         # The node client answers no more chunks of this upload.
-        for request in [one for one, upload in self._staging.items() if upload == number]:
+        for request in [request for request, upload in self._staging.items() if upload == number]:
             self._end_staging(request, not_applied("unavailable", "the upload has ended"))
 
     def _upload_of(self, operations: tuple[Operation, ...]) -> int | None:
@@ -187,7 +191,11 @@ class PassedWrites:
 
         Otherwise readers would get a value of another length, and quotas would count too little.
         """
-        large = [one for one in operations if isinstance(one, Put) and one.is_chunked]
+        large = [
+            operation
+            for operation in operations
+            if isinstance(operation, Put) and operation.is_chunked
+        ]
         if not large:
             return None
         if len(operations) > 1:
@@ -195,7 +203,7 @@ class PassedWrites:
         value_bytes, chunk_bytes, ids = decode_chunk_list(large[0].value)
         claimed = [min(CHUNK_BYTES, value_bytes - at) for at in range(0, value_bytes, CHUNK_BYTES)]
         for upload in reversed(self._uploads.values()):
-            if chunk_bytes == CHUNK_BYTES and [upload.sizes.get(one) for one in ids] == claimed:
+            if chunk_bytes == CHUNK_BYTES and [upload.sizes.get(chunk) for chunk in ids] == claimed:
                 return upload.number
         raise RequestError("bad_request", "the chunks of the value do not have the listed sizes")
 
@@ -209,7 +217,7 @@ def _checked(operation: Operation) -> Operation:
         and not operation.is_chunked
         and len(operation.value) <= BUCKET_THRESHOLD_BYTES_MIN
     ):
-        operation = operation._replace(to_bucket=False)
+        operation = structs.replace(operation, to_bucket=False)
     if isinstance(operation, Delete) or operation.metadata is None:
         return operation
     custom, header_lines = split_metadata(operation.metadata)
@@ -219,4 +227,4 @@ def _checked(operation: Operation) -> Operation:
         raise RequestError("bad_metadata", "the metadata must be valid JSON in UTF-8") from error
     header_lines = encode_headers(decode_headers(header_lines))
     metadata = join_metadata(compact and require_metadata_size(compact), header_lines)
-    return operation._replace(metadata=metadata)
+    return structs.replace(operation, metadata=metadata)

@@ -34,7 +34,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.log_entry import PURGE_MARK, LogEntry
 from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     STATE_HASH_MASK,
@@ -63,7 +63,6 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 from kvp2p.core.state.chunk_rows import may_lack_chunks
-from kvp2p.core.state.garbage_collection import PURGE_MARK
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.quotas import count_usage
 from kvp2p.core.state.row_join import state_hash_seed
@@ -462,7 +461,8 @@ class StoreCheck:
 
 def tail_before_gap(reader: StoreReadTransaction) -> list[LogEntry]:
     """Return the entries of the tail that follow the position of the store without a gap."""
-    entries, after = [], reader.position
+    entries = []
+    after = reader.position
     for entry in reader.tail.entries:
         if not entry.continues(after):
             break

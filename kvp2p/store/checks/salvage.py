@@ -57,6 +57,7 @@ _REPLACEABLE: Final = (
     meta.CLOCK_OFFSET,
     meta.CURRENT_AT,
     meta.HISTORY_TOTALS,
+    meta.JOURNAL_FORK,  # without it, more rows of the journal count as conflicts
     meta.LOG_START,
     meta.MEMBERS,
     meta.RECOUNT,
@@ -113,7 +114,7 @@ def _name_of(record: DamagedRecord) -> bytes | None:
 
 
 def rebuild(writer: StoreWriteTransaction, removed: Sequence[DamagedRecord], disk: DiskId) -> None:
-    """Make a store consistent from which these records were removed. Raises StoreBeyondRepair."""
+    """Make a store consistent again after the removal of records. Raises StoreBeyondRepair."""
     tables = {record.table for record in removed}
     names = {_name_of(record) for record in removed if record.table == META}
     gaps = [*_gaps_of(writer, removed), *_remove_invalid_rows(writer)]
@@ -133,13 +134,18 @@ def rebuild(writer: StoreWriteTransaction, removed: Sequence[DamagedRecord], dis
 
 
 def _gaps_of(writer: StoreWriteTransaction, removed: Sequence[DamagedRecord]) -> Iterator[_Gap]:
-    """Yield where rows are missing. Drop the markers and long keys that have lost each other."""
+    """Yield the ranges in which rows are missing.
+
+    Also drop markers without long keys, and long keys without a marker.
+    """
     tables = writer.tables
     markers = {
         layout.short_hash(key): key for key, _ in tables.scan(ROWS) if len(key) == MARKER_BYTES
     }
     for record in removed:
-        key, after, before = record.key, record.after or b"", record.before or _AFTER_ALL
+        key = record.key
+        after = record.after or b""
+        before = record.before or _AFTER_ALL
         if record.table != ROWS:
             continue
         if not record.has_intact_key:
@@ -180,8 +186,9 @@ def _remove_invalid_rows(writer: StoreWriteTransaction) -> Iterator[_Gap]:
 
 
 def _restore_system_rows(writer: StoreWriteTransaction, *, has_lost_copies: bool) -> None:
-    """Store both copies of each system row of which one is left."""
-    rows, totals = dict(writer.rows(SYSTEM_NAMESPACE)), writer.totals(SYSTEM_NAMESPACE)
+    """Restore each lost system row from its copy, and each lost copy from its row."""
+    rows = dict(writer.rows(SYSTEM_NAMESPACE))
+    totals = writer.totals(SYSTEM_NAMESPACE)
     keyed_rows = (layout.decode_keyed_row(raw) for _, raw in writer.tables.scan(SYSTEM_COPIES))
     copies = {key: row for _, key, row in keyed_rows}
     either = copies | rows
@@ -194,7 +201,8 @@ def _restore_system_rows(writer: StoreWriteTransaction, *, has_lost_copies: bool
 
 def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap], *, has_lost_totals: bool) -> None:
     """Derive totals and indexes again, and make lost ranges of the gaps."""
-    before, was_repairing = dict(writer.all_totals()), writer.recount is not None
+    before = dict(writer.all_totals())
+    was_repairing = writer.recount is not None
     batch: RecountBatch | None = RecountBatch()
     while batch is not None:
         _, batch = recount(writer, RowJoiner(writer), batch)
@@ -208,7 +216,7 @@ def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap], *, has_lost_to
         lost_hash = ((earlier or totals).state_hash - totals.state_hash) & STATE_HASH_MASK
         found = set(_ranges_in(namespace, gaps, lost_hash))
         known_keys = {lost for lost in found if lost.is_one_key}
-        # A gap can span namespaces. It has taken nothing from one whose lost keys are all known.
+        # A gap can span namespaces. Ignore it for a namespace whose lost keys are all known.
         is_explained = earlier is not None and earlier.rows - totals.rows == len(known_keys)
         ranges |= known_keys if is_explained else found
     if len(ranges) > LOST_RANGES_MAX:
@@ -220,7 +228,8 @@ def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap], *, has_lost_to
 
 def _ranges_in(namespace: NamespaceId, gaps: Sequence[_Gap], lost_hash: int) -> Iterator[LostRange]:
     for start, end in gaps:
-        first, last = max(start, namespace), min(end, namespace + _AFTER_ALL[ID_BYTES:])
+        first = max(start, namespace)
+        last = min(end, namespace + _AFTER_ALL[ID_BYTES:])
         if first < last:
             yield LostRange(namespace, first[ID_BYTES:], last[ID_BYTES:], lost_hash)
 

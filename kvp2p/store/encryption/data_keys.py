@@ -23,20 +23,22 @@ An encrypted value. The numbers are sizes in bytes:
 
 from __future__ import annotations
 
-import json
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from hashlib import blake2b
 from os import urandom
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from msgspec import field
+from msgspec.structs import replace
 
 from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreFormatError
+from kvp2p.core.formats import MapStruct
 from kvp2p.store.encryption.master_key import MasterKey, find_master_key
 
 RING_NAME: Final = b"data_keys"  # the key of the ring in the table `meta`
@@ -53,8 +55,7 @@ _VALUES_MAX: Final = 1 << 31
 _CIPHERS_MAX: Final = 4_096
 
 
-@dataclass(frozen=True, slots=True)
-class KeyRing:
+class KeyRing(MapStruct, frozen=True):
     """The data keys of a store, each encrypted with one master key or, during a change, with two.
 
     `wrapped` maps the number of a data key, then the fingerprint of a master key, to the encrypted
@@ -63,22 +64,18 @@ class KeyRing:
     True until all values are encrypted for the first time. Afterwards, a plain value is damage.
     """
 
-    current: int
-    hashes: Mapping[int, str]
-    wrapped: Mapping[int, Mapping[str, bytes]]
-    has_plain: bool
+    current: int = field(name="current")
+    hashes: Mapping[int, str] = field(name="hashes")
+    wrapped: Mapping[int, Mapping[str, bytes]] = field(name="wrapped")
+    has_plain: bool = field(name="has_plain")
+
+    def __post_init__(self) -> None:
+        if self.current not in self.wrapped or self.hashes.keys() != self.wrapped.keys():
+            raise ValueError("a data key or its hash is missing")
 
     def encode(self) -> bytes:
         """Return the ring as JSON."""
-        keys = {
-            number: {
-                "hash": self.hashes[number],
-                "wrapped": {fingerprint: key.hex() for fingerprint, key in one.items()},
-            }
-            for number, one in self.wrapped.items()
-        }
-        document = {"current": self.current, "has_plain": self.has_plain, "keys": keys}
-        return json.dumps(document, sort_keys=True).encode()
+        return msgspec.json.encode(self)
 
     def fingerprints(self) -> list[str]:
         """Return the fingerprints of the master keys, each of which can decrypt all data keys."""
@@ -87,8 +84,8 @@ class KeyRing:
     def with_master_key(self, master: MasterKey) -> KeyRing:
         """Return the ring without all other master keys."""
         wrapped = {
-            number: {master.fingerprint: one[master.fingerprint]}
-            for number, one in self.wrapped.items()
+            number: {master.fingerprint: copies[master.fingerprint]}
+            for number, copies in self.wrapped.items()
         }
         return replace(self, wrapped=wrapped)
 
@@ -103,25 +100,11 @@ class KeyRing:
 def decode_ring(raw: bytes) -> KeyRing:
     """Decode a key ring. Raises StoreFormatError."""
     try:
-        document = json.loads(raw)
-        keys = {int(number): one for number, one in document["keys"].items()}
-        ring = KeyRing(
-            int(document["current"]),
-            {number: str(one["hash"]) for number, one in keys.items()},
-            {
-                number: {
-                    fingerprint: bytes.fromhex(key) for fingerprint, key in one["wrapped"].items()
-                }
-                for number, one in keys.items()
-            },
-            has_plain=document["has_plain"] is True,
-        )
-        ring.fingerprints()
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        return msgspec.json.decode(raw, type=KeyRing)
+    except ValueError as error:
         raise StoreFormatError(
             f"the keys of the store cannot be read: {error}. Restore a backup"
         ) from error
-    return ring
 
 
 def make_ring(
@@ -144,11 +127,11 @@ def unwrap(ring: KeyRing, master: MasterKey) -> dict[int, bytes]:
     try:
         return {
             number: AESGCM(master.key).decrypt(
-                one[master.fingerprint][:_NONCE_BYTES],
-                one[master.fingerprint][_NONCE_BYTES:],
+                copies[master.fingerprint][:_NONCE_BYTES],
+                copies[master.fingerprint][_NONCE_BYTES:],
                 _purpose(number),
             )
-            for number, one in ring.wrapped.items()
+            for number, copies in ring.wrapped.items()
         }
     except (InvalidTag, KeyError, ValueError) as error:
         raise StoreBeyondRepair("its key ring") from error

@@ -28,11 +28,15 @@ pages. So a second run after a restart of the node removes the last remains.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+import msgspec
+from msgspec import field
+from msgspec.structs import replace
+
 from kvp2p.core.errors import StoreFormatError
+from kvp2p.core.formats import MapStruct
 from kvp2p.core.limits import ENCRYPTION_SLICE_BYTES, STORE_RESERVE_BYTES
 from kvp2p.store.encryption.data_keys import (
     RING_NAME,
@@ -62,7 +66,7 @@ _PAGE_HEAD_BYTES: Final = 16
 _PAGES_FREED: Final = 1_000  # in one transaction; guess
 
 
-class EncryptionProgress(NamedTuple):
+class EncryptionProgress(MapStruct, frozen=True):
     """How far the work has come.
 
     `table` and `after` are the place where `encrypt` or `rewrite` continues, and `pages` counts the
@@ -70,17 +74,17 @@ class EncryptionProgress(NamedTuple):
     have old values, because the disk had too little space for zeros.
     """
 
-    stage: str
-    table: str
-    after: bytes
-    pages: int
-    bytes_done: int
-    bytes_total: int
-    has_remains: bool = False
+    stage: str = field(name="stage")
+    table: str = field(name="table")
+    after: bytes = field(name="after")
+    pages: int = field(name="pages")
+    bytes_done: int = field(name="bytes_done")
+    bytes_total: int = field(name="bytes_total")
+    has_remains: bool = field(name="has_remains", default=False)
 
     def encode(self) -> bytes:
         """Return the record for the table `meta`."""
-        return json.dumps({**self._asdict(), "after": self.after.hex()}).encode()
+        return msgspec.json.encode(self)
 
 
 class EncryptionState(NamedTuple):
@@ -121,13 +125,18 @@ def begin(store: LmdbStore, masters: Sequence[MasterKey]) -> EncryptionProgress:
     # If the zeros of an interrupted run fill the disk, this run must be able to remove them.
     with store.write(may_use_reserve=is_continued) as writer:
         tables = writer.tables
-        ring, progress = tables.get(META, RING_NAME), _progress_in(tables)
+        ring = tables.get(META, RING_NAME)
+        progress = _progress_in(tables)
         data_keys: dict[int, bytes] = {}
-        current, has_plain = None, True
+        current = None
+        has_plain = True
         if ring is not None:
             decoded = decode_ring(ring)
-            present = next(one for one in masters if one.fingerprint in decoded.fingerprints())
-            data_keys, current = unwrap(decoded, present), decoded.current
+            present = next(
+                master for master in masters if master.fingerprint in decoded.fingerprints()
+            )
+            data_keys = unwrap(decoded, present)
+            current = decoded.current
             has_plain = decoded.has_plain
         if current is None or progress is None:
             current, data_keys = add_data_key(data_keys, current)
@@ -161,7 +170,7 @@ def needs_fresh_memory(before: EncryptionProgress, after: EncryptionProgress) ->
 
 
 def advance(store: LmdbStore) -> EncryptionProgress:
-    """Do the next part of the work in one transaction. At the end, the stage is DONE."""
+    """Do the next step in one transaction. At the end, the stage is DONE."""
     has_room = store.free_bytes() >= 2 * STORE_RESERVE_BYTES
     with store.read() as reader:
         progress = _progress_in(reader.tables)
@@ -194,9 +203,8 @@ def _progress_in(tables: ReadableTables) -> EncryptionProgress | None:
     if raw is None:
         return None
     try:
-        fields = json.loads(raw)
-        return EncryptionProgress(**{**fields, "after": bytes.fromhex(fields["after"])})
-    except (ValueError, KeyError, TypeError) as error:
+        return msgspec.json.decode(raw, type=EncryptionProgress)
+    except ValueError as error:
         raise StoreFormatError(f"the record of the encryption is damaged: {error}") from error
 
 
@@ -209,7 +217,7 @@ def _store_record(tables: WritableTables, progress: EncryptionProgress) -> None:
 
 def _next_stage(progress: EncryptionProgress) -> EncryptionProgress:
     following = _STAGES[_STAGES.index(progress.stage) + 1]
-    return progress._replace(stage=following, table=_TABLES[0], after=b"")
+    return replace(progress, stage=following, table=_TABLES[0], after=b"")
 
 
 def _go_on(tables: EncryptedTables, progress: EncryptionProgress) -> EncryptionProgress:
@@ -219,9 +227,9 @@ def _go_on(tables: EncryptedTables, progress: EncryptionProgress) -> EncryptionP
     done = work(progress.table, progress.after, ENCRYPTION_SLICE_BYTES)
     progress = _count(progress, done.bytes_seen)
     if done.last is not None:
-        return progress._replace(after=done.last)
+        return replace(progress, after=done.last)
     if progress.table != _TABLES[-1]:
-        return progress._replace(table=_TABLES[_TABLES.index(progress.table) + 1], after=b"")
+        return replace(progress, table=_TABLES[_TABLES.index(progress.table) + 1], after=b"")
     if is_first:
         _keep_current_data_key(tables)
     return _next_stage(progress)
@@ -238,12 +246,12 @@ def _fill(
 ) -> EncryptionProgress:
     """Fill free pages with zeros, unless the node may need them."""
     if not has_room:
-        return _next_stage(progress)._replace(has_remains=True)
+        return replace(_next_stage(progress), has_remains=True)
     count = ENCRYPTION_SLICE_BYTES // page_bytes
     zeros = bytes(page_bytes - _PAGE_HEAD_BYTES - CHECKSUMS_BYTES)  # it fills one page
     pages = range(progress.pages, progress.pages + count)
     tables.put_many(META, [(_ZEROS_NAME + page.to_bytes(8, "big"), zeros) for page in pages])
-    return _count(progress, ENCRYPTION_SLICE_BYTES)._replace(pages=pages.stop)
+    return replace(_count(progress, ENCRYPTION_SLICE_BYTES), pages=pages.stop)
 
 
 def _free(tables: WritableTables, progress: EncryptionProgress) -> EncryptionProgress:
@@ -251,10 +259,10 @@ def _free(tables: WritableTables, progress: EncryptionProgress) -> EncryptionPro
     pages = max(0, progress.pages - _PAGES_FREED)
     for page in range(pages, progress.pages):
         tables.delete(META, _ZEROS_NAME + page.to_bytes(8, "big"))
-    progress = progress._replace(pages=pages)
+    progress = replace(progress, pages=pages)
     return progress if pages else _next_stage(progress)
 
 
 def _count(progress: EncryptionProgress, bytes_seen: int) -> EncryptionProgress:
     done = progress.bytes_done + bytes_seen
-    return progress._replace(bytes_done=done, bytes_total=max(done, progress.bytes_total))
+    return replace(progress, bytes_done=done, bytes_total=max(done, progress.bytes_total))

@@ -35,6 +35,7 @@ from xxhash import xxh3_128_hexdigest
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import (
+    ROW_VERSION,
     ChunkList,
     decode_object,
     is_chunked,
@@ -76,7 +77,7 @@ def slot_of(at: RowKey) -> str:
 
 def file_name(at: RowKey, row: bytes) -> str:
     """Return the name of the file with the value of a row: its slot and its version."""
-    return slot_of(at) + row[12:32].hex()
+    return slot_of(at) + row[ROW_VERSION].hex()
 
 
 class ValueCipher:
@@ -91,7 +92,7 @@ class ValueCipher:
     @classmethod
     def of(cls, row: bytes) -> ValueCipher:
         """Return the cipher of a row that `needs_cache`. Raises StoreCorrupt."""
-        if is_chunked(row):  # it has no key, but only its value has these hashes
+        if is_chunked(row):  # derive a key from the row, whose chunk hashes identify the value
             key = blake2b(row, digest_size=32, person=b"kvp2p cache").digest()
             return cls(chunk_list_of(row), key)
         try:
@@ -162,8 +163,11 @@ class CachedValue:
     def __init__(self, directory: str, at: RowKey, row: bytes, *, is_visit: bool = True) -> None:
         self.cipher = ValueCipher.of(row)
         self.connection: socket.socket | None = None  # only after a miss
-        self._directory, self._at, self._row = directory, at, row
-        self._file, self._ready = -1, 0
+        self._directory = directory
+        self._at = at
+        self._row = row
+        self._file = -1
+        self._ready = 0
         try:
             self._file = _open_file(directory, at, row, is_visit=is_visit)
         except OSError:
@@ -222,7 +226,8 @@ class CachedValue:
         self._ready = reply[1]
 
     def _close_file(self) -> None:
-        file, self._file, self._ready = self._file, -1, 0
+        file, self._file = self._file, -1
+        self._ready = 0
         if file >= 0:
             with suppress(OSError):
                 os.close(file)

@@ -19,15 +19,9 @@ from typing import NamedTuple
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import (
-    ROW_HEAD_BYTES,
-    ChunkId,
-    chunk_id,
-    is_object,
+    has_same_content,
     is_tombstone,
-    is_value,
-    listed_chunks,
     row_chunks,
-    row_value_at,
     row_version,
 )
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
@@ -95,20 +89,12 @@ class PastKey(NamedTuple):
     @property
     def is_changed(self) -> bool:
         """Whether value, metadata or expiry differ. Versions and the storage do not count."""
-        then, now = self.then, self.now
-        if then is None or now is None or not (is_object(then) or is_object(now)):
-            return (then and (then[:12], then[32:])) != (now and (now[:12], now[32:]))
-        return _content_of(then) != _content_of(now)
-
-
-def _content_of(row: bytes) -> tuple[bytes, bytes, tuple[ChunkId, ...]]:
-    """Return the expiry and the metadata of a row, and the hashes of the chunks of its value."""
-    at = row_value_at(row)
-    try:
-        hashes = (chunk_id(row[at:]),) if is_value(row) else listed_chunks(row).ids
-    except RemoteProtocolError as error:
-        raise StoreCorrupt(f"the chunk list of a row is damaged: {error}") from error
-    return row[1:12], row[ROW_HEAD_BYTES:at], hashes
+        if self.then is None or self.now is None:
+            return self.then != self.now
+        try:
+            return not has_same_content(self.then, self.now)
+        except RemoteProtocolError as error:
+            raise StoreCorrupt(f"the chunk list of a row is damaged: {error}") from error
 
 
 def keys_at(
@@ -152,14 +138,15 @@ def deleted_keys(
 ) -> Iterator[tuple[bytes, list[KeyVersion]]]:
     """Iterate in byte order over all keys after `after`, so that the caller can limit its work.
 
-    A deleted key comes with its last deletes, and then the put before them if that is found.
+    For a deleted key, the list has its latest deletes, followed by its last put if that is found.
+    For any other key, the list is empty.
     """
     for key, stored in _known_keys(txn, namespace, prefix, after):
         found: list[KeyVersion] = []
         if stored is None or is_tombstone(stored):
-            for one in islice(versions_of(txn, (namespace, key), now_s), DELETES_SEARCHED_MAX + 1):
-                found.append(one)
-                if not is_tombstone(one.row):
+            for kept in islice(versions_of(txn, (namespace, key), now_s), DELETES_SEARCHED_MAX + 1):
+                found.append(kept)
+                if not is_tombstone(kept.row):
                     break
         yield key, found if found and is_tombstone(found[0].row) else []
 
@@ -174,7 +161,7 @@ def _known_keys(
     # Of two items with the same key, the one with the stored row comes first.
     rows = heapq.merge(
         txn.rows(namespace, first, prefix=prefix),
-        ((one[ID_BYTES:], None) for one in purged),
+        ((full_key[ID_BYTES:], None) for full_key in purged),
         key=itemgetter(0),
     )
     for key, ((_, stored), *_) in groupby(rows, itemgetter(0)):

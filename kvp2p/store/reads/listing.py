@@ -26,7 +26,10 @@ from typing import Final, NamedTuple
 from kvp2p.core.data.row import (
     FLAG_METADATA,
     PLAIN_HEAD,
+    ROW_EXPIRY,
+    ROW_FLAGS,
     ROW_HEAD_BYTES,
+    ROW_VERSION,
     is_chunked,
     is_tombstone,
     row_value_at,
@@ -78,13 +81,13 @@ def is_hidden(row: bytes, now: Callable[[], float]) -> bool:
     """Return whether a row is a tombstone or has expired. Calls `now` only for rows that expire."""
     if is_tombstone(row):
         return True
-    expires = row[4:12]
+    expires = row[ROW_EXPIRY]
     return expires != NEVER and int.from_bytes(expires, "big") <= now()
 
 
 def metadata_of(row: bytes) -> bytes | None:
     """Return the client's JSON in the metadata of a row."""
-    if not row[1] & FLAG_METADATA:
+    if not row[ROW_FLAGS] & FLAG_METADATA:
         return None
     return bytes(row[ROW_HEAD_BYTES : row_value_at(row)]).partition(b"\n")[0] or None
 
@@ -155,7 +158,7 @@ def page_of(
             last_read = key
             head = bytes(row[:ROW_HEAD_BYTES])  # one copy, because slices of memoryviews are slow
             listed = (
-                ListedKey(key, None, 0, Version(head[12:32]))
+                ListedKey(key, None, 0, Version(head[ROW_VERSION]))
                 if head.startswith(PLAIN_HEAD)
                 else _listed_key(transaction, key, head, row, now)
             )
@@ -187,10 +190,13 @@ def flag_rows(
     now: Callable[[], float],
 ) -> dict[bytes, bytes]:
     """Return the rows of all flags with one of the prefixes. Raises RequestError if too many."""
-    found, count, size = {}, 0, 0
+    found = {}
+    count = 0
+    size = 0
     for prefix in prefixes:
         for key, row in transaction.rows(namespace, start=prefix, prefix=prefix):
-            count, size = count + 1, size + len(key) + len(row)
+            count = count + 1
+            size = size + len(key) + len(row)
             if count > FLAGS_MAX or size > FLAGS_BYTES_MAX:
                 raise RequestError(
                     "too_many_flags",
@@ -211,8 +217,10 @@ def _listed_key(
         head = row[:ROW_HEAD_BYTES]
     if not head or is_hidden(head, now):
         return None
-    metadata = metadata_of(row) if head[1] & FLAG_METADATA else None
-    return ListedKey(key, metadata, int.from_bytes(head[4:12], "big"), Version(head[12:32]))
+    metadata = metadata_of(row) if head[ROW_FLAGS] & FLAG_METADATA else None
+    return ListedKey(
+        key, metadata, int.from_bytes(head[ROW_EXPIRY], "big"), Version(head[ROW_VERSION])
+    )
 
 
 def _checksum(body: bytes) -> bytes:

@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self, TypeVar
 from weakref import WeakSet
 
 import lmdb
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Put
@@ -85,13 +86,7 @@ from kvp2p.store.reads.listing import (
 )
 from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
 from kvp2p.store.tables import meta
-from kvp2p.store.tables.layout import (
-    HASHES,
-    MARKER_BYTES,
-    META,
-    ROWS,
-    split_key,
-)
+from kvp2p.store.tables.layout import HASHES, MARKER_BYTES, META, ROWS, split_key
 from kvp2p.store.tables.meta import cached_field
 from kvp2p.store.tables.records import intact_value
 
@@ -127,7 +122,7 @@ class StoredValue(NamedTuple):
 
 
 def stored_value(row: bytes, value: bytes) -> StoredValue:
-    """Return a value with what its row says about it."""
+    """Return a value with the metadata, expiry and version of its row."""
     return StoredValue(
         value, metadata_of(row), row_expires_at(row), row_version(row), row_header_lines(row)
     )
@@ -324,7 +319,8 @@ class Replica:
 
     def _fail_with(self, error: StoreError) -> None:
         """Let all reads raise an error, and keep no reference to the file."""
-        self.begin, self._rows = partial(_raise, error), None
+        self.begin = partial(_raise, error)
+        self._rows = None
 
     def close(self) -> None:
         """Close the file. All views must have ended."""
@@ -561,11 +557,11 @@ class Replica:
         return self._current().names.find(namespace)
 
     def placed(self, put: Put, value_bytes: int) -> Put:
-        """Return a put with `to_bucket`, if its namespace stores a value of this size there."""
+        """Return the put, with `to_bucket` set if the value exceeds its namespace's threshold."""
         if value_bytes <= BUCKET_THRESHOLD_BYTES_MIN:
             return put
         threshold = self._current().names.thresholds.get(put.namespace, value_bytes)
-        return put._replace(to_bucket=True) if value_bytes > threshold else put
+        return structs.replace(put, to_bucket=True) if value_bytes > threshold else put
 
     def _current(self) -> _Known:
         try:
@@ -592,7 +588,7 @@ class Replica:
         self.checked_transaction = transaction.id()
 
     def generation_of_edge(self, transaction: lmdb.Transaction[bytes]) -> bytes:
-        """Return the totals of the system rows, and what else decides what an edge may show."""
+        """Return bytes that change with an edge's system rows, signing key or loading state."""
         number, generation = self._edge_generation
         if number != transaction.id():
             reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
@@ -655,19 +651,21 @@ class KnownNamespaces:
             if shows_namespace(row)
         )
         ids: dict[str | bytes, NamespaceId] = {
-            one.title: one.namespace for one in namespaces if one.account == account
+            record.title: record.namespace for record in namespaces if record.account == account
         }
-        for one in namespaces:  # after the titles, so that an id wins over a title
-            ids[one.namespace.hex()] = ids[bytes(one.namespace)] = one.namespace
+        for record in namespaces:  # after the titles, so that an id wins over a title
+            ids[record.namespace.hex()] = ids[bytes(record.namespace)] = record.namespace
         thresholds = {
-            one.namespace: one.bucket_threshold for one in namespaces if one.bucket_threshold
+            record.namespace: record.bucket_threshold
+            for record in namespaces
+            if record.bucket_threshold
         }
         if transaction.enrolment is None:
             return cls(namespaces, ids, thresholds)
         if not transaction.bootstrapped:
             return cls(namespaces, {}, {}, True, None)
         loading = transaction.edge_progress.loading
-        whole = {name: one for name, one in ids.items() if one not in loading}
+        whole = {name: namespace for name, namespace in ids.items() if namespace not in loading}
         return cls(namespaces, whole, thresholds, True, frozenset(ids.keys() - whole.keys()))
 
     def find(self, namespace: str | bytes) -> NamespaceId:
@@ -686,7 +684,7 @@ class KnownNamespaces:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaChange:
-    """An event of a watch. `docs/watch.md` describes the events.
+    """An event of a watch. `docs/reference/watch.md` describes the events.
 
     event       `put`, `delete`, `expired`, `skipped`, `ready` or `reset`
     key         "" for `ready` and `reset`, which also have no version
@@ -718,7 +716,8 @@ def follow(
         replica.check()
         now = now_s()
         with replica.view() as view:
-            txn, is_found = view.transaction, _follow_name(view, name, watch)
+            txn = view.transaction
+            is_found = _follow_name(view, name, watch)
             changes: list[ReplicaChange | tuple[Event, str | None]] = []
             for (*first, last), position in watch.read(txn, now) if is_found else ():
                 text = encode_position(position, watch.namespace, watch.prefix)
@@ -727,8 +726,8 @@ def follow(
                     _change(txn, last, text),
                 ]
         del txn
-        for one in changes:  # no transaction is open while a value is fetched
-            yield one if isinstance(one, ReplicaChange) else _fetched(replica.store, *one)
+        for change in changes:  # no transaction is open while a value is fetched
+            yield change if isinstance(change, ReplicaChange) else _fetched(replica.store, *change)
         if not is_found or watch.progress not in {StopReason.MORE, StopReason.LOST}:
             time.sleep(WATCH_POLL_SECONDS)
 
@@ -765,7 +764,8 @@ def _change(
 
 
 def _fetched(store: LmdbStore, event: Event, position: str | None) -> ReplicaChange:
-    at, value = (event.namespace, event.key), None
+    at = (event.namespace, event.key)
+    value = None
     try:
         value = read_cached_value(str(store.directory.parent), at, event.row)
     except ValueUnavailable:
@@ -778,8 +778,9 @@ def _fetched(store: LmdbStore, event: Event, position: str | None) -> ReplicaCha
 
 
 def _change_with(event: Event, value: bytes | None, position: str | None) -> ReplicaChange:
-    """A put without its value was replaced, so another event follows."""
-    key, row = event.key.decode("utf-8", "surrogateescape"), event.row
+    """Return the change of an event. A put whose value was replaced becomes `skipped`."""
+    key = event.key.decode("utf-8", "surrogateescape")
+    row = event.row
     version = None if event.version == VERSION_ZERO else event.version
     if value is None:
         kind = EventKind.SKIPPED if row else event.kind

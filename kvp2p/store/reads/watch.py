@@ -41,8 +41,8 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.chunk_rows import shown_of
 from kvp2p.core.state.garbage_collection import purge_at
+from kvp2p.core.state.log_positions import is_in_log, written_row
 from kvp2p.core.state.lost_ranges import require_not_lost
-from kvp2p.core.state.serving.snapshots import is_in_log, written_row
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.tables.layout import expiry_key
@@ -105,7 +105,9 @@ class Watch:
         """Go on with the namespace that has the title now. If it is another, `reset` comes next."""
         self._title_lost_at_s = None
         if namespace != self.namespace:
-            self.namespace, self.progress, self._reader = namespace, StopReason.LOST, None
+            self.namespace = namespace
+            self.progress = StopReason.LOST
+            self._reader = None
 
     def wait_for_title(self, txn: ReadTransaction, monotonic_s: float) -> bool:
         """Pause, because no namespace has the title. Return False if the watch must end instead.
@@ -131,7 +133,9 @@ class Watch:
         """Return the next events. `now_s` is the time by which values expire, in unix seconds."""
         require_not_lost(txn, self.namespace, self.prefix)  # it could miss the expiry of such a row
         if self.progress is StopReason.LOST:
-            self.progress, self._reader, self._is_ready = StopReason.MORE, None, False
+            self.progress = StopReason.MORE
+            self._reader = None
+            self._is_ready = False
             return [EventGroup((Event(EventKind.RESET),), None)]
         if not txn.bootstrapped:
             self.progress = StopReason.WAITING
@@ -149,7 +153,8 @@ class Watch:
             groups.append(group._replace(position=None) if self._lacks_keys else group)
         self.progress = reader.progress
         if self.progress is StopReason.CAUGHT_UP and not self._is_ready:
-            self._is_ready, self._lacks_keys = True, False
+            self._is_ready = True
+            self._lacks_keys = False
             groups.append(EventGroup((Event(EventKind.READY),), reader.position))
         return groups
 
@@ -186,8 +191,9 @@ class Position(NamedTuple):
     `awaited` is a later write that has replaced a row which the watcher got as `skipped`, or
     VERSION_ZERO. In a log without that write, the watcher would never get the value of this key.
 
-    `skipped_until_s` is the latest expiry of the values that were left out because they had
-    expired, until the watcher has got `expired` for them. By an earlier clock, they still exist.
+    `skipped_until_s` is the latest expiry among the values that were left out as expired. It is
+    kept until the watcher has got their `expired` events, because a node whose clock is behind
+    still shows these values.
     """
 
     version: Version
@@ -204,11 +210,13 @@ def expiries_upto(now_s: float) -> bytes:
 def has_changes_after(txn: ReadTransaction, position: Position) -> bool:
     """Return whether the log still has all writes after a position that it has reached."""
     seen = position.version
-    needed = (one for one in (seen, position.awaited) if seen <= one < txn.position)
+    needed = (version for version in (seen, position.awaited) if seen <= version < txn.position)
     if txn.enrolment is not None:
-        # The log of an edge has only the positions of its namespaces, but all of those.
-        return all(one >= txn.log_start and not txn.epoch.excludes(one) for one in needed)
-    return all(is_in_log(txn, one) for one in needed)
+        # The log of an edge has every position of its own namespaces, and no others.
+        return all(
+            version >= txn.log_start and not txn.epoch.excludes(version) for version in needed
+        )
+    return all(is_in_log(txn, version) for version in needed)
 
 
 def is_left_behind(txn: ReadTransaction, version: Version) -> bool:
@@ -266,7 +274,7 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
 
 
 class EventKind(StrEnum):
-    """The events of a watch. `docs/watch.md` describes them."""
+    """The events of a watch. `docs/reference/watch.md` describes them."""
 
     PUT = "put"
     DELETE = "delete"
@@ -363,7 +371,8 @@ class ChangeReader:
             self.progress = StopReason.WAITING
             return
         self.progress = StopReason.CAUGHT_UP
-        self._rows_left, self._bytes_left = self._step_rows, WATCH_STEP_BYTES_MAX
+        self._rows_left = self._step_rows
+        self._bytes_left = WATCH_STEP_BYTES_MAX
         yield from self._read_log(txn, now_s)
         if self.progress is not StopReason.CAUGHT_UP:
             return
@@ -408,7 +417,7 @@ class ChangeReader:
             # A snapshot removes the tombstones that its sender has purged. It ends with a reset.
             is_gone = txn.uncovered != VERSION_ZERO and txn.row(*row_key) is None
             if is_gone or any(
-                _is_hidden(txn, one, version) and self._must_wait(one) for one in keys
+                _is_hidden(txn, key, version) and self._must_wait(key) for key in keys
             ):
                 self.progress = StopReason.WAITING
                 return
@@ -416,7 +425,7 @@ class ChangeReader:
                 self._event(txn, key, version, row if key == row_key else None, now_s)
                 for key in keys
             ]
-            self._bytes_left -= sum(len(one.key) + self._bytes_of(one.row) for one in events)
+            self._bytes_left -= sum(len(event.key) + self._bytes_of(event.row) for event in events)
             read_upto = version
             self._advance(version)
             yield EventGroup(tuple(events), self.position)
@@ -473,12 +482,14 @@ class ChangeReader:
 
     def _is_clock_behind(self, txn: ReadTransaction, now_s: float) -> bool:
         """Return whether a value has expired for the watcher, but not for readers of this node."""
-        last, seen = expiries_upto(now_s), self.position.expired_upto
+        last = expiries_upto(now_s)
+        seen = self.position.expired_upto
         return last < seen and any(key <= seen for key, _ in islice(txn.expiring(last), 1))
 
     def _may_lack_live_value(self, txn: ReadTransaction, now_s: float) -> bool:
         """Return whether the watcher may have dropped one of its values that has not expired."""
-        seen, expired_upto = self.position[:2]
+        seen = self.position.version
+        expired_upto = self.position.expired_upto
         for count, (index_key, row_key) in enumerate(txn.expiring(expiries_upto(now_s))):
             if index_key > expired_upto:
                 break
@@ -488,7 +499,8 @@ class ChangeReader:
         return False
 
     def _read_expiries(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
-        seen, read_upto = self.position[:2]  # at the end of the log, nothing is awaited
+        seen = self.position.version  # at the end of the log, nothing is awaited
+        read_upto = self.position.expired_upto
         last = expiries_upto(now_s)
         if last <= read_upto:
             return
@@ -510,17 +522,17 @@ class ChangeReader:
 def _write_at(
     txn: ReadTransaction, position: Version, row_key: RowKey
 ) -> tuple[Version, bytes | None, list[RowKey]]:
-    """Return the version and the row of the write at a position, and its keys from there on.
+    """Return the version and the row of the write at a position, and the write's remaining keys.
 
     Only a row says that a position belongs to an atomic write. So if the store lacks the row, the
-    position stands for the version.
+    position is returned as the version.
     """
     stored = txn.row(*row_key)
     row = None if stored is None else written_row(txn, position, row_key, stored)
     if row is None or row_version(row) == position:
         return position, row, [row_key]
     version = row_version(row)
-    following = dict(takewhile(lambda one: one[0] <= version, txn.positions(position)))
+    following = dict(takewhile(lambda indexed: indexed[0] <= version, txn.positions(position)))
     if version not in following or row_key in following.values():
         return position, None, [row_key]  # the row is from a later write of the same key
     return version, row, [row_key, *following.values()]

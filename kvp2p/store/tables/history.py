@@ -17,7 +17,7 @@ A place begins with the time of the replacement. So `history` grows at its end a
 start, and a transaction changes few of its pages. The rows of a key form a chain: the version of
 each row is a *link* to the place of the row before it. A *loose* row has no link that leads to it:
 it has arrived after a newer row, or a Purge has removed it. `history_keys` has the keys that a
-Purge has left with only a history. Each goes when its entry in `history` is dropped.
+Purge has left with only a history. Such a key is removed when its entry in `history` is dropped.
 
 Keeps true
 1. A row is in the index, or the next newer row of its key in the history links to it. For the
@@ -40,6 +40,7 @@ from typing import Final, NamedTuple
 
 from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
+    ROW_VERSION,
     counted_bytes,
     is_chunked,
     is_tombstone,
@@ -47,7 +48,16 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.errors import StoreCorrupt
-from kvp2p.core.ids import VERSION_ZERO, Stamp, Version, version_stamp
+from kvp2p.core.ids import (
+    FIRST_EPOCH,
+    VERSION_ZERO,
+    Stamp,
+    Version,
+    make_version,
+    stamp_first,
+    version_stamp,
+    version_term,
+)
 from kvp2p.core.limits import HISTORY_LINKS_MAX
 from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.store_port import Replacement
@@ -65,6 +75,7 @@ from kvp2p.store.tables.layout import (
 # A row counts as this many bytes more: 47 for its place and for LMDB, and a share of the index.
 ROW_OVERHEAD_BYTES: Final = 84
 _LINKS: Final = [bytes([links]) for links in range(HISTORY_LINKS_MAX)]
+_ENTRY_VERSION: Final = slice(1 + ROW_VERSION.start, 1 + ROW_VERSION.stop)  # after `links`
 _KEY_MARK: Final = b"\x7f"
 _ORDERED_BYTES: Final = TABLE_KEY_BYTES_MAX - HASH_BYTES
 
@@ -90,7 +101,7 @@ class _Kept(NamedTuple):
 
 
 def _place(version: bytes, key_hash: bytes) -> bytes:
-    return version[4:] + version[:4] + key_hash
+    return stamp_first(version) + key_hash
 
 
 def _linked(
@@ -100,7 +111,7 @@ def _linked(
     while True:
         place = _place(version, key_hash)
         entry = tables.get(HISTORY, place) or b""
-        older = bytes(entry[13:33])
+        older = bytes(entry[_ENTRY_VERSION])
         if len(entry) <= ROW_HEAD_BYTES or older >= version:  # missing or damaged
             return None
         if newest is None or older <= newest:
@@ -113,9 +124,10 @@ def _indexed_below(tables: ReadableTables, key_hash: bytes, bound: bytes) -> _Ke
     while (found := tables.last_before(HISTORY_INDEX, key_hash + bound)) is not None:
         if found[0][:HASH_BYTES] != key_hash:
             break
-        bound, place = found[0][HASH_BYTES:], found[1] + key_hash
+        bound = found[0][HASH_BYTES:]
+        place = found[1] + key_hash
         entry = tables.get(HISTORY, place) or b""
-        if entry[13:33] == bound:  # otherwise it is damaged
+        if entry[_ENTRY_VERSION] == bound:  # otherwise it is damaged
             return _Kept(bound, place, entry[1:])
     return None
 
@@ -130,7 +142,7 @@ def _walk(
     tables: ReadableTables, key_hash: bytes, stored: bytes | None, newest: bytes
 ) -> Iterator[_Kept]:
     above = newest + b"\x00"
-    start = _indexed_from(tables, key_hash, above) or (stored and bytes(stored[12:32]))
+    start = _indexed_from(tables, key_hash, above) or (stored and bytes(stored[ROW_VERSION]))
     linked = _linked(tables, key_hash, start, newest) if start else None
     is_exact = linked is not None and linked.version == newest  # most callers need only this row
     indexed = linked if is_exact else _indexed_below(tables, key_hash, above)
@@ -162,8 +174,9 @@ def row_before(
     key_hash = short_hash(full_key)
     version = _indexed_from(tables, key_hash, b"")
     while version is not None and version_stamp(Version(version)) <= stamp:
-        # Stamps rise only within a term for certain: the history may have rows of another epoch.
-        version = _indexed_from(tables, key_hash, version[:4] + (stamp + 1).to_bytes(8, "big"))
+        # Stamps are sure to rise only within one term: the history may have rows of another epoch.
+        following = make_version(version_term(Version(version)), Stamp(stamp + 1), FIRST_EPOCH)
+        version = _indexed_from(tables, key_hash, following)
     version = version or (stored and row_version(stored))
     while version:
         if version_stamp(Version(version)) > last:
@@ -190,7 +203,7 @@ def purged_keys(tables: ReadableTables, first: bytes) -> Iterator[bytes]:
 def chunked_row_in(entry: bytes) -> bytes | None:
     """Return the row in an entry of `history` if it refers to chunks, and is not damaged."""
     is_row = len(entry) > ROW_HEAD_BYTES and entry[:1] != _KEY_MARK
-    row = entry[1:] if is_row and is_chunked(entry[1:2]) else None
+    row = entry[1:] if is_row and is_chunked(entry[1 : 1 + ROW_HEAD_BYTES]) else None
     return row if row and row_checksum_holds(row) else None
 
 
@@ -218,19 +231,21 @@ def add_replaced(
     replacements: Sequence[Replacement],
 ) -> HistoryTotals:
     """Add stored rows that newer ones replace. Return the new totals."""
-    hashes = [short_hash(one[0]) for one in replacements]
+    hashes = [short_hash(replacement[0]) for replacement in replacements]
     # `_place` is written out twice here, to save two calls for each row.
     links = [
-        row[16:32] + row[12:16] + key_hash
+        stamp_first(row[ROW_VERSION]) + key_hash
         for (_, row, _), key_hash in zip(replacements, hashes, strict=True)
     ]
     earlier = tables.get_many(HISTORY, links)
     entries: list[tuple[bytes, bytes]] = []
-    added, unordered_upto = 0, totals.unordered_upto
+    added = 0
+    unordered_upto = totals.unordered_upto
     for (full_key, row, new), key_hash, link in zip(replacements, hashes, links, strict=True):
-        place = new[16:32] + new[12:16] + key_hash
-        if row[12:32] <= unordered_upto and (
-            _indexed_from(tables, key_hash, row[12:32]) or tables.get(HISTORY, place) is not None
+        place = stamp_first(new[ROW_VERSION]) + key_hash
+        if row[ROW_VERSION] <= unordered_upto and (
+            _indexed_from(tables, key_hash, row[ROW_VERSION])
+            or tables.get(HISTORY, place) is not None
         ):
             # The key has gone back to an older row, when this store changed its epoch.
             stamp = version_stamp(row_version(new))
@@ -243,7 +258,7 @@ def add_replaced(
             before = earlier.get(link)
             count = (before[0] + 1) % HISTORY_LINKS_MAX if before else 1
         if not count:
-            tables.put(HISTORY_INDEX, key_hash + row[12:32], place[:-HASH_BYTES])
+            tables.put(HISTORY_INDEX, key_hash + row[ROW_VERSION], place[:-HASH_BYTES])
         entry = earlier[place] = _LINKS[count] + row
         entries.append((place, entry))
         if is_chunked(row):
@@ -264,7 +279,8 @@ def add_loose(
     stamp: Stamp,
 ) -> HistoryTotals:
     """Add a row that counts as replaced at `stamp`, unless it is there. Return the new totals."""
-    key_hash, version = short_hash(full_key), row_version(row)
+    key_hash = short_hash(full_key)
+    version = row_version(row)
     before = next(_walk(tables, key_hash, stored, version), None)
     if before is not None:
         if before.version == version:
@@ -285,7 +301,8 @@ def add_purged(
     stamp: Stamp,
 ) -> HistoryTotals:
     """Add a row that a Purge has removed at `stamp`, with its key. Return the new totals."""
-    key_hash, at = short_hash(full_key), stamp.to_bytes(8, "big")
+    key_hash = short_hash(full_key)
+    at = stamp.to_bytes(8, "big")
     has_link = tables.get(HISTORY, _place(row_version(row), key_hash)) is not None
     if has_link and tables.get(HISTORY, at + key_hash) is None:
         tables.put(HISTORY, at + key_hash, _KEY_MARK + full_key)
@@ -304,7 +321,7 @@ def _listed_as(full_key: bytes) -> bytes:
 def detach(
     tables: WritableTables, totals: HistoryTotals, full_key: bytes, version: Version
 ) -> HistoryTotals:
-    """Index the row to which a stored row links, before that one goes. Return the new totals."""
+    """Index the predecessor of a stored row that is about to be removed. Return the new totals."""
     linked = _linked(tables, short_hash(full_key), version)
     if linked is None:
         return totals
@@ -331,7 +348,8 @@ def drop_oldest(
 
     Stop after `rows_max` rows. Return the new totals, and whether more rows must be dropped.
     """
-    kept, has_more = totals.kept, False
+    kept = totals.kept
+    has_more = False
     places: list[bytes] = []
     for place, entry in tables.scan(HISTORY):
         is_due = kept > bytes_max or int.from_bytes(place[:8], "big") < older_than
@@ -341,7 +359,7 @@ def drop_oldest(
         places.append(place)
         kept -= _counted(chunks, entry, is_added=False)
         if entry[:1] == _LINKS[0]:
-            tables.delete(HISTORY_INDEX, place[-HASH_BYTES:] + entry[13:33])
+            tables.delete(HISTORY_INDEX, place[-HASH_BYTES:] + entry[_ENTRY_VERSION])
         elif entry[:1] == _KEY_MARK:
             listed = _listed_as(entry[1:])
             if (tables.get(HISTORY_KEYS, listed) or b"")[:8] == place[:8]:  # no later Purge

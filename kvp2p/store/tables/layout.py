@@ -59,7 +59,7 @@ from hashlib import blake2b
 from typing import Final, Protocol
 
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
-from kvp2p.core.data.row import STATE_HASH_MASK
+from kvp2p.core.data.row import ROW_VERSION, STATE_HASH_MASK
 from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NamespaceId, Version
 from kvp2p.core.state.store_port import ChunkState, NamespaceTotals, PendingRow, Usage
 
@@ -200,7 +200,7 @@ def decode_usage(raw: bytes | None) -> Usage:
 
 def sum_hashes(totals: Iterable[NamespaceTotals]) -> int:
     """Return the state hash over several namespaces, from their totals."""
-    return sum(one.state_hash for one in totals) & STATE_HASH_MASK
+    return sum(part.state_hash for part in totals) & STATE_HASH_MASK
 
 
 def encode_chunk_state(state: ChunkState) -> bytes:
@@ -227,7 +227,7 @@ def decode_keyed_row(raw: bytes) -> KeyedRow:
 def journal_key(keyed_row: KeyedRow) -> bytes:
     """Return the key of a row in `journal`."""
     namespace, key, row = keyed_row
-    return row[12:32] + short_hash(namespace + key)
+    return row[ROW_VERSION] + short_hash(namespace + key)
 
 
 def decode_pending(version: bytes, raw: bytes) -> PendingRow:
@@ -249,7 +249,9 @@ def encode_tail_entry(entry: LogEntry) -> bytes:
     parts += [_ENTRY_POSITION.pack(*position) for position in entry.positions]
     for namespace, key, row in entry.rows:
         parts += (_ENTRY_ROW.pack(namespace, len(key), len(row)), key, row)
-    return b"".join([b"\x00", *parts, *(entry.purge or ())])
+    if entry.purge is not None:
+        parts += (entry.purge.horizon, entry.purge.expired_upto)
+    return b"".join([b"\x00", *parts])
 
 
 def decode_tail_entry(position: bytes, raw: bytes) -> LogEntry:

@@ -1,25 +1,25 @@
 """The table `meta`: values that describe the whole store, such as its position and its format.
 
-Decides: the name and encoding of each value. JSON is compact with sorted keys, integers are
+Decides: the name and encoding of each value. A record is the JSON of its Struct. Integers are
 big-endian.
 Keeps true: decoding returns the value that was encoded. Invalid bytes raise StoreFormatError.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
 from kvp2p.core import ids
-from kvp2p.core.data.admission import Credentials, decode_credentials, encode_credentials
+from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
+from kvp2p.core.formats import MapStruct
 from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, NodeId, Version
 from kvp2p.core.state.store_port import Identity, LostRange, Purged, Recount, TermVote
 from kvp2p.store.tables.history import HistoryTotals
@@ -29,7 +29,7 @@ from kvp2p.version import __version__
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 16  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 17  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
@@ -49,53 +49,35 @@ class Field(Generic[T]):
     absent: T
 
 
-def _compact(value: object) -> bytes:
-    return json.dumps(value, separators=(",", ":"), sort_keys=True).encode()
+class _StoreFormat(MapStruct, frozen=True):
+    """The record `format`. It has these fields in all versions of the format."""
+
+    version: int = msgspec.field(name="format")
+    made_by: str = msgspec.field(name="made_by")
 
 
 def encode_format() -> bytes:
     """Return the value of `format`: the format version, and the version of kvp2p."""
-    return _compact({"format": FORMAT_VERSION, "made_by": __version__})
+    return msgspec.json.encode(_StoreFormat(FORMAT_VERSION, __version__))
 
 
 def check_format(raw: bytes | None, where: str) -> None:
     """Raise StoreFormatError unless `raw`, the record `format`, names the current format."""
     try:
         # Earlier formats have no checksums.
-        fields = json.loads(intact_value(META, FORMAT_KEY, raw or b"") or raw or b"")
-        made, made_by = int(fields["format"]), str(fields["made_by"])
-    except (ValueError, KeyError, TypeError) as error:
+        record = intact_value(META, FORMAT_KEY, raw or b"") or raw or b""
+        found = msgspec.json.decode(record, type=_StoreFormat)
+    except ValueError as error:
         raise StoreFormatError(
             f"{where} is not a store of kvp2p: its format is missing or damaged. Use a directory "
             "that `kvp2p init` created. If this is one, replace this node, or restore a backup"
         ) from error
-    if made != FORMAT_VERSION:
+    if found.version != FORMAT_VERSION:
         raise StoreFormatError(
-            f"{where} has format {made}, made by kvp2p {made_by}; kvp2p {__version__} reads only "
-            f"format {FORMAT_VERSION}. Use the kvp2p that made it, or create a new node with "
-            "`kvp2p init`"
+            f"{where} has format {found.version}, made by kvp2p {found.made_by}; "
+            f"kvp2p {__version__} reads only format {FORMAT_VERSION}. Use the kvp2p that made it, "
+            "or create a new node with `kvp2p init`"
         )
-
-
-def _encode_identity(identity: Identity) -> bytes:
-    return _compact(
-        {
-            "account": identity.account.hex(),
-            "cluster": identity.cluster.hex(),
-            "name": identity.name,
-            "node": identity.node.hex(),
-        }
-    )
-
-
-def _decode_identity(raw: bytes) -> Identity:
-    fields = json.loads(raw)
-    return Identity(
-        ids.ClusterId(bytes.fromhex(fields["cluster"])),
-        ids.AccountId(bytes.fromhex(fields["account"])),
-        NodeId(bytes.fromhex(fields["node"])),
-        str(fields["name"]),
-    )
 
 
 def _decode_term_vote(raw: bytes) -> TermVote:
@@ -109,17 +91,6 @@ def _decode_epoch(raw: bytes) -> Epoch:
         raise ValueError(f"an epoch cannot have {len(raw)} bytes")
     forks = (raw[at : at + VERSION_BYTES] for at in range(ids.EPOCH_BYTES, len(raw), VERSION_BYTES))
     return Epoch(ids.EpochId(raw[: ids.EPOCH_BYTES]), tuple(map(Version, forks)))
-
-
-def _encode_members(members: tuple[Member, ...]) -> bytes:
-    return _compact([{**asdict(member), "node": member.node.hex()} for member in members])
-
-
-def _decode_members(raw: bytes) -> tuple[Member, ...]:
-    return tuple(
-        Member(**{**fields, "node": NodeId(bytes.fromhex(fields["node"]))})
-        for fields in json.loads(raw)
-    )
 
 
 def _decode_version(raw: bytes) -> Version:
@@ -144,7 +115,8 @@ def _encode_recount(recount: Recount | None) -> bytes:
 def _decode_recount(raw: bytes) -> Recount | None:
     if raw == b"\0":
         return None
-    totals, full_key = raw[1 : 1 + TOTALS_BYTES], raw[1 + TOTALS_BYTES :]
+    totals = raw[1 : 1 + TOTALS_BYTES]
+    full_key = raw[1 + TOTALS_BYTES :]
     if len(full_key) < ids.ID_BYTES:
         raise ValueError(f"a recount cannot have {len(raw)} bytes")
     return Recount(*split_key(full_key), decode_totals(totals))
@@ -155,8 +127,13 @@ def _encode_history(totals: HistoryTotals) -> bytes:
 
 
 def _decode_history(raw: bytes) -> HistoryTotals:
-    kept, start = int.from_bytes(raw[:8], "big"), int.from_bytes(raw[8:16], "big")
+    kept = int.from_bytes(raw[:8], "big")
+    start = int.from_bytes(raw[8:16], "big")
     return HistoryTotals(kept, _decode_version(raw[16:]), ids.Stamp(start))
+
+
+def _record_field(name: bytes, kind: type[T], absent: T) -> Field[T]:
+    return Field(name, msgspec.json.encode, msgspec.json.Decoder(kind).decode, absent)
 
 
 def _version_field(name: bytes) -> Field[Version]:
@@ -165,13 +142,11 @@ def _version_field(name: bytes) -> Field[Version]:
 
 def _count_field(name: bytes) -> Field[int]:
     return Field(
-        name, lambda one: one.to_bytes(8, "big"), lambda raw: int.from_bytes(raw, "big"), 0
+        name, lambda number: number.to_bytes(8, "big"), lambda raw: int.from_bytes(raw, "big"), 0
     )
 
 
-IDENTITY: Final[Field[Identity | None]] = Field(
-    b"identity", lambda one: _encode_identity(one) if one else b"", _decode_identity, None
-)
+IDENTITY: Final[Field[Identity | None]] = _record_field(b"identity", Identity, None)
 EPOCH: Final[Field[Epoch]] = Field(
     b"epoch", lambda epoch: epoch.id + b"".join(epoch.forks), _decode_epoch, Epoch()
 )
@@ -185,16 +160,14 @@ PURGED: Final[Field[Purged]] = Field(
     lambda raw: Purged(_decode_version(raw[8:]), int.from_bytes(raw[:8], "big")),
     Purged(),
 )
+JOURNAL_FORK: Final = _version_field(b"journal_fork")
 REJOIN_FORK: Final = _version_field(b"rejoin_fork")
-# An encrypted store hides its totals, and so these two parts of them too.
+# An encrypted store encrypts its totals. These two values contain totals, so they are secret too.
 RECOUNT: Final[Field[Recount | None]] = Field(
     SECRET_PREFIX + b"recount", _encode_recount, _decode_recount, None
 )
-LOST_RANGES: Final[Field[tuple[LostRange, ...]]] = Field(
-    SECRET_PREFIX + b"lost_ranges",
-    msgspec.json.encode,
-    msgspec.json.Decoder(tuple[LostRange, ...]).decode,
-    (),
+LOST_RANGES: Final[Field[tuple[LostRange, ...]]] = _record_field(
+    SECRET_PREFIX + b"lost_ranges", tuple[LostRange, ...], ()
 )
 HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
     b"history", _encode_history, _decode_history, HistoryTotals()
@@ -217,18 +190,13 @@ TERM_VOTE: Final[Field[TermVote]] = Field(
     TermVote(),
 )
 DISK: Final[Field[DiskId]] = Field(b"disk", bytes, _decode_disk, ids.FIRST_DISK)
-MEMBERS: Final[Field[tuple[Member, ...]]] = Field(b"members", _encode_members, _decode_members, ())
-CREDENTIALS: Final[Field[Credentials | None]] = Field(
-    SECRET_PREFIX + b"credentials",
-    lambda one: encode_credentials(one) if one else b"",
-    decode_credentials,
-    None,
+MEMBERS: Final[Field[tuple[Member, ...]]] = _record_field(b"members", tuple[Member, ...], ())
+CREDENTIALS: Final[Field[Credentials | None]] = _record_field(
+    SECRET_PREFIX + b"credentials", Credentials, None
 )
-ENROLMENT: Final[Field[Enrolment | None]] = Field(
-    b"enrolment", msgspec.json.encode, msgspec.json.Decoder(Enrolment).decode, None
-)
-EDGE_PROGRESS: Final[Field[EdgeProgress]] = Field(
-    b"edge_progress", msgspec.json.encode, msgspec.json.Decoder(EdgeProgress).decode, EdgeProgress()
+ENROLMENT: Final[Field[Enrolment | None]] = _record_field(b"enrolment", Enrolment, None)
+EDGE_PROGRESS: Final[Field[EdgeProgress]] = _record_field(
+    b"edge_progress", EdgeProgress, EdgeProgress()
 )
 
 FIELDS: Final[dict[str, Field[Any]]] = {
@@ -239,6 +207,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "uncovered": UNCOVERED,
     "gc_horizon": GC_HORIZON,
     "purged": PURGED,
+    "journal_fork": JOURNAL_FORK,
     "rejoin_fork": REJOIN_FORK,
     "recount": RECOUNT,
     "lost_ranges": LOST_RANGES,

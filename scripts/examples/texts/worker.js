@@ -32,7 +32,9 @@ function wanted(header) {
     return { language, quality: quality ? Number(quality.slice(2)) : 1 };
   });
   weighed.sort((left, right) => right.quality - left.quality);
-  const languages = weighed.filter((one) => /^[a-z0-9-]+$/.test(one.language) && one.quality > 0);
+  const languages = weighed.filter(
+    ({ language, quality }) => /^[a-z0-9-]+$/.test(language) && quality > 0,
+  );
   const withGeneral = languages.flatMap(({ language }) => [language, language.split("-")[0]]);
   return [...new Set([...withGeneral.slice(0, KEYS_MAX - 1), "en"])];
 }

@@ -150,15 +150,15 @@ class State(NamedTuple):
     def without(self, node: Node) -> State:
         """Return the state after the removal of a node."""
         if node.is_edge:
-            return self._replace(edges=tuple(one for one in self.edges if one != node))
-        nodes = [one for one in self.nodes if one != node]
+            return self._replace(edges=tuple(edge for edge in self.edges if edge != node))
+        nodes = [member for member in self.nodes if member != node]
         return self._replace(nodes=nodes, removed_max=max(self.removed_max, node.number))
 
     def updated(self, node: Node) -> State:
         """Return the state with a node in the place of the node that has the same name."""
         return self._replace(
-            nodes=[node if one.name == node.name else one for one in self.nodes],
-            edges=tuple(node if one.name == node.name else one for one in self.edges),
+            nodes=[node if member.name == node.name else member for member in self.nodes],
+            edges=tuple(node if edge.name == node.name else edge for edge in self.edges),
         )
 
 
@@ -180,7 +180,7 @@ def write_state(directory: Path, state: State) -> None:
     new = directory / f"{STATE_FILE}.new"
     descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-        nodes, edges = ([one._asdict() for one in kind] for kind in (state.nodes, state.edges))
+        nodes, edges = ([node._asdict() for node in kind] for kind in (state.nodes, state.edges))
         json.dump({**state._asdict(), "nodes": nodes, "edges": edges}, file, indent=1)
     new.replace(directory / STATE_FILE)
 

@@ -52,7 +52,9 @@ from tests.chaos.target_cluster import OBJECTS, TargetCluster, in_thread
 from tests.simulator.history import Measured
 
 # The names of `Measured` records.
-WRITTEN, READ, UNAVAILABLE = "values written", "values read", "reads with 503"
+WRITTEN = "values written"
+READ = "values read"
+UNAVAILABLE = "reads with 503"
 REMOVED, FINAL_OBJECTS = "objects removed by sweeps", "objects in use at the end"
 BUCKET_FIGURES: Final = (WRITTEN, READ, UNAVAILABLE, REMOVED, FINAL_OBJECTS)
 CACHE_BYTES: Final = 3 * CHUNK_BYTES  # a fifth of the values, and less than the largest
@@ -100,7 +102,9 @@ class BucketClients:
         namespace: str,
         seed: int,
     ) -> None:
-        self._target, self._clients, self._namespace = target, clients, namespace
+        self._target = target
+        self._clients = clients
+        self._namespace = namespace
         self._random = random.Random(f"{seed}/objects")
         self._keys = {key: KeyHistory(key) for key in KEYS}
         self._counts: defaultdict[str, int] = defaultdict(int)
@@ -110,7 +114,8 @@ class BucketClients:
     @classmethod
     async def start(cls, target: TargetCluster, stack: AsyncExitStack, seed: int) -> BucketClients:
         """Set the bucket, create the namespace, and write all its keys. Raises CannotError."""
-        directory, state = target.directory, read_state(target.directory)
+        directory = target.directory
+        state = read_state(target.directory)
         clients = [
             await open_clients(stack, state, state.all_nodes, _CLIENT)
             for _ in range(WRITERS + READERS)
@@ -196,7 +201,8 @@ class BucketClients:
 
     async def _write(self, clients: Mapping[str, OutcomeClient], key: str) -> str:
         """Write the next value of a key at any node. Return its version if it is acknowledged."""
-        history, node = self._keys[key], self._random.choice(list(clients))
+        history = self._keys[key]
+        node = self._random.choice(list(clients))
         number = history.sent = history.sent + 1
         outcome = await clients[node].put(self._namespace, key, value_of(key, number))
         if isinstance(outcome, Acked):
@@ -215,7 +221,8 @@ class BucketClients:
         self, client: OutcomeClient, node: str, key: str, *, is_linearizable: bool
     ) -> bool:
         """Read and judge a value. Return whether the node has answered with one."""
-        history, journal = self._keys[key], self._target.journal
+        history = self._keys[key]
+        journal = self._target.journal
         place = node, journal.disks[node]
         oldest = history.newest if is_linearizable else history.shown[place]
         filled = None if is_linearizable else self._filled

@@ -183,8 +183,10 @@ class Session:
         contents = {key: content_of(value.encode(), None) for key, value in values.items()}
         requested = tuple(
             Requested(
-                "put" if content else "delete",
-                *(self._namespace, key.encode().hex(), content),
+                kind="put" if content else "delete",
+                namespace=self._namespace,
+                key=key.encode().hex(),
+                content=content,
                 is_atomic=True,
             )
             for key, content in {**contents, deleted: ABSENT_CONTENT}.items()
@@ -223,8 +225,15 @@ class Session:
         place = namespace or self._namespace
         value = body + self._unique_text().encode()
         metadata = {"by": self.number} if self._random.random() < 0.2 else None
-        what = (place, key.encode().hex(), content_of(value, stored_metadata(metadata)))
-        requested = Requested("put", *what, expires_in_s, condition, is_large=_mib(len(value)) > 0)
+        requested = Requested(
+            kind="put",
+            namespace=place,
+            key=key.encode().hex(),
+            content=content_of(value, stored_metadata(metadata)),
+            expires_in_s=expires_in_s,
+            condition=condition,
+            is_large=_mib(len(value)) > 0,
+        )
 
         async def send(client: OutcomeClient) -> WriteOutcome:
             return await client.put(
@@ -245,7 +254,8 @@ class Session:
         value_bytes: int,
         send: Callable[[OutcomeClient], Awaitable[WriteOutcome]],
     ) -> WriteOutcome:
-        node, disk = self._node, self._journal.disks[self._node]
+        node = self._node
+        disk = self._journal.disks[self._node]
         number = self._record_request(self._journal.now_ns(), node, requested, value_bytes)
         outcome = await send(self._clients[node])
         self._journal.add(self._end_of(number, len(requested), outcome, disk))
@@ -281,7 +291,8 @@ class Session:
         if isinstance(outcome, Acked):
             # `covered` says whether the node really has the write on its disk. A client cannot know
             # this, so it trusts the node here. Later reads of the session check it.
-            versions, is_visible = (outcome.version,) * operations, outcome.is_visible
+            versions = (outcome.version,) * operations
+            is_visible = outcome.is_visible
             return replace(end, versions=versions, visible=is_visible, covered=is_visible)
         if not isinstance(outcome, Refused):
             is_answered = outcome.reason.startswith("504 ")
@@ -326,7 +337,8 @@ class Session:
         """Find out whether the last write with an unknown outcome was applied."""
         if (write := self._unsettled) is not None:
             # After the deletion of a namespace, the answer for any key shows whether it exists.
-            node, key = self._node, bytes.fromhex(write.key) or b"key"
+            node = self._node
+            key = bytes.fromhex(write.key) or b"key"
             self._unsettled = None
             await read_key(self._journal, node, self._clients[node], write.namespace, key)
 
@@ -352,7 +364,9 @@ class Session:
         waits. Raises RequestFailed.
         """
         journal = self._journal
-        began_ns, clock_ms, disk = journal.now_ns(), journal.clock_ms(), journal.disks[node]
+        began_ns = journal.now_ns()
+        clock_ms = journal.clock_ms()
+        disk = journal.disks[node]
         at_least = self.newest if is_own and self._caught_up != (node, disk) else ""
         try:
             found = await self._clients[node].get(
@@ -364,24 +378,25 @@ class Session:
             raise
         if is_own:
             self._caught_up = node, disk
-        version, content = None, ABSENT_CONTENT
+        version = None
+        content = ABSENT_CONTENT
         if found is not None:
             version = found.version
             content = content_of(found.value, stored_metadata(found.metadata))
         session = self.number if is_own else 0
-        place = self._namespace, key.encode().hex()
         journal.add(
             Read(
-                journal.now_ns(),
-                node,
-                disk,
-                *place,
-                version,
-                content,
-                session,
-                at_least,
-                began_ns,
-                clock_ms,
+                at_ns=journal.now_ns(),
+                node=node,
+                disk=disk,
+                namespace=self._namespace,
+                key=key.encode().hex(),
+                version=version,
+                content=content,
+                session=session,
+                at_least=at_least,
+                began_ns=began_ns,
+                clock_ms=clock_ms,
             )
         )
         if is_own and version is not None:
@@ -395,7 +410,8 @@ class Session:
     async def _list(self, prefix: str) -> None:
         """List keys page by page at one node, and record the pages. Raises RequestFailed."""
         journal, node = self._journal, self._node
-        began_ns, disk = journal.now_ns(), journal.disks[node]
+        began_ns = journal.now_ns()
+        disk = journal.disks[node]
         keys: list[str] = []
         cursor, is_whole = None, False
         try:
@@ -403,21 +419,21 @@ class Session:
                 page = await self._clients[node].list_keys(
                     self._namespace, prefix, PAGE_KEYS, cursor
                 )
-                keys += [one.name.encode().hex() for one in page.keys]
+                keys += [key.name.encode().hex() for key in page.keys]
                 cursor = page.cursor
                 is_whole = cursor is None
         finally:
-            place = self._namespace, prefix.encode().hex()
             journal.add(
                 Listing(
-                    journal.now_ns(),
-                    began_ns,
-                    self.number,
-                    node,
-                    disk,
-                    *place,
-                    tuple(keys),
-                    is_whole,
+                    at_ns=journal.now_ns(),
+                    began_ns=began_ns,
+                    session=self.number,
+                    node=node,
+                    disk=disk,
+                    namespace=self._namespace,
+                    prefix=prefix.encode().hex(),
+                    keys=tuple(keys),
+                    is_whole=is_whole,
                 )
             )
 

@@ -105,21 +105,37 @@ class ContendingSession(Session):
             value = f"{balance} {self._unique_text()}"
             only_if = {"if_exists": False} if condition == "absent" else {"if_version": condition}
             sent.append({"op": "put", "key": key, "value": value, **only_if})
-            what = (self._namespace, key.encode().hex(), content_of(value.encode(), None))
-            requested.append(Requested("put", *what, condition=condition, is_atomic=True))
+            requested.append(
+                Requested(
+                    kind="put",
+                    namespace=self._namespace,
+                    key=key.encode().hex(),
+                    content=content_of(value.encode(), None),
+                    condition=condition,
+                    is_atomic=True,
+                )
+            )
         await self._write(
             tuple(requested), 0, lambda client: client.write_atomically(self._namespace, sent)
         )
 
     async def _use_lock(self) -> None:
         """Try to create a key, and read it at the same node. Often delete the version found."""
-        key, node = self._random.choice(LOCKS), self._node
+        key = self._random.choice(LOCKS)
+        node = self._node
         await self.put(key, condition="absent")
         found = await self._read(node, key, is_own=False)
         if found is not None and self._random.random() < 0.6:
-            what = (self._namespace, key.encode().hex(), ABSENT_CONTENT)
             await self._write(
-                (Requested("delete", *what, condition=found.version),),
+                (
+                    Requested(
+                        kind="delete",
+                        namespace=self._namespace,
+                        key=key.encode().hex(),
+                        content=ABSENT_CONTENT,
+                        condition=found.version,
+                    ),
+                ),
                 0,
                 lambda client: client.delete(self._namespace, key, if_match=found.version),
             )
@@ -139,7 +155,8 @@ class ContendingSession(Session):
     async def _create(self, title: str) -> str:
         """Return the id of the new or existing namespace with a title, or "" after a failure."""
         journal, node = self._journal, self._node
-        began_ns, disk = journal.now_ns(), journal.disks[node]
+        began_ns = journal.now_ns()
+        disk = journal.disks[node]
         made = await self._clients[node].create_namespace(title)
         new = made.id if isinstance(made, Namespace) and made.created else ""
         requested = Requested("create", new, "", ABSENT_CONTENT, title=title)
@@ -156,7 +173,8 @@ class ContendingSession(Session):
         if len(self._tokens) < self._random.randint(1, TOKENS_MAX):
             await self._create_token()
             return
-        token_id, node = self._random.choice(list(self._tokens)), self._node
+        token_id = self._random.choice(list(self._tokens))
+        node = self._node
         requested = Requested("delete", SYSTEM, self._tokens.pop(token_id), ABSENT_CONTENT)
 
         async def send(_: OutcomeClient) -> WriteOutcome:
@@ -167,7 +185,8 @@ class ContendingSession(Session):
     async def _create_token(self) -> None:
         """Create a token. A failure is not recorded, because no client learns the token then."""
         journal, node = self._journal, self._node
-        began_ns, disk = journal.now_ns(), journal.disks[node]
+        began_ns = journal.now_ns()
+        disk = journal.disks[node]
         body = json.dumps({"name": self._unique_text(), "permissions": ["read"]}).encode()
         answer = await ask_api(self._state, node, b"POST", TOKENS_PATH, body)
         if isinstance(answer, Response) and answer.status == 201:

@@ -24,7 +24,8 @@ async def read_key(
     journal: Journal, node: str, client: OutcomeClient, namespace: str, key: bytes
 ) -> None:
     """Read a key, and record the answer. Raises RequestFailed."""
-    began_ns, has_namespace = journal.now_ns(), True
+    began_ns = journal.now_ns()
+    has_namespace = True
     try:
         value = await client.get(namespace, key, linearizable=True)
     except RequestFailed as refusal:
@@ -35,8 +36,19 @@ async def read_key(
     if value is not None:
         content = content_of(value.value, stored_metadata(value.metadata))
         found = (FoundKey(key.hex(), value.version, content),)
-    covered = ("", key.hex(), key.hex(), has_namespace)
-    journal.add(LinearizableRead(journal.now_ns(), began_ns, node, namespace, found, *covered))
+    journal.add(
+        LinearizableRead(
+            at_ns=journal.now_ns(),
+            began_ns=began_ns,
+            node=node,
+            namespace=namespace,
+            found=found,
+            prefix="",
+            first=key.hex(),
+            last=key.hex(),
+            has_namespace=has_namespace,
+        )
+    )
 
 
 async def list_prefix(
@@ -47,13 +59,23 @@ async def list_prefix(
     while True:
         began_ns = journal.now_ns()
         page = await client.list_keys(namespace, prefix, PAGE_KEYS, cursor, linearizable=True)
-        found = tuple(FoundKey(one.name.encode().hex(), one.version) for one in page.keys)
+        found = tuple(FoundKey(key.name.encode().hex(), key.version) for key in page.keys)
         cursor = page.cursor
         if cursor is not None and not found:
             continue
         last = None if cursor is None else found[-1].key
-        covered = (prefix.hex(), first, last)
-        journal.add(LinearizableRead(journal.now_ns(), began_ns, node, namespace, found, *covered))
+        journal.add(
+            LinearizableRead(
+                at_ns=journal.now_ns(),
+                began_ns=began_ns,
+                node=node,
+                namespace=namespace,
+                found=found,
+                prefix=prefix.hex(),
+                first=first,
+                last=last,
+            )
+        )
         if last is None:
             return
         first = last + "00"

@@ -31,7 +31,7 @@ WRITES_MAX = 2_000  # the most writes under way at the same time
 # limit they would use up WRITES_MAX, and no writes would go to the other nodes.
 WRITES_PER_NODE_MAX = 256
 DRAIN_SECONDS = 30.0  # longer than a client waits for an answer
-ELECTION_SECONDS_MAX = 6.0  # promise C13 of kvp2p/docs/guarantees.md
+ELECTION_SECONDS_MAX = 6.0  # promise C13 of kvp2p/docs/explanation/guarantees.md
 ON_THE_WAY_SECONDS = 1.0  # writes that are on their way when a fault begins take this long at most
 SETTLE_SECONDS = 5.0  # after a partition nodes connect again and exchange what they missed
 SIDE_WRITES_MIN = 40  # a second of a partition is judged only if at least this many writes count
@@ -120,10 +120,10 @@ class SteadyLoad:
     def outages(self) -> list[Outage]:
         """Return the faults of the run, in seconds since the load began."""
         return [
-            one._replace(
-                began_at=one.began_at - self.began_at, ended_at=one.ended_at - self.began_at
+            outage._replace(
+                began_at=outage.began_at - self.began_at, ended_at=outage.ended_at - self.began_at
             )
-            for one in sorted(self._target.outages, key=lambda one: one.began_at)
+            for outage in sorted(self._target.outages, key=lambda outage: outage.began_at)
         ]
 
 
@@ -139,14 +139,14 @@ def judged_seconds(
     everyone = voters | {sample.node for sample in samples}
     # times without a leader
     elections = [
-        (one.began_at - ON_THE_WAY_SECONDS, one.began_at + ELECTION_SECONDS_MAX)
-        for one in outages
-        if _hits_the_leader(one, voters)
+        (outage.began_at - ON_THE_WAY_SECONDS, outage.began_at + ELECTION_SECONDS_MAX)
+        for outage in outages
+        if _hits_the_leader(outage, voters)
     ]
     for second in range(seconds):
-        begun = [one for one in outages if one.began_at < second + 1]
-        active = [one for one in begun if one.ended_at > second]
-        down = {name for one in active if one.kind != "cut" for name in one.nodes}
+        begun = [outage for outage in outages if outage.began_at < second + 1]
+        active = [outage for outage in begun if outage.ended_at > second]
+        down = {name for outage in active if outage.kind != "cut" for name in outage.nodes}
         side: AbstractSet[str] = everyone - down
         for cut in active:
             if cut.kind == "cut":
@@ -156,13 +156,15 @@ def judged_seconds(
         if any(began_at < second + 1 and second < ended_at for began_at, ended_at in elections):
             continue
         cuts = [
-            one for one in begun if one.kind == "cut" and one.ended_at + SETTLE_SECONDS > second
+            outage
+            for outage in begun
+            if outage.kind == "cut" and outage.ended_at + SETTLE_SECONDS > second
         ]
         if not cuts:
             nodes_of[second] = None
         elif any(
-            one.began_at + ON_THE_WAY_SECONDS <= second and second + 1 <= one.ended_at
-            for one in cuts
+            outage.began_at + ON_THE_WAY_SECONDS <= second and second + 1 <= outage.ended_at
+            for outage in cuts
         ):
             nodes_of[second] = side
     counts = {second: [0, 0] for second in nodes_of}
@@ -214,27 +216,27 @@ def find_violations(judged: Mapping[int, Second]) -> Iterator[str]:
 def describe_load(load: SteadyLoad, judged: Mapping[int, Second]) -> dict[str, Any]:
     """Return the figures of the load."""
     assert load.summary is not None, "the load has ended"
-    whole = {number: one for number, one in judged.items() if not one.is_cut}
-    cut = [one for one in judged.values() if one.is_cut]
+    whole = {number: second for number, second in judged.items() if not second.is_cut}
+    cut = [second for second in judged.values() if second.is_cut]
     latencies_ms = sorted(
         sample.latency_ms
         for sample in load.samples
         if sample.is_acked and int(sample.due_s) in whole
     )
-    acked = [one.acked for one in whole.values()]
+    acked = [second.acked for second in whole.values()]
     return {
         "writes_per_s": load.writes_per_s,
         "not_acknowledged": dict(load.codes),
         "start_lag_ms_max": round(load.summary.start_lag_ms_max, 1),
-        "outages": [one._asdict() for one in load.outages()],
+        "outages": [outage._asdict() for outage in load.outages()],
         "judged_seconds": len(whole),
         "acked_per_s_min": min(acked, default=0),
         "acked_per_s_mean": round(sum(acked) / max(len(acked), 1), 1),
         "p50_ms": round(percentile(latencies_ms, 50), 2),
         "p99_ms": round(percentile(latencies_ms, 99), 2),
         "partition_seconds": len(cut),
-        "partition_acked": sum(one.acked for one in cut),
-        "partition_offered": sum(one.offered for one in cut),
+        "partition_acked": sum(second.acked for second in cut),
+        "partition_offered": sum(second.offered for second in cut),
     }
 
 
@@ -243,9 +245,9 @@ def load_lines(figures: Mapping[str, Any] | None) -> list[tuple[str, object]]:
     if figures is None:
         return []
     outages = ", ".join(
-        f"{one['kind']} {' '.join(one['nodes'])} at {one['began_at']:.1f} to "
-        f"{one['ended_at']:.1f} s"
-        for one in figures["outages"]
+        f"{outage['kind']} {' '.join(outage['nodes'])} at {outage['began_at']:.1f} to "
+        f"{outage['ended_at']:.1f} s"
+        for outage in figures["outages"]
     )
     codes = ", ".join(f"{count} {code}" for code, count in figures["not_acknowledged"].items())
     return [

@@ -1,9 +1,9 @@
 """Clients that watch keys over HTTP, move from node to node, and record all events.
 
 Decides: how long a watcher stays at a node, and how long it is away.
-Keeps true: a watcher does what `kvp2p/docs/watch.md` asks of clients. It accepts only whole groups
-of events, and sends the last id to the next node. Several watchers often meet at one gateway, so
-they also test its shared reader.
+Keeps true: a watcher does what `kvp2p/docs/reference/watch.md` asks of clients. It accepts only
+whole groups of events, and sends the last id to the next node. Several watchers often meet at one
+gateway, so they also test its shared reader.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ class WatchingClient:
 
     async def _watch(self, *, ends_when_ready: bool) -> bool:
         """Watch at any node. Return True if it ends at `ready`, False if the node ends it."""
-        journal, state = self._target.journal, read_state(self._target.directory)
+        journal = self._target.journal
+        state = read_state(self._target.directory)
         # End at a member: the checkers compare the keys of a watcher with the store of its node.
         edges = () if ends_when_ready else self._target.edges
         node = state.node(self._random.choice([*self._target.names, *edges]))
@@ -77,14 +78,22 @@ class WatchingClient:
             f"Host: {HOST}\r\nAuthorization: Bearer {state.admin_token}\r\n"
             + (f"Last-Event-ID: {self._position}\r\n" if self._position else "")
         )
-        began_ms, parser = journal.clock_ms(), _Parser()
+        began_ms = journal.clock_ms()
+        parser = _Parser()
         with suppress(OSError, trio.BrokenResourceError):
             async with await trio.open_tcp_stream(HOST, node.data_port) as stream:
                 await stream.send_all(request.encode("ascii") + b"\r\n")
                 if not (data := await stream.receive_some()).startswith(b"HTTP/1.1 200"):
                     return False
-                place = (self._namespace, self._prefix.encode().hex())
-                journal.add(WatchOpened(journal.now_ns(), self._number, node.name, *place))
+                journal.add(
+                    WatchOpened(
+                        at_ns=journal.now_ns(),
+                        watcher=self._number,
+                        node=node.name,
+                        namespace=self._namespace,
+                        prefix=self._prefix.encode().hex(),
+                    )
+                )
                 while data:
                     for events, position in parser.groups(data):
                         self._position = position
@@ -99,9 +108,17 @@ class WatchingClient:
         journal = self._target.journal
         if events[0].kind != "heartbeat":
             # The checkers compute expiries from stamps, which may round to the next second.
-            clocks_ms = (began_ms, journal.clock_ms() + 1_000 if began_ms else 0)
-            what = (self._number, events, self._position != NO_POSITION, *clocks_ms)
-            journal.add(Watched(journal.now_ns(), *what))
+            clock_ms_max = journal.clock_ms() + 1_000 if began_ms else 0
+            journal.add(
+                Watched(
+                    at_ns=journal.now_ns(),
+                    watcher=self._number,
+                    events=events,
+                    has_position=self._position != NO_POSITION,
+                    clock_ms=began_ms,
+                    clock_ms_max=clock_ms_max,
+                )
+            )
 
 
 class _Parser:
@@ -128,8 +145,13 @@ class _Parser:
 def _event_of(kind: str, data: dict[str, Any]) -> WatchEvent:
     if "key" not in data:
         return WatchEvent(kind)
-    what = (kind, data["key"].encode().hex(), data["version"])
+    key = data["key"].encode().hex()
     if "value" not in data:
-        return WatchEvent(*what)
+        return WatchEvent(kind=kind, key=key, version=data["version"])
     value = base64.b64decode(data["value"]) if data.get("base64") else data["value"].encode()
-    return WatchEvent(*what, content_of(value, stored_metadata(data.get("metadata"))))
+    return WatchEvent(
+        kind=kind,
+        key=key,
+        version=data["version"],
+        content=content_of(value, stored_metadata(data.get("metadata"))),
+    )

@@ -1,7 +1,7 @@
 """Faults of the object store and of caches, and moves of values between the bucket and the members.
 
 Each function makes a planned fault, repairs it, and returns its effect.
-Keeps true: the object store stays away until the sessions have read from their local namespace, and
+Keeps true: the object store stays down until the sessions have read from their local namespace, and
 have written a small and a large value to it. If they cannot, the journal gets an alarm.
 """
 
@@ -51,15 +51,25 @@ async def pause_store(target: TargetCluster, strike: Strike) -> Effect:
 
 async def _hold(target: TargetCluster, strike: Strike) -> Effect:
     """Wait for the time of a fault, and until the local namespace has shown that it works."""
-    journal, began = target.journal, trio.current_time()
-    first, first_ns = len(journal.records), journal.now_ns()
+    journal = target.journal
+    began = trio.current_time()
+    first = len(journal.records)
+    first_ns = journal.now_ns()
 
     def has_gone_on() -> bool:
         records = journal.records[first:]
-        acked = {one.write for one in records if isinstance(one, Ended) and one.ending == "acked"}
-        writes = (one for one in records if isinstance(one, Invoked) and one.write in acked)
-        has_read = any(isinstance(one, Read) and one.began_ns > first_ns for one in records)
-        return has_read and {one.operations[0].is_large for one in writes} == {False, True}
+        acked = {
+            record.write
+            for record in records
+            if isinstance(record, Ended) and record.ending == "acked"
+        }
+        writes = (
+            record for record in records if isinstance(record, Invoked) and record.write in acked
+        )
+        has_read = any(
+            isinstance(record, Read) and record.began_ns > first_ns for record in records
+        )
+        return has_read and {write.operations[0].is_large for write in writes} == {False, True}
 
     await trio.sleep(strike.hold_s)
     if not await target.until(has_gone_on, READY_SECONDS):
@@ -69,7 +79,8 @@ async def _hold(target: TargetCluster, strike: Strike) -> Effect:
 
 async def damage_cache(target: TargetCluster, strike: Strike) -> Effect:
     """Change, cut, swap or delete each file of a cache. Sometimes delete its directory, too."""
-    node, draw = target.node(strike.nodes[0]), random.Random(strike.at_s)
+    node = target.node(strike.nodes[0])
+    draw = random.Random(strike.at_s)
     paths: list[Path] = []
 
     def finds_files() -> bool:
@@ -112,6 +123,7 @@ async def _has_moved(target: TargetCluster, storage: str, threshold: int) -> boo
         found = await in_thread(stored_namespace, target.node((await target.leader())[0]), OBJECTS)
         if found.bucket_threshold == threshold:
             return not found.is_moving
-        arguments = (target.directory, found.namespace.hex(), storage, threshold or None)
-        await in_thread(set_storage, *arguments)
+        await in_thread(
+            set_storage, target.directory, found.namespace.hex(), storage, threshold or None
+        )
     return False

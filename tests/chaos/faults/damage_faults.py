@@ -1,6 +1,6 @@
 """Flips one bit of a key or a value in the store of a running member.
 
-Keeps true: a damaged disk counts as a lost one, so only one member at a time has one. The journal
+Keeps true: a damaged disk counts as a lost one, so only one disk at a time is damaged. The journal
 gets an alarm unless the member repairs itself. Only damage to its own state may stop it instead,
 with the advice to replace it. The checkers of the history judge what clients read meanwhile.
 """

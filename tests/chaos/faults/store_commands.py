@@ -1,8 +1,8 @@
 """Commands that work on the store of a running node: `kvp2p backup` and `kvp2p encrypt`.
 
 Each function makes a planned command, and returns its effect.
-Keeps true: the journal gets an alarm unless a backup has the state at one position, and gives the
-values of the bucket.
+Keeps true: the journal gets an alarm unless a backup has the state at one position, and its values
+in the bucket can be read.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Faults when no node leads that they could strike."""
+"""A fault that is planned for the leader raises an alarm if no member leads."""
 
 from collections.abc import Awaitable
 from io import StringIO
@@ -29,6 +29,6 @@ async def test_run_goes_on_with_an_alarm_when_only_an_added_node_leads(
     monkeypatch.setattr(target_cluster, "find_leader", lambda _: (added, {"term": 2}))
     strikes = [Strike(0, "kill", (LEADER,), 0, 0), Strike(0, "kill", ("n1",), 0, 0)]
     await inject_faults(target, strikes, write_through)
-    alarms = [one for one in target.journal.records if isinstance(one, Alarm)]
-    assert {one.node for one in alarms} == {LEADER, "n1"}
-    assert all("no node leads" in one.text for one in alarms)
+    alarms = [record for record in target.journal.records if isinstance(record, Alarm)]
+    assert {alarm.node for alarm in alarms} == {LEADER, "n1"}
+    assert all("no node leads" in alarm.text for alarm in alarms)

@@ -23,7 +23,7 @@ def test_acknowledgements_give_the_leaders_log_in_its_order() -> None:
         Ended(8, 3, "refused", "no_leader", (), visible=False, covered=False),
     ]
     issued = issued_positions([*acked(1, version(5)), *refused, *acked(2, version(4))])
-    assert [(one.version, one.operation.content) for one in issued] == [
+    assert [(record.version, record.operation.content) for record in issued] == [
         (version(4), "content 2"),
         (version(5), "content 1"),
     ]
@@ -32,4 +32,4 @@ def test_acknowledgements_give_the_leaders_log_in_its_order() -> None:
 
 def test_version_that_two_writes_got_is_found() -> None:
     issued = issued_positions([*acked(1, version(5)), *acked(2, version(5))])
-    assert [one.claim for one in check_positions_issued_once(issued)] == ["C11"]
+    assert [violation.claim for violation in check_positions_issued_once(issued)] == ["C11"]

@@ -11,8 +11,8 @@ NO_WRITES = {"takes_writes": False, "leader": False}
 @pytest.mark.parametrize(
     ("nodes", "voters", "spare", "told"),
     [
-        ("a", "a", 0, "Writes stop if it is lost; with three nodes, they would go on."),
-        ("ab", "a", 0, "Writes stop if it is lost; with a third node, they would go on."),
+        ("a", "a", 0, "Writes stop if it is lost; with three members, they would go on."),
+        ("ab", "a", 0, "Writes stop if it is lost; with a third member, they would go on."),
         (
             "abc",
             "abc",
@@ -59,7 +59,7 @@ def test_status_names_missing_voters_and_the_last_resort() -> None:
 def test_status_of_two_nodes_says_what_to_do_without_the_leader() -> None:
     nodes = answered("b", voters="a", spare=-1, b={"takes_writes": False})
     (line,) = describe_leadership(nodes, {"a": "n1", "b": "n2"})
-    assert line.startswith("No node can lead without n1, the only voter. Start it.")
+    assert line.startswith("No member can lead without n1, the only voter. Start it.")
     assert line.endswith("`kvp2p leader force b`.")
 
 
@@ -82,8 +82,8 @@ def test_status_advises_when_the_successor_of_the_only_voter_is_lost() -> None:
     nodes = answered("ba", voters="a", spare=0, a=handed_over, b=NO_WRITES)
     assert list(describe_leadership(nodes, {})) == [
         (
-            "No node can lead without c, the only voter. Start it. If it has a new address, set "
-            "`join` in the kvp2p.toml of the other nodes. If it is lost for good, run "
+            "No member can lead without c, the only voter. Start it. If it has a new address, set "
+            "`join` in the kvp2p.toml of the other members. If it is lost for good, run "
             "`kvp2p leader force a`."
         )
     ]
@@ -105,7 +105,7 @@ def test_status_does_not_advise_force_while_a_majority_of_the_voters_runs() -> N
 def test_status_does_not_advise_force_after_a_node_has_moved() -> None:
     nodes = answered("a", voters="abc", spare=-1, a={**NO_WRITES, "moved_from": "wss://old:1"})
     assert list(describe_leadership(nodes, {})) == [
-        "No node can lead until the nodes find each other. The voters are a, b and c."
+        "No member can lead until the members find each other. The voters are a, b and c."
     ]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 
 import pytest
+from msgspec.structs import force_setattr
 
 from kvp2p.core.archive import replay
 from kvp2p.core.archive.objects import Segment, StoreOrigin, epoch_folders
@@ -58,7 +59,7 @@ def test_entry_that_a_peer_has_cut_anew_is_restored_up_to_the_time() -> None:
         world.log.clock_ms += 1
         world.log.put(key)
         states.append((world.log.clock_ms, world.rows()))
-    pulled = [one.part(after, one.position) for one in world.log.pulled()[-1:]]
+    pulled = [entry.part(after, entry.position) for entry in world.log.pulled()[-1:]]
     receive(world.stores["b"], *pulled)
     world.behind = set()
     world.settle()
@@ -170,7 +171,7 @@ def change_last_segment(world: World, change: Callable[[Segment], object]) -> No
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda segment: setattr(segment, "data_hash", "00"), "another state hash"),
+        (lambda segment: force_setattr(segment, "data_hash", "00"), "another state hash"),
         (lambda segment: segment.chunks.clear(), "another state hash"),
         (lambda segment: segment.entries.pop(0), "does not continue the log"),
     ],
@@ -233,7 +234,9 @@ def test_restore_fails_if_retention_removes_its_objects_meanwhile(
 
     def remove_and_get(name: str, size: int) -> bytes | None:
         if "/parts/" in name:
-            world.bucket.delete([one.name for one in world.objects("") if one.position < new.after])
+            world.bucket.delete(
+                [stored.name for stored in world.objects("") if stored.position < new.after]
+            )
         return get(name, size)
 
     monkeypatch.setattr(world.bucket, "get", remove_and_get)
@@ -262,7 +265,7 @@ def test_no_key_or_value_can_be_read_in_the_bucket() -> None:
     world.settle()
     world.log.put(b"secret key", b"other secret")
     world.settle()
-    everything = b"".join(name.encode() + one for name, one in world.bucket.objects.items())
+    everything = b"".join(name.encode() + content for name, content in world.bucket.objects.items())
     assert not any(text in everything for text in (b"secret", b"the cluster key", SPACE))
 
 

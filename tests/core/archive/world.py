@@ -1,10 +1,11 @@
-"""Members with their uploaders and a bucket, without replica machines. Time passes in ticks."""
+"""Members with their uploaders and a bucket, without member machines. Time passes in ticks."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from random import Random
+
+from msgspec import structs
 
 from kvp2p.core.archive.objects import StoredObject, epoch_folder, objects_in
 from kvp2p.core.archive.replay import NEWEST_MS
@@ -58,8 +59,8 @@ class World:
         self.stores = {name: self.log.store.copy() for name in names} | {"a": self.log.store}
         for name, store in self.stores.items():
             with store.write() as txn:
-                txn.set_identity(replace(txn.identity, node=node_id(name), name=name))
-                txn.set_members(tuple(Member(node_id(one), 1, one, "", "") for one in names))
+                txn.set_identity(structs.replace(txn.identity, node=node_id(name), name=name))
+                txn.set_members(tuple(Member(node_id(name), 1, name, "", "") for name in names))
         self.machines = {name: self._new_machine(name) for name in names}
         self.down: set[str] = set()
         self.behind: set[str] = set()
@@ -191,7 +192,11 @@ class World:
 
 def rows_of(store: MemoryStore) -> list[KeyedRow]:
     """Return the rows that a restore must give."""
-    return [one for one in all_rows(store) if one[:2] != (SYSTEM_NAMESPACE, ARCHIVE_KEY)]
+    return [
+        keyed_row
+        for keyed_row in all_rows(store)
+        if keyed_row[:2] != (SYSTEM_NAMESPACE, ARCHIVE_KEY)
+    ]
 
 
 def started(names: str = "a", retention_s: int = 86_400, **settings: int) -> World:

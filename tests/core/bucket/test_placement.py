@@ -28,7 +28,7 @@ OTHER = NamespaceId(b"T" * 16)
 
 
 def moves(world: World) -> list[bytes]:
-    return [one.put.key for one in world.sent if isinstance(one, MoveValue)]
+    return [action.put.key for action in world.sent if isinstance(action, MoveValue)]
 
 
 def test_move_there_and_back_changes_only_the_versions_of_large_values() -> None:
@@ -37,13 +37,13 @@ def test_move_there_and_back_changes_only_the_versions_of_large_values() -> None
     world.log.write(Put(OTHER, b"a", LARGE), Put(SPACE, b"small", bytes(THRESHOLD)))
     world.log.write(Put(SPACE, b"a", LARGE, b"[1]", expires_in=900), Put(SPACE, b"b", LARGE))
     world.log.delete(b"deleted")
-    before = world.entry(b"a")
+    before = world.decoded_row(b"a")
     world.set_storage(THRESHOLD)
     world.until(world.has_moved)
-    assert (world.entry(b"a").kind, moves(world)) == (Kind.OBJECT, [b"a", b"b"])
+    assert (world.decoded_row(b"a").kind, moves(world)) == (Kind.OBJECT, [b"a", b"b"])
     world.set_storage(0)
     world.until(world.has_moved)
-    assert replace(world.entry(b"a"), version=before.version) == before
+    assert replace(world.decoded_row(b"a"), version=before.version) == before
     assert (world.progress.moved_values, world.progress.moved_bytes) == (2, 2 * len(LARGE))
 
 
@@ -63,7 +63,10 @@ def test_write_and_delete_during_a_move_win() -> None:
     world.instead = overtake
     world.set_storage(0)
     world.until(world.has_moved)
-    assert (world.entry(b"a").value, world.entry(b"b").kind) == (b"newer", Kind.TOMBSTONE)
+    assert (world.decoded_row(b"a").value, world.decoded_row(b"b").kind) == (
+        b"newer",
+        Kind.TOMBSTONE,
+    )
     assert (moves(world), world.progress.moved_values) == ([b"a", b"b"], 0)
 
 
@@ -74,7 +77,7 @@ def test_missing_object_delays_neither_other_values_nor_other_moves(retried_keys
     world.put_object(b"c")
     world.set_storage(0)
     world.run(10)
-    assert (world.entry(b"c").value, world.has_moved()) == (LARGE, False)
+    assert (world.decoded_row(b"c").value, world.has_moved()) == (LARGE, False)
     assert "an object is missing; `kvp2p scrub --bucket`" in world.progress.problem
     world.log.write(CreateNamespace(OTHER, ACCOUNT, "empty"))
     world.set_storage(THRESHOLD, OTHER)
@@ -102,7 +105,7 @@ def test_move_is_repeated_after_a_failure(failure: BucketError, problem: str) ->
     assert 2 < len(moves(world)) < 8
     world.instead = lambda _: None
     world.until(world.has_moved)
-    assert world.entry(b"a").value == LARGE
+    assert world.decoded_row(b"a").value == LARGE
 
 
 def test_moves_of_two_namespaces_take_turns() -> None:
@@ -139,7 +142,7 @@ def test_move_follows_a_new_direction_a_deleted_namespace_and_a_restart() -> Non
     world.until(lambda: len(moves(world)) == 14)
     world.restart()
     world.until(world.has_moved)
-    assert {world.entry(key).value for key in keys} == {LARGE}
+    assert {world.decoded_row(key).value for key in keys} == {LARGE}
 
 
 def test_move_does_not_end_while_the_store_is_repaired() -> None:
@@ -160,7 +163,9 @@ def test_rows_that_only_look_like_a_move_are_ignored() -> None:
     world.log.write(RenameNamespace(SPACE, "is_moving"))
     world.log.write(Put(SYSTEM_NAMESPACE, system_rows.namespace_key(OTHER), b"is_moving"))
     world.run(2)
-    assert not [one for one in world.sent if isinstance(one, Put) and one.key != b"bucket"]
+    assert not [
+        action for action in world.sent if isinstance(action, Put) and action.key != b"bucket"
+    ]
 
 
 def test_epoch_that_forks_again_during_its_copy_gets_all_objects_and_changes_no_others() -> None:
@@ -173,7 +178,7 @@ def test_epoch_that_forks_again_during_its_copy_gets_all_objects_and_changes_no_
     world.fork(b"3rd.")
     earlier = dict(world.bucket.objects)
     world.until(lambda: world.progress.is_copied)
-    assert [one[-32:] for one in world.names("objects")] == sorted(one[-32:] for one in names)
+    assert [name[-32:] for name in world.names("objects")] == sorted(name[-32:] for name in names)
     assert world.progress.copied_objects == 4
     for number in range(4):
         world.log.delete(b"%d" % number)
@@ -190,6 +195,8 @@ def test_copy_reports_a_missing_object_and_asks_again_only_for_that() -> None:
     assert (world.progress.is_copied, world.progress.copied_objects) == (False, 1)
     assert "an object is missing" in world.progress.problem
     (copied,) = world.names("objects")
-    assert [one.name for one in world.sent if isinstance(one, CopyObject)].count(copied) == 1
+    assert [action.name for action in world.sent if isinstance(action, CopyObject)].count(
+        copied
+    ) == 1
     world.put_object(b"a")
     world.until(lambda: world.progress.is_copied and not world.progress.problem)

@@ -1,4 +1,4 @@
-"""A leader's store with its keeper and a bucket, but no replica machine. Time passes in ticks."""
+"""A leader's store with its keeper and a bucket, but no member machine. Time passes in ticks."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class World:
             self.log.clock_ms += tick_ms
             requests, self._open = self._open, []
             for number, _, actions in requests:
-                self._handle(KeeperResults(number, [self._perform(one) for one in actions]))
+                self._handle(KeeperResults(number, [self._perform(action) for action in actions]))
             self._handle(KeeperTick())
 
     def until(self, is_true: Callable[[], object], seconds: float = 3 * KEEP_S) -> float:
@@ -113,7 +113,7 @@ class World:
         value = first_of(self.bucket, names)
         if isinstance(value, ObjectDamaged):
             return value
-        return self.log.outcome(action.put._replace(value=value))
+        return self.log.outcome(structs.replace(action.put, value=value))
 
     # --- writes
 
@@ -124,7 +124,7 @@ class World:
         object_id = make_object_id(uploaded_ms, self._random.randbytes(10))
         self.bucket.put(name := object_name(CLUSTER, epoch, object_id), put.value)
         value = encode_object(ValueObject(chunks_of_put(put), epoch, object_id, bytes(32)))
-        return name, put._replace(value=value, to_bucket=False, is_object=True)
+        return name, structs.replace(put, value=value, to_bucket=False, is_object=True)
 
     def put_object(self, key: bytes, expires_at: int = 0) -> str:
         name, put = self.upload(Put(SPACE, key, LARGE, b"{}", expires_at))
@@ -144,24 +144,26 @@ class World:
         self.let_lead("a")
 
     def set_keep(self, keep_s: int) -> None:
-        version = self.entry(BUCKET_KEY, SYSTEM_NAMESPACE).version
+        version = self.decoded_row(BUCKET_KEY, SYSTEM_NAMESPACE).version
         self.log.write(bucket_put(structs.replace(self.row, keep_s=keep_s), version))
 
     def set_storage(
         self, threshold: int, namespace: NamespaceId = SPACE, *, is_moving: bool = True
     ) -> None:
-        row = self.entry(system_rows.namespace_key(namespace), SYSTEM_NAMESPACE)
-        found = replace(self.namespace(namespace), bucket_threshold=threshold, is_moving=is_moving)
+        row = self.decoded_row(system_rows.namespace_key(namespace), SYSTEM_NAMESPACE)
+        found = structs.replace(
+            self.namespace(namespace), bucket_threshold=threshold, is_moving=is_moving
+        )
         self.log.write(system_rows.namespace_put(found, row.version))
 
     # --- questions
 
-    def entry(self, key: bytes, namespace: NamespaceId = SPACE) -> DecodedRow:
+    def decoded_row(self, key: bytes, namespace: NamespaceId = SPACE) -> DecodedRow:
         with self.log.store.read() as txn:
             return decode_row(namespace, key, txn.row(namespace, key) or b"")
 
     def namespace(self, namespace: NamespaceId = SPACE) -> StoredNamespace:
-        row = self.entry(system_rows.namespace_key(namespace), SYSTEM_NAMESPACE)
+        row = self.decoded_row(system_rows.namespace_key(namespace), SYSTEM_NAMESPACE)
         return system_rows.decode_namespace(row.key, row.value)
 
     def has_moved(self) -> bool:
@@ -183,4 +185,4 @@ class World:
 
     def names(self, folder: str) -> list[str]:
         """Return the names below a folder of the present epoch."""
-        return sorted(one for one in self.bucket.objects if one.startswith(self.folder + folder))
+        return sorted(name for name in self.bucket.objects if name.startswith(self.folder + folder))

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from rich.pretty import pretty_repr
 
 from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
@@ -14,9 +15,7 @@ from kvp2p.core.data.admission import (
     admitted_node,
     admitted_with,
     decode_authority,
-    decode_credentials,
     encode_authority,
-    encode_credentials,
     join_token_creation,
     join_token_id,
     join_token_key,
@@ -38,13 +37,14 @@ def test_authority_is_the_same_after_storing_it() -> None:
     assert AUTHORITY.trusted == "newestolderoldest"
 
 
-def test_credentials_are_the_same_after_storing_them() -> None:
-    own = Credentials(b"\xff", "key", "certificate", 5, ("host",), encode_authority(AUTHORITY))
-    assert decode_credentials(encode_credentials(own)) == own
+def test_printed_credentials_show_no_key() -> None:
+    own = Credentials(b"secret", "secret", "secret", 5, ("host",), b"secret")
+    assert repr(own) == pretty_repr(own) == "Credentials(expires_at=5, names=('host',))"
 
 
 @pytest.mark.parametrize(
-    "fields", [{"certificate": ""}, {"sealed_key": "no hex"}, {"previous": [5]}, {"bridges": None}]
+    "fields",
+    [{"certificate": ""}, {"sealed_key": "no base64"}, {"previous": [5]}, {"bridges": None}],
 )
 def test_invalid_authority_counts_as_missing(fields: dict[str, object]) -> None:
     assert decode_authority(b"[") is None
@@ -68,7 +68,7 @@ def test_admission_contains_the_hash_of_the_public_key() -> None:
     assert admitted_with(row) == key_hash(b"public key")
     tombstone = encode_row(Kind.TOMBSTONE, b"", None, 0, VERSION_ZERO)
     invalid = encode_row(Kind.VALUE, b"{}", None, 0, VERSION_ZERO)
-    assert [admitted_with(one) for one in (None, tombstone, invalid)] == [None] * 3
+    assert [admitted_with(row) for row in (None, tombstone, invalid)] == [None] * 3
 
 
 def test_write_that_admits_a_machine_counts_a_use_and_keeps_the_expiry() -> None:

@@ -95,17 +95,20 @@ def test_new_leader_ignores_stamps_close_to_the_last_valid_one() -> None:
 def test_encoded_row_is_valid_and_is_decoded_again(key: bytes, row: bytes) -> None:
     check_row(key, row)
     assert row_checksum_holds(row)
-    entry = decode_row(SPACE, key, row)
-    is_plain = (entry.kind, entry.metadata, entry.expires_at) == (Kind.VALUE, None, 0)
+    decoded = decode_row(SPACE, key, row)
+    is_plain = (decoded.kind, decoded.metadata, decoded.expires_at) == (Kind.VALUE, None, 0)
     assert is_valid_plain_row(key, row) == is_plain
     assert (
-        encode_row(entry.kind, entry.value, entry.metadata, entry.expires_at, entry.version) == row
+        encode_row(
+            decoded.kind, decoded.value, decoded.metadata, decoded.expires_at, decoded.version
+        )
+        == row
     )
-    assert entry.expires_at == row_expires_at(row)
-    assert entry.kind == row[0]
+    assert decoded.expires_at == row_expires_at(row)
+    assert decoded.kind == row[0]
     assert (is_tombstone(row), is_value(row)) == (
-        entry.kind == Kind.TOMBSTONE,
-        entry.kind == Kind.VALUE,
+        decoded.kind == Kind.TOMBSTONE,
+        decoded.kind == Kind.VALUE,
     )
 
 

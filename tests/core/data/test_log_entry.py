@@ -46,11 +46,11 @@ def test_tail_is_always_the_beginning_of_a_leaders_log(
     drawn: list[list[LogEntry]], data: st.DataObject
 ) -> None:
     tail = Tail()
-    for entry in data.draw(st.lists(st.sampled_from([one for log in drawn for one in log]))):
+    for entry in data.draw(st.lists(st.sampled_from([entry for log in drawn for entry in log]))):
         before, tail = tail, tail.appended(entry)
         assert any(list(tail.entries) == log[: len(tail.entries)] for log in drawn)
         assert tail.has(entry.position) == before.has(entry.after)
-        assert tail.size == sum(one.size() for one in tail.entries)
+        assert tail.size == sum(entry.size() for entry in tail.entries)
         assert tail is before or not before.has(entry.position), "a repeated entry drops nothing"
 
 
@@ -61,8 +61,8 @@ def test_committed_position_keeps_exactly_the_tail_that_follows_it(
     own, other = (data.draw(st.sampled_from(drawn)) for _ in range(2))
     committed = data.draw(st.sampled_from(positions_of(other)))
     tail = tail_of(*own).advanced(committed)
-    rest = [one for one in own if one.position > committed and committed in positions_of(own)]
-    assert tail == Tail(committed, tuple(rest), sum(one.size() for one in rest))
+    rest = [entry for entry in own if entry.position > committed and committed in positions_of(own)]
+    assert tail == Tail(committed, tuple(rest), sum(entry.size() for entry in rest))
 
 
 @given(logs(), st.data())

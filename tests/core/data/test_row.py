@@ -3,15 +3,20 @@
 import pytest
 
 from kvp2p.core.data.row import (
+    ChunkList,
     Kind,
+    ValueObject,
+    chunk_id,
     decode_headers,
+    encode_object,
     encode_row,
+    has_same_content,
     join_metadata,
     join_rows,
     row_header_lines,
     split_metadata,
 )
-from kvp2p.core.ids import FIRST_EPOCH, VERSION_ZERO, Stamp, make_version
+from kvp2p.core.ids import FIRST_EPOCH, LAST_POSITION, VERSION_ZERO, Stamp, make_version
 
 OLDER, NEWER = (
     encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(stamp), FIRST_EPOCH))
@@ -36,3 +41,13 @@ def test_metadata_keeps_the_json_of_the_client_apart_from_the_headers(custom: by
     assert decode_headers(lines) == {"cache-control": "a: b", "content-type": "text/css"}
     row = encode_row(Kind.VALUE, b"a\nvalue", join_metadata(custom, lines), 0, VERSION_ZERO)
     assert row_header_lines(row) == lines
+
+
+def test_content_of_a_row_does_not_depend_on_its_version_or_its_storage() -> None:
+    stored = ValueObject(ChunkList(3, 3, (chunk_id(b"tea"),)), FIRST_EPOCH, bytes(16), bytes(32))
+    for kind, body in ((Kind.VALUE, b"tea"), (Kind.OBJECT, encode_object(stored))):
+        row = encode_row(kind, body, b"1", 7, LAST_POSITION)
+        assert has_same_content(row, encode_row(Kind.VALUE, b"tea", b"1", 7, VERSION_ZERO))
+        assert not has_same_content(row, encode_row(Kind.VALUE, b"pea", b"1", 7, VERSION_ZERO))
+        assert not has_same_content(row, encode_row(Kind.VALUE, b"tea", b"2", 7, VERSION_ZERO))
+        assert not has_same_content(row, encode_row(Kind.VALUE, b"tea", b"1", 8, VERSION_ZERO))

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
+from base64 import b64encode
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Acknowledge
@@ -45,7 +46,7 @@ def test_token_row_has_only_the_limits_that_are_set() -> None:
         {"bytes_per_second": 6},
         {"addresses": ("10.0.0.0/8", "!10.0.0.1/32")},
     ):
-        limited = replace(plain, **limits)
+        limited = structs.replace(plain, **limits)
         key, value = system_rows.encode_token(limited)
         assert json.loads(value).keys() >= limits.keys()
         assert system_rows.decode_token(key, value) == limited
@@ -59,7 +60,7 @@ def test_namespace_row_is_decoded_again(jurisdiction: str) -> None:
 
 
 def test_namespace_row_without_a_jurisdiction_is_decoded() -> None:
-    value = b'{"account":"%b","created_ms":7,"title":"t"}' % ACCOUNT.hex().encode()
+    value = b'{"account":"%b","created_ms":7,"title":"t"}' % b64encode(ACCOUNT)
     namespace = StoredNamespace(SPACE, ACCOUNT, "t", 7)
     assert system_rows.decode_namespace(system_rows.namespace_key(SPACE), value) == namespace
     assert system_rows.encode_namespace(namespace)[1] == value
@@ -165,8 +166,8 @@ def test_voters_row_is_decoded_again() -> None:
         b"[]",
         b"[" * 100_000,
         b'{"nodes":[]}',
-        b'{"nodes":["61"]}',
-        b'{"nodes":["%s/61"]}' % (b"61" * 16),
+        b'{"nodes":[["YQ==","%b"]]}' % b64encode(bytes(8)),
+        b'{"nodes":[["%b","YQ=="]]}' % b64encode(bytes(16)),
         system_rows.encode_voters(VoterId(node_id(chr(97 + n))) for n in range(VOTERS_MAX + 1)),
     ],
 )
@@ -198,9 +199,9 @@ def test_settings_row_is_decoded_again(settings: ClusterSettings) -> None:
         b'{"voters":0}',
         b'{"voters":true}',
         b'{"voters":[]}',
-        b'{"voters":["61"]}',
-        b'{"acknowledge":"leader"}',
-        b'{"acknowledge":"default"}',
+        b'{"voters":["YQ=="]}',
+        b'{"acknowledge":3}',
+        b'{"acknowledge":0}',
         b'{"acknowledge":["all"]}',
         b'{"replace_after_s":0}',
         b'{"replace_after_s":"soon"}',
@@ -217,20 +218,23 @@ def test_row_of_a_removed_member_has_its_node() -> None:
         assert system_rows.removed_node(key) is None
 
 
-def test_account_and_leader_rows_are_compact_json() -> None:
-    assert system_rows.account_key(ACCOUNT) == b"account/" + ACCOUNT.hex().encode()
-    assert system_rows.encode_account("me") == b'{"name":"me"}'
-    assert system_rows.encode_leader(bytes(1), 3) == b'{"node":"00","term":3}'  # type: ignore[arg-type]
+def test_value_of_a_row_cannot_replace_the_id_in_its_key() -> None:
+    value = b'{"in_key":"%b","name":"me"}' % b64encode(OTHER_ACCOUNT)
+    key = b"account/" + ACCOUNT.hex().encode()
+    assert system_rows.decode_account(key, value) == Account(ACCOUNT, "me")
+    with pytest.raises(RemoteProtocolError):
+        system_rows.decode_account(b"account/", value)
 
 
 def test_leader_row_names_its_node_unless_it_is_invalid() -> None:
     assert system_rows.decode_leader(system_rows.encode_leader(node_id("a"), 3)) == node_id("a")
-    for value in (b"", b"[]", b"{}", b'{"node":1}', b'{"node":"z"}'):
+    for value in (b"", b"[]", b"{}", b'{"node":1,"term":1}', b'{"node":"YQ==","term":1}'):
         assert system_rows.decode_leader(value) is None
 
 
 def test_token_descends_from_each_of_its_ancestors_but_not_from_itself() -> None:
     ancestors = (Ancestor("a" * 16), Ancestor("b" * 16, 5))
     token = Token(bytes(32), "c" * 16, "t", ACCOUNT, frozenset(), None, 0, 0, ancestors=ancestors)
+    assert [ancestor.has_rates for ancestor in ancestors] == [False, True]
     assert token.lineage == ("a" * 16, "b" * 16, "c" * 16)
     assert [token.descends_from(digit * 16) for digit in "abc"] == [True, True, False]

@@ -1,6 +1,5 @@
 """Edges as caches: the fetches of values, and the namespaces that an edge only caches."""
 
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -45,17 +44,25 @@ def bucket_world() -> World:
     world.write(bucket_put(BucketRow("file:///bucket"), None))
     for key in map(namespace_key, (MENU, SECRETS)):
         row = world.system_row(key) or b""
-        stored = replace(decode_namespace(key, row[ROW_HEAD_BYTES:]), bucket_threshold=1_024)
+        stored = structs.replace(
+            decode_namespace(key, row[ROW_HEAD_BYTES:]), bucket_threshold=1_024
+        )
         world.write(namespace_put(stored, row_version(row)))
     return world
 
 
 def put_object(world: World, key: bytes, value: bytes, namespace: NamespaceId = MENU) -> None:
     put, contents = large_put(key, value)
-    world.member.cache.update({chunk_id(one): one for one in contents})
+    world.member.cache.update({chunk_id(content): content for content in contents})
     with world.store.read() as txn:
-        names = (txn.epoch.id, make_object_id(START_MS, bytes(10)), bytes(32))
-    body = encode_object(ValueObject(decode_chunk_list(put.value), *names))
+        body = encode_object(
+            ValueObject(
+                chunks=decode_chunk_list(put.value),
+                epoch=txn.epoch.id,
+                id=make_object_id(START_MS, bytes(10)),
+                key=bytes(32),
+            )
+        )
     world.write(Put(namespace, key, body, is_object=True))
     world.run(0.1)
 
@@ -101,10 +108,10 @@ def test_value_crosses_the_uplink_once_if_all_edges_of_a_site_miss_it() -> None:
     world = bucket_world()
     edges = world.add_site(4)
     put_object(world, b"k", LARGE)
-    fetches = [one.fetch(b"k") for one in edges]
-    world.run_until(lambda: all(one.content == LARGE for one in fetches), 1)
+    fetches = [edge.fetch(b"k") for edge in edges]
+    world.run_until(lambda: all(fetch.content == LARGE for fetch in fetches), 1)
     requests = world.member.got(SliceRequest)
-    assert (len(requests), sum(one.is_first for one in requests)) == (10, 1)
+    assert (len(requests), sum(request.is_first for request in requests)) == (10, 1)
 
 
 def test_large_value_needs_few_round_trips_and_lets_a_small_one_pass() -> None:
@@ -148,12 +155,12 @@ def test_silent_neighbours_cost_half_of_the_readers_time_and_then_none() -> None
     world = bucket_world()
     *others, victim = world.add_site(5)
     put_object(world, b"k", LARGE)
-    for one in others:
-        one.filter = no_slices
+    for other in others:
+        other.filter = no_slices
     read(victim, b"k", LARGE, 5.5)
     read(victim, b"k", LARGE, 2.5)
-    for one in others:
-        one.filter = lambda _, message: message
+    for other in others:
+        other.filter = lambda _, message: message
     world.run(21)
     asked = len(world.member.got(SliceRequest))
     read(victim, b"k", LARGE, 1)
@@ -181,7 +188,7 @@ def test_relay_fetches_nothing_for_its_own_upstream() -> None:
     put_object(world, b"k", b"v" * 2_000)
     root.send(root.link_to(other), SliceRequest((MENU, b"k"), chunk_id(b"v" * 2_000), 0, 7))
     world.run(0.1)
-    assert [one.refusal for one in root.got(Slice)] == ["its cache does not have the value"]
+    assert [answer.refusal for answer in root.got(Slice)] == ["its cache does not have the value"]
 
 
 def test_failure_of_a_member_reaches_the_reader_with_its_reason() -> None:
@@ -223,12 +230,12 @@ def test_replaced_value_is_served_or_fails_only_after_the_newer_row(has_history:
     edge = world.add_edge("till")
     put_object(world, b"k", LARGE)
     world.run(1)
-    world.member.filter = lambda _, one: None if isinstance(one, Push) else one
+    world.member.filter = lambda _, message: None if isinstance(message, Push) else message
     world.put(b"k", b"newer")
     fetch = edge.fetch(b"k")
     world.run(1)
     assert (fetch.content, fetch.failure) == (LARGE * has_history, "")
-    world.member.filter = lambda _, one: one
+    world.member.filter = lambda _, message: message
     world.run_until(lambda: edge.value(b"k") == b"newer")
     assert ("does not have this version" in fetch.failure) != has_history
 
@@ -246,7 +253,7 @@ def test_object_is_served_only_for_a_row_of_the_stream_that_lists_the_chunk() ->
             request = SliceRequest((namespace, b"k"), chunk_id(secret), 0, 1, named)
             edge.send(edge.link_to(world.member), request)
     world.run(1)
-    assert [(one.data, bool(one.refusal)) for one in edge.got(Slice)] == [(b"", True)] * 4
+    assert [(answer.data, bool(answer.refusal)) for answer in edge.got(Slice)] == [(b"", True)] * 4
 
 
 # --- namespaces that are only cached
@@ -265,11 +272,14 @@ def test_cached_namespace_shows_its_rows_without_chunks_and_needs_no_repair() ->
     assert (edge.value(b"old"), edge.value(b"new")) == (old, new)
     assert (edge.lag_ms(), edge.machine.unready_reason()) == (0, "")
     assert edge.noticed("repaired")
-    world.member.filter = lambda _, one: one
+    world.member.filter = lambda _, message: message
     world.put(b"new")
     read(edge, b"old", LARGE[::-1], 1)
     with edge.store.read() as txn:
-        assert [one.has_value for one in versions_of(txn, (MENU, b"new"), 0)] == [True, True]
+        assert [version.has_value for version in versions_of(txn, (MENU, b"new"), 0)] == [
+            True,
+            True,
+        ]
     assert not stores_chunks(edge, b"old")
 
 
@@ -304,15 +314,15 @@ def test_changed_setting_drops_chunks_offline_and_pulls_them_again_without_lag(
     world.cut([edge], world.members)
     restart(edge, "menu")
     world.run(1)
-    assert [stores_chunks(edge, one) for one in (*keys, b"shared")] == [False] * 3 + [True]
+    assert [stores_chunks(edge, key) for key in (*keys, b"shared")] == [False] * 3 + [True]
     assert (edge.value(b"pending"), converting(edge)) == (pending, ())
     world.cuts.clear()
     restart(edge)
     world.run(4)
     assert (edge.value(b"pending"), edge.lag_ms(), converting(edge)) == (pending, 0, (MENU,))
-    world.member.filter = lambda _, one: one
+    world.member.filter = lambda _, message: message
     world.run_until(lambda: not converting(edge), 15)
-    assert all(stores_chunks(edge, one) for one in (*keys, b"pending"))
+    assert all(stores_chunks(edge, key) for key in (*keys, b"pending"))
 
 
 def test_renamed_namespace_follows_the_patterns() -> None:

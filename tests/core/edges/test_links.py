@@ -118,8 +118,10 @@ def test_edge_sends_no_proof_to_a_false_member(change: dict[str, object], expect
 
 def test_edge_rejects_a_certificate_that_the_cluster_has_not_signed() -> None:
     world = World()
-    world.member.filter = lambda _, one: (
-        structs.replace(one, certificate=bytes(100)) if isinstance(one, Renewal) else one
+    world.member.filter = lambda _, message: (
+        structs.replace(message, certificate=bytes(100))
+        if isinstance(message, Renewal)
+        else message
     )
     edge = world.add_edge("till")
     world.run(1)
@@ -144,7 +146,7 @@ def test_message_of_the_wrong_side_closes_the_link() -> None:
     other.send(other.link_to(root), Renew())
     world.member.send(world.member.link_to(root), Prune())
     world.run(0.1)
-    reasons = [one.fields["reason"] for one in root.noticed("edge_link_rejected")]
+    reasons = [notice.fields["reason"] for notice in root.noticed("edge_link_rejected")]
     assert reasons == ["an edge must not send a Renew", "a member must not send a Prune"]
     raw = pose_as(world, world.member, other)
     raw.send(-1, Push(b""))
@@ -170,9 +172,9 @@ def test_silent_and_surplus_connections_are_closed(monkeypatch: pytest.MonkeyPat
     for target in (edge, world.member):
         first, *others = [world.raw(target) for _ in range(EDGE_LINKS_MAX + 1)]
         assert "too many connections" in refusal(first)
-        assert all(one.links for one in others)
+        assert all(other.links for other in others)
         world.run(12)
-        assert not any(one.links for one in others)
+        assert not any(other.links for other in others)
     monkeypatch.setattr("kvp2p.core.edges.publisher.machine.PUBLISHER_LINKS_MAX", 1)
     assert "1 links to edges already" in refusal(world.raw(world.member))
 
@@ -185,14 +187,14 @@ def test_stolen_edge_cannot_take_all_links_of_a_member() -> None:
         pose_as(world, world.member, edge) for _ in range(PUBLISHER_LINKS_PER_EDGE_MAX + 1)
     ]
     assert refusal(first) == f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here"
-    assert all(one.links for one in others)
+    assert all(other.links for other in others)
 
 
 def test_edge_accepts_a_limited_number_of_links(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     target, first, second = world.add_site(3)
     copies = [pose_as(world, target, first) for _ in range(3)]
-    assert [bool(one.links) for one in copies] == [False, True, True]
+    assert [bool(copy.links) for copy in copies] == [False, True, True]
     monkeypatch.setattr("kvp2p.core.edges.edge.links.EDGE_LINKS_MAX", 2)
     assert "accepted 2 links already" in refusal(pose_as(world, target, second))
 
@@ -204,7 +206,7 @@ def test_removed_edge_gets_nothing_that_was_written_after_its_removal() -> None:
     world.put(b"k", b"after the removal")
     world.run(40)
     assert root.value(b"k")
-    assert not any(b"after the removal" in encode(one) for one in removed.received)
+    assert not any(b"after the removal" in encode(message) for message in removed.received)
     assert "removed or forgotten" in removed.machine.unready_reason()
     assert "e1" not in world.member.machine.contacts
     assert "no valid certificate" in refusal(world.raw(removed))
@@ -255,7 +257,7 @@ def test_site_follows_a_new_signing_key_and_then_rejects_the_old_one() -> None:
     removed.store = world.store.copy()
     world.rotate_key()
     world.put(b"k")
-    world.run_until(lambda: all(one.value(b"k") for one in edges), 5)
+    world.run_until(lambda: all(edge.value(b"k") for edge in edges), 5)
     world.run(40)
     assert world.roots(edges) == ["e0"]
     world.member.stop()
@@ -333,7 +335,7 @@ def test_large_site_is_known_in_part() -> None:
         world.write(edge_put(f"n{index:02}", row, None))
     edge = world.add_edge("n50x", "shop")
     world.run(3)
-    names = [one.name for one in edge.machine.state.enrolment.neighbours]
+    names = [neighbour.name for neighbour in edge.machine.state.enrolment.neighbours]
     assert names[:16] == [f"n{index}" for index in range(51, 67)]
     assert 20 < len(names) <= EDGE_NEIGHBOURS_MAX
     assert edge.upstream == "member"
@@ -342,9 +344,9 @@ def test_large_site_is_known_in_part() -> None:
 def test_edges_renew_their_certificates_each_hour() -> None:
     world = World()
     edges = world.add_site(2)
-    before = [one.machine.state.enrolment.certificate for one in edges]
+    before = [edge.machine.state.enrolment.certificate for edge in edges]
     world.run(3_600)
-    assert all(one.machine.state.enrolment.certificate not in before for one in edges)
+    assert all(edge.machine.state.enrolment.certificate not in before for edge in edges)
     assert len(world.member.machine.sessions) == 1
 
 
@@ -386,8 +388,8 @@ def test_edge_before_the_fork_follows_a_new_epoch_by_itself() -> None:
     edges = world.add_site(2)
     begin_epoch(world, world.store)
     world.put(b"k")
-    world.run_until(lambda: all(one.value(b"k") for one in edges), 20)
-    assert [one.machine.state.counters.snapshots for one in edges] == [1, 1]
+    world.run_until(lambda: all(edge.value(b"k") for edge in edges), 20)
+    assert [edge.machine.state.counters.snapshots for edge in edges] == [1, 1]
 
 
 def test_edge_beyond_the_fork_keeps_its_data_until_an_administrator_says_so() -> None:
@@ -459,7 +461,7 @@ def test_relay_that_drops_reports_cannot_have_its_neighbour_forgotten() -> None:
     relay, edge = world.add_site(2)
     world.change_edge("e1", forget_after_s=200)
     world.run(30)
-    relay.filter = lambda _, one: None if isinstance(one, PassReport) else one
+    relay.filter = lambda _, message: None if isinstance(message, PassReport) else message
     for _ in range(100):
         world.run(10)
         assert edge.upstream == "e0"

@@ -55,7 +55,7 @@ def trim_log(world: World) -> None:
 
 
 def part_bytes(edge: EdgeNode) -> int:
-    return sum(len(one.signed) for one in edge.got(Part))
+    return sum(len(part.signed) for part in edge.got(Part))
 
 
 def loading(edge: EdgeNode) -> tuple[NamespaceId, ...]:
@@ -102,7 +102,9 @@ def test_edges_that_start_together_fetch_each_part_over_the_uplink_once() -> Non
         edge.received.clear()
     world.member.received.clear()
     world.write(RenameNamespace(SECRETS, "menu-2"))
-    world.run_until(lambda: all(one.has_same_rows(SECRETS) and not loading(one) for one in edges))
+    world.run_until(
+        lambda: all(edge.has_same_rows(SECRETS) and not loading(edge) for edge in edges)
+    )
     assert part_bytes(edges[0]) < 650_000
     assert len(world.member.got(PartRequest)) == len(edges[0].got(Part))
 
@@ -136,7 +138,7 @@ def test_undeleted_namespace_comes_back_with_all_its_keys(hidden_s: float) -> No
     world.write(DeleteNamespace(MENU, is_undoable=True))
     world.run(hidden_s)
     with edge.store.read() as txn:
-        assert hidden_s < 1 or {one[0] for one in txn.all_rows()} == {SYSTEM_NAMESPACE}
+        assert hidden_s < 1 or {keyed_row[0] for keyed_row in txn.all_rows()} == {SYSTEM_NAMESPACE}
     world.write(UndeleteNamespace(MENU, "menu"))
     world.put(b"later")
     world.run(2)
@@ -180,8 +182,8 @@ def test_relay_that_swaps_the_hashes_of_runs_cannot_make_an_edge_keep_old_rows()
         txn.delete_row(MENU, b"00200")
     with liar.store.read() as txn:
         runs = hash_runs(txn.all_rows())
-    liar.filter = lambda _, one: (
-        structs.replace(one, runs=runs) if isinstance(one, PartRequest) else one
+    liar.filter = lambda _, message: (
+        structs.replace(message, runs=runs) if isinstance(message, PartRequest) else message
     )
     victim.handle(events.Resync())
     world.run_until(victim.has_same_rows, 20)
@@ -192,7 +194,7 @@ def test_relay_that_swaps_the_hashes_of_runs_cannot_make_an_edge_keep_old_rows()
 def test_edge_gets_its_snapshot_although_the_relay_sends_no_true_part(answer: Part | None) -> None:
     world = World()
     liar, victim = world.add_site(2)
-    liar.filter = lambda _, one: answer if isinstance(one, Part) else one
+    liar.filter = lambda _, message: answer if isinstance(message, Part) else message
     world.put(b"k", namespace=SECRETS)
     world.write(RenameNamespace(SECRETS, "menu-2"))
     world.run_until(lambda: victim.value(b"k", SECRETS), 25)
@@ -227,9 +229,9 @@ def test_large_value_crosses_the_uplink_once_and_shows_when_it_is_whole() -> Non
     edges = world.add_site(3)
     listed = world.put_large(b"k", LARGE)
     world.run(0.1)
-    assert [one.value(b"k") for one in edges] == [b"small"] * 3
-    world.run_until(lambda: all(one.value(b"k") == listed for one in edges), 2)
-    assert sum(len(one.data) for one in edges[0].got(Slice)) == len(LARGE)
+    assert [edge.value(b"k") for edge in edges] == [b"small"] * 3
+    world.run_until(lambda: all(edge.value(b"k") == listed for edge in edges), 2)
+    assert sum(len(answer.data) for answer in edges[0].got(Slice)) == len(LARGE)
     assert len(world.member.got(SliceRequest)) == 10
 
 
@@ -250,7 +252,7 @@ def test_changed_chunk_closes_the_link() -> None:
 def test_withheld_chunk_shows_as_lag_and_comes_from_a_member() -> None:
     world = World()
     liar, victim = world.add_site(2)
-    liar.filter = lambda _, one: None if isinstance(one, Slice) else one
+    liar.filter = lambda _, message: None if isinstance(message, Slice) else message
     listed = world.put_large(b"k", LARGE)
     world.run(8)
     assert victim.lag_ms() >= 7_900
@@ -281,14 +283,16 @@ def test_chunk_of_another_namespace_is_not_served() -> None:
     for namespace in (SECRETS, MENU):
         edge.send(edge.link_to(world.member), SliceRequest((namespace, b"k"), chunk, 0))
     world.run(1)
-    assert [one.data for one in edge.got(Slice)] == [b"", b""]
+    assert [answer.data for answer in edge.got(Slice)] == [b"", b""]
 
 
 def test_relay_passes_on_no_rows_while_it_may_lack_a_revocation() -> None:
     world = World()
     listed = world.put_large(b"large", LARGE)
     relay, other = world.add_site(2)
-    world.member.filter = lambda peer, one: None if peer is relay and isinstance(one, Part) else one
+    world.member.filter = lambda peer, message: (
+        None if peer is relay and isinstance(message, Part) else message
+    )
     relay.handle(events.Resync())
     world.run_until(lambda: not relay.machine.tree.has_all_revocations)
     world.cut([other], world.members)
@@ -297,9 +301,9 @@ def test_relay_passes_on_no_rows_while_it_may_lack_a_revocation() -> None:
     other.send(other.link_to(relay), SliceRequest((MENU, b"large"), listed[12:44], 0))  # type: ignore[arg-type]
     other.send(other.link_to(relay), PartRequest(None, bytes(20)))  # type: ignore[arg-type]
     world.run(0.3)
-    assert any(b"not yet" in one.signed for one in relay.got(Push))
-    assert not any(b"not yet" in encode(one) for one in other.received)
-    assert [one.data for one in other.got(Slice)] == [b""]
+    assert any(b"not yet" in push.signed for push in relay.got(Push))
+    assert not any(b"not yet" in encode(message) for message in other.received)
+    assert [answer.data for answer in other.got(Slice)] == [b""]
 
 
 def test_missing_chunk_shows_as_lag_although_its_stamp_is_ahead_of_the_clock() -> None:
@@ -344,10 +348,17 @@ def send_empty_parts(world: World, liar: EdgeNode, step: int = 0) -> None:
     def empty(_: Node, message: EdgeMessage) -> EdgeMessage:
         if not isinstance(message, Part):
             return message
-        head = (state.epoch.id, state.holding, state.head, world.now().wall_ms)
         requests = liar.got(PartRequest)
         upto = (SYSTEM_NAMESPACE, b"a%09d" % (step * len(requests)))
-        part = RangeDelta(*head, requests[-1].after, upto, ())
+        part = RangeDelta(
+            epoch=state.epoch.id,
+            holding=state.holding,
+            position=state.head,
+            clock_ms=world.now().wall_ms,
+            after=requests[-1].after,
+            upto=upto,
+            rows=(),
+        )
         return Part(world.key.sign(context(Purpose.PART, CLUSTER, state.stream), encode(part)))
 
     liar.filter = empty
@@ -366,7 +377,7 @@ def test_relay_cannot_use_a_snapshot_to_pass_on_a_write_without_an_earlier_revoc
     with victim.store.read() as txn:
         assert txn.row(SYSTEM_NAMESPACE, token) is not None
     assert victim.value(b"after the revocation") is None
-    liar.filter = lambda _, one: one
+    liar.filter = lambda _, message: message
     world.run_until(victim.has_same_rows, 20)
     with victim.store.read() as txn:
         assert txn.row(SYSTEM_NAMESPACE, token) is None
@@ -391,9 +402,11 @@ def test_relay_cannot_keep_an_edge_in_a_snapshot_of_its_former_namespaces() -> N
     liar.send(liar.link_to(world.member), PartRequest(None, liar.machine.state.head))
     world.run(0.1)
     old = liar.got(Part)[-1]
-    liar.filter = lambda _, one: old if isinstance(one, Part) else one
+    liar.filter = lambda _, message: old if isinstance(message, Part) else message
     # An honest relay would close the link after so many Grafts.
-    victim.filter = lambda peer, one: None if peer is liar and isinstance(one, Graft) else one
+    victim.filter = lambda peer, message: (
+        None if peer is liar and isinstance(message, Graft) else message
+    )
     world.write(RenameNamespace(SECRETS, "menu-2"))
     world.run_until(lambda: victim.value(b"k", SECRETS), 60)
 
@@ -447,12 +460,12 @@ def test_part_waits_for_the_deltas_before_it_at_a_relay() -> None:
     relay, other = world.add_site(2)
     fill(world, 300)
     world.run(70)
-    world.member.filter = lambda _, one: None if isinstance(one, Push) else one
+    world.member.filter = lambda _, message: None if isinstance(message, Push) else message
     world.put(b"k", b"not yet")
     other.send(other.link_to(relay), PartRequest((MENU, b"00299"), VERSION_ZERO))
     world.run(1)
     assert b"not yet" in relay.got(Part)[-1].signed
-    assert not any(b"not yet" in one.signed for one in other.got(Part))
+    assert not any(b"not yet" in part.signed for part in other.got(Part))
 
 
 def test_relay_keeps_a_limited_size_of_parts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -483,12 +496,12 @@ def test_own_part_waits_for_the_deltas_before_it() -> None:
     fill(world, 600)
     edge = world.add_edge("till")
     world.run_until(lambda: edge.value(b"00000"))
-    world.member.filter = lambda _, one: None if isinstance(one, Push) else one
+    world.member.filter = lambda _, message: None if isinstance(message, Push) else message
     world.put(b"00300", b"new")
     world.run(1)
     assert b"new" in edge.got(Part)[-1].signed
     assert edge.value(b"00300") is None
-    world.member.filter = lambda _, one: one
+    world.member.filter = lambda _, message: message
     world.run_until(edge.has_same_rows)
 
 
@@ -514,7 +527,7 @@ def test_removed_edge_cannot_give_a_new_edge_an_old_snapshot() -> None:
     world.change_edge("thief")
     world.put(b"k", b"new")
     world.run(3_600)
-    world.member.filter = lambda _, one: None if isinstance(one, Push | Part) else one
+    world.member.filter = lambda _, message: None if isinstance(message, Push | Part) else message
     victim = world.add_edge("victim", "shop")
     world.run(0.2)
     raw = pose_as(world, victim, thief)
@@ -522,5 +535,5 @@ def test_removed_edge_cannot_give_a_new_edge_an_old_snapshot() -> None:
         raw.send(-1, message)
         world.run(0.1)
     assert victim.value(b"k") is None
-    world.member.filter = lambda _, one: one
+    world.member.filter = lambda _, message: message
     world.run_until(lambda: victim.value(b"k") == b"new", 30)

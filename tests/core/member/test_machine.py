@@ -1,10 +1,11 @@
-"""The replica machine as a whole: roster, readiness, state hashes, lag, clock skew and sweeps."""
+"""The member machine as a whole: roster, readiness, state hashes, lag, clock skew and sweeps."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.messages import LANE_OF, Digest, Lane, Member, PullEnd, Roster
 from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put
@@ -15,7 +16,7 @@ from kvp2p.core.limits import INCARNATION_MAX, INCARNATION_OBSERVED_MAX, URL_CHA
 from kvp2p.core.member.events import Connect, TimerFired
 from kvp2p.core.member.membership import peer_selection
 from kvp2p.core.state.batches import NamespaceSweep
-from kvp2p.core.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.mesh_codec import encode_message
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
@@ -102,7 +103,7 @@ def test_two_processes_with_one_id_renew_their_rows_slowly() -> None:
     a.connect_peer("b")
     sent = len(a.sent_to("b", Roster))
     for number in range(1, 50):
-        a.receive("b", Roster((replace(member("a", number), mesh_url="ws://copy"),)))
+        a.receive("b", Roster((structs.replace(member("a", number), mesh_url="ws://copy"),)))
     assert (rows(a), len(a.sent_to("b", Roster))) == ([("a", 1)], sent)
     a.cluster.pass_ms(SETTINGS.digest_idle_ms)
     assert (rows(a), len(a.sent_to("b", Roster))) == ([("a", 50)], sent + 1)
@@ -167,7 +168,7 @@ def test_roster_fits_one_message_whatever_the_names_of_members() -> None:
     assert "roster_full" in a.notices
     assert 45 < len(rows(a)) < 90
     known = a.machine.members.others()[0]
-    a.receive("b", Roster((replace(known, incarnation=2, mesh_url="ws://b"),)))
+    a.receive("b", Roster((structs.replace(known, incarnation=2, mesh_url="ws://b"),)))
     assert a.machine.members.others()[0].mesh_url == "ws://b", (
         "the row of a known member may become shorter"
     )
@@ -199,7 +200,7 @@ def test_roster_is_stored_after_a_full_disk() -> None:
     a.release_disk()
     cluster.pass_ms(SETTINGS.digest_idle_ms)
     with a.store.read() as txn:
-        assert {one.name for one in txn.members} == {"a", "b"}
+        assert {member.name for member in txn.members} == {"a", "b"}
 
 
 # --- readiness
@@ -346,7 +347,7 @@ def test_clock_skew_is_measured_anew_for_a_new_leader() -> None:
     a = Cluster().add("a")
     a.connect_peer("z", digest_of(leader="z", wall_ms=EPOCH_MS + 5_000))
     assert a.machine.readiness.skew_ms == 5_000
-    a.connect_peer("y", replace(digest_of(leader="y", wall_ms=EPOCH_MS - 3), term=9))
+    a.connect_peer("y", structs.replace(digest_of(leader="y", wall_ms=EPOCH_MS - 3), term=9))
     assert a.machine.readiness.skew_ms == -3
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Condition, Operation, Put
@@ -15,7 +16,7 @@ from kvp2p.core.limits import (
     PULL_BYTES_MAX,
 )
 from kvp2p.core.state.chunk_rows import shown_row
-from kvp2p.core.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.mesh_codec import encode_message
 from kvp2p.core.wire.operation_codec import decode_operations, encode_operations
 from kvp2p.store.checks.consistency import StoreCheck
 from tests.core.harness import (
@@ -76,7 +77,7 @@ def test_failed_condition_names_its_key_and_nothing_is_stored() -> None:
     [
         (*atomic(a=b"1"), *atomic(a=None)),
         (*atomic(a=b"1"), put(b"b", b"1", SPACE)),
-        (large_put(b"a", bytes(300))._replace(is_atomic=True),),
+        (structs.replace(large_put(b"a", bytes(300)), is_atomic=True),),
         atomic(**{f"k{number}": None for number in range(ATOMIC_OPERATIONS_MAX + 1)}),
     ],
     ids=["a key twice", "partly atomic", "in chunks", "too many"],

@@ -4,10 +4,10 @@ arrived [I3, I4].
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
@@ -19,7 +19,7 @@ from kvp2p.core.state import apply as apply_module
 from kvp2p.core.state import chunk_rows
 from kvp2p.core.state.batches import ChunkBatch, NamespaceSweep, SnapshotBatch
 from kvp2p.core.state.chunk_rows import PendingSummary, pending_of, shown_row
-from kvp2p.core.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.mesh_codec import encode_message
 from kvp2p.core.wire.mesh_format import ELEMENT_BYTES_MAX
 from tests.core.harness import (
     SPACE,
@@ -307,7 +307,7 @@ def test_snapshot_brings_a_value_of_one_chunk_with_its_row() -> None:
 
 
 def test_wrong_chunk_in_a_snapshot_is_dropped_and_pulled() -> None:
-    part = replace(only_part(SMALL), chunks=((chunk_id(SMALL), b"something else"),))
+    part = structs.replace(only_part(SMALL), chunks=((chunk_id(SMALL), b"something else"),))
     store = new_store(bootstrapped=False)
     apply(store, SnapshotBatch(part, part.position))
     assert shown_value(store, b"k") is None

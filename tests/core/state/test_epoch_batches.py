@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.epoch import Epoch
@@ -88,13 +87,13 @@ def test_epochs_share_their_logs_up_to_the_first_fork_between_them() -> None:
     first = Epoch()
     child, sibling = first.forked(NEW, version(5)), first.forked(OTHER, version(3))
     grandchild = child.forked(OTHER, version(9, 2, NEW))
-    for one, other, shared in (
+    for epoch, other, shared in (
         (first, child, version(5)),
         (child, sibling, version(3)),
         (first, grandchild, version(5)),
         (child, grandchild, version(9, 2, NEW)),
     ):
-        assert one.shared_upto(other) == other.shared_upto(one) == shared
+        assert epoch.shared_upto(other) == other.shared_upto(epoch) == shared
     assert child.shared_upto(child) > version(9, 99, NEW)
     assert child.forked(OTHER, version(3)) == sibling, "a fork before an earlier one replaces it"
 
@@ -170,7 +169,12 @@ def test_fork_comes_before_missing_chunks_so_that_their_holder_journals_them() -
 def test_tail_that_a_fork_has_applied_includes_only_positions_of_its_term() -> None:
     epoch = Epoch().forked(NEW, version(1), version(5, term=3))
     positions = (version(1), version(4, term=3), version(2, term=2), version(6, term=3))
-    assert [epoch.includes(Epoch(), one) for one in positions] == [True, True, False, False]
+    assert [epoch.includes(Epoch(), position) for position in positions] == [
+        True,
+        True,
+        False,
+        False,
+    ]
     assert not Epoch().includes(epoch, version(4, term=3)), "the old log may have dropped it"
     assert epoch.may_share_upto(Epoch()) == version(5, term=3)
     assert (epoch.shared_upto(Epoch()), epoch.excludes(version(5, term=3))) == (version(1), False)
@@ -270,7 +274,7 @@ def test_row_of_the_lost_epoch_is_hidden_while_its_successor_lacks_chunks(lost_t
     apply_all(store, JournalBatch(shared))
     apply(store, EpochBatch(Epoch(), DISK, shared))
     (part,) = snapshot(kept.store)
-    apply_all(store, SnapshotBatch(replace(part, chunks=()), part.position))
+    apply_all(store, SnapshotBatch(structs.replace(part, chunks=()), part.position))
     assert shown_value(store, b"k") is None
     assert state(store).state_hash == state(kept.store).state_hash
 
@@ -280,3 +284,20 @@ def test_epoch_has_dropped_only_the_versions_beyond_its_forks() -> None:
     versions = (version(2), version(3), version(3, 9, NEW))
     assert list(map(epoch.has_dropped, versions)) == [False, True, False]
     assert not Epoch().has_dropped(version(3, 9, NEW)), "it may still join that epoch"
+
+
+def test_journal_keeps_its_earliest_fork_until_it_is_empty() -> None:
+    def journal_fork() -> bytes:
+        with store.read() as txn:
+            return txn.journal_fork
+
+    store = receive(new_store(), log_entry(0, 1))
+    apply(store, AppendBatch((log_entry(1, 3),), may_use_reserve=False))
+    fork(store)  # the surviving first epoch knows nothing of this fork
+    rejoin(store, receive(new_store("b"), log_entry(0, 1), log_entry(1, 2)))
+    assert (journal(store), journal_fork()) == ([b"key3"], version(1))
+    position = fork(store).tail.position
+    assert journal_fork() == version(1)
+    apply_all(store, JournalTrim(version(9, 3)))
+    apply(store, ForkBatch(OTHER, DISK, EPOCH_MS))
+    assert journal_fork() == position

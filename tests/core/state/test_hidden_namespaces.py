@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
@@ -86,7 +87,7 @@ def test_hidden_namespace_takes_no_writes_until_it_is_undeleted() -> None:
 
 
 def test_delete_of_an_empty_namespace_counts_keys_that_are_not_stored_yet() -> None:
-    log, drop, has_keys = Log(), hide()._replace(if_empty=True), "namespace_not_empty"
+    log, drop, has_keys = Log(), structs.replace(hide(), if_empty=True), "namespace_not_empty"
     put, delete = Put(SPACE, b"k", b""), Delete(SPACE, b"k")
 
     def code_after(*earlier: Operation) -> str:

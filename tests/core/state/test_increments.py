@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.operations import Condition, Put, encode_amount
 from kvp2p.core.data.row import row_expires_at
@@ -20,7 +21,7 @@ from tests.core.lost_rows import lose_row
 
 def increment(key: bytes = b"n", by: int = 1, expires_in: int = 0) -> Put:
     put = Put(SPACE, key, encode_amount(by), expires_in=expires_in)
-    return put._replace(is_atomic=True, is_increment=True)
+    return structs.replace(put, is_atomic=True, is_increment=True)
 
 
 def row_of(log: Log) -> bytes:
@@ -31,10 +32,10 @@ def row_of(log: Log) -> bytes:
 def test_each_increment_sees_the_earlier_ones_of_its_group() -> None:
     log = Log()
     log.put(b"n", b"40\n")
-    unmet = increment()._replace(condition=Condition.ABSENT)
+    unmet = structs.replace(increment(), condition=Condition.ABSENT)
     mixed = (increment(b"new", -3), *atomic(a=b"x"), increment())
     outcomes = log.group((increment(),), (unmet,), mixed)
-    assert [one.sums for one in outcomes] == [(41,), (), (-3, 42)]
+    assert [outcome.sums for outcome in outcomes] == [(41,), (), (-3, 42)]
     assert row_of(log)[48:] == b"42"
     log.delete(b"n")
     assert log.outcome(increment()).sums == (1,)
@@ -65,7 +66,7 @@ def test_write_is_refused_if_the_value_or_the_sum_is_no_counter(value: bytes) ->
 
 @pytest.mark.parametrize("amount", [b"1", b"x" * 17])
 def test_invalid_amount_of_a_faulty_peer_is_refused(amount: bytes) -> None:
-    assert Log().outcome(increment()._replace(value=amount)).code == "bad_request"
+    assert Log().outcome(structs.replace(increment(), value=amount)).code == "bad_request"
 
 
 def test_lost_counter_does_not_begin_again() -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import AUTHORITY_KEY, admission
@@ -100,7 +100,7 @@ def test_condition_on_another_version_fails() -> None:
 def test_write_applies_all_of_its_operations_or_none() -> None:
     log = Log(new_store())
     log.write(put(b"k", b"old"))
-    failing = put(b"k")._replace(condition=Condition.ABSENT)
+    failing = structs.replace(put(b"k"), condition=Condition.ABSENT)
     first, second = log.group((put(b"l"), failing), (put(b"m"), put(b"n")))
     assert (first.ending, second.version) == (Ending.REFUSED, log.position)
     assert keys_in(log.store) == [b"k", b"m", b"n"]
@@ -113,12 +113,15 @@ def test_group_of_refused_writes_and_reads_has_no_entry() -> None:
         DeleteNamespace(SPACE),
         DeleteNamespace(SYSTEM_NAMESPACE),
     )
-    judgement = judged(new_store(), *((one,) for one in writes), ())
+    judgement = judged(new_store(), *((operation,) for operation in writes), ())
     assert (codes(judgement), judgement.entries) == (["namespace_not_found"] * 4 + [""], ())
 
 
 def test_write_is_judged_against_the_tail_and_the_earlier_writes_of_its_group() -> None:
-    store, create = new_store(), put(b"k", namespace=SPACE)._replace(condition=Condition.ABSENT)
+    store, create = (
+        new_store(),
+        structs.replace(put(b"k", namespace=SPACE), condition=Condition.ABSENT),
+    )
     judged(store, (CreateNamespace(SPACE, ACCOUNT, "t"),))
     first = judged(store, (create,), (create,), (put(b"l", namespace=SPACE),))
     assert codes(first) == ["", "precondition_failed", ""]
@@ -198,7 +201,7 @@ def test_rename_changes_only_the_title() -> None:
     before = system_rows.decode_namespace(key, value_at(log.store, key) or b"")
     assert log.outcome(RenameNamespace(SPACE, "u")) == Outcome(Ending.ACKED, version=log.position)
     after = system_rows.decode_namespace(key, value_at(log.store, key) or b"")
-    assert (before.jurisdiction, after) == ("eu", replace(before, title="u"))
+    assert (before.jurisdiction, after) == ("eu", structs.replace(before, title="u"))
     assert value_at(log.store, b"k", SPACE) == b"v"
     assert log.outcome(CreateNamespace(OTHER, ACCOUNT, "t")).created, (
         "the old title can be used again"
@@ -247,7 +250,7 @@ def test_number_of_namespaces_is_limited_and_ignores_invalid_rows() -> None:
         system_rows.StoredNamespace(NamespaceId(n.to_bytes(16, "big")), ACCOUNT, f"{n}", 1)
         for n in range(2, NAMESPACES_PER_ACCOUNT_MAX)
     )
-    log.write(*(put(*system_rows.encode_namespace(one)) for one in made))
+    log.write(*(put(*system_rows.encode_namespace(record)) for record in made))
     more = [(CreateNamespace(NamespaceId(name.encode() * 16), ACCOUNT, name),) for name in "YZ"]
     assert [outcome.code for outcome in log.group(*more)] == ["", "namespace_limit"]
 
@@ -283,8 +286,9 @@ def test_refused_machine_joins_when_a_member_was_removed() -> None:
 
 def test_limit_of_members_holds_for_puts_without_a_condition() -> None:
     log = with_members(MEMBERS_MAX)
-    known, new = (put(*admission(NodeId(bytes([n]) * 16), b"key")[1:3]) for n in (0, 255))
-    assert [log.outcome(one).code for one in (known, new)] == ["", "member_limit"]
+    admissions = (admission(NodeId(bytes([n]) * 16), b"key") for n in (0, 255))
+    known, new = (put(admitted.key, admitted.value) for admitted in admissions)
+    assert [log.outcome(operation).code for operation in (known, new)] == ["", "member_limit"]
 
 
 def new_edge(name: str) -> tuple[Operation, ...]:
@@ -364,16 +368,18 @@ def test_namespace_of_flags_accepts_only_valid_flags() -> None:
     good, bad = Put(SPACE, b"a", b"true"), Put(SPACE, b"b", b"yes")
     judgement = judged(
         log_of_flags().store,
-        (good, Delete(SPACE, b"c"), bad._replace(namespace=OTHER)),
+        (good, Delete(SPACE, b"c"), structs.replace(bad, namespace=OTHER)),
         (good, bad),
-        (bad._replace(condition=Condition.ABSENT),),
+        (structs.replace(bad, condition=Condition.ABSENT),),
     )
     assert codes(judgement) == ["", "bad_flag", "bad_flag"]
     assert judgement.outcomes[1].message.startswith("the flag 'b' is invalid")
 
 
 def test_leader_checks_only_two_full_writes_of_flags_in_one_group() -> None:
-    full = tuple(Put(SPACE, b"%d" % one, b"true".ljust(ENTRY_BYTES_MAX // 8)) for one in range(7))
+    full = tuple(
+        Put(SPACE, b"%d" % number, b"true".ljust(ENTRY_BYTES_MAX // 8)) for number in range(7)
+    )
     judgement = judged(log_of_flags().store, full, full, full, (Put(OTHER, b"k", b""),))
     assert codes(judgement) == ["", "", "overloaded", ""]
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import (
@@ -56,7 +55,9 @@ def set_threshold(log: Log, threshold: int) -> Put:
     with log.store.read() as txn:
         row = txn.row(SYSTEM_NAMESPACE, key := system_rows.namespace_key(SPACE)) or b""
     found = system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
-    return system_rows.namespace_put(replace(found, bucket_threshold=threshold), row_version(row))
+    return system_rows.namespace_put(
+        structs.replace(found, bucket_threshold=threshold), row_version(row)
+    )
 
 
 def log_with_bucket() -> Log:
@@ -103,14 +104,14 @@ def test_cutoff_counts_before_it_is_committed() -> None:
         replaced = row_version(txn.row(SYSTEM_NAMESPACE, BUCKET_KEY) or b"")
     raised = bucket_put(BucketRow("file:///bucket", cutoff_ms=CUTOFF_MS + 1), replaced)
     outcomes = log.group((raised,), (object_put(value_object()),))
-    assert [one.code for one in outcomes] == ["", "deadline_passed"]
+    assert [outcome.code for outcome in outcomes] == ["", "deadline_passed"]
 
 
 def test_local_namespace_gets_no_object_but_a_bucket_namespace_gets_a_local_value() -> None:
     log = log_with_bucket()
     log.write(Put(SPACE, b"key", VALUE))
     outcomes = log.group((set_threshold(log, 0),), (object_put(value_object()),))
-    assert [one.code for one in outcomes] == ["", "storage_changed"]
+    assert [outcome.code for outcome in outcomes] == ["", "storage_changed"]
 
 
 def test_cluster_without_a_bucket_gets_no_object() -> None:
@@ -137,6 +138,9 @@ def test_only_a_marked_put_goes_to_the_bucket() -> None:
 def test_reader_looks_for_an_inherited_object_in_the_newest_folder_first() -> None:
     cluster, second, third = ClusterId(b"c" * 16), EpochId(b"2nd."), EpochId(b"3rd.")
     epoch = Epoch(third, (version(1), version(2, 2, second)))
-    names = [object_name(cluster, one, value_object().id) for one in (third, second, FIRST_EPOCH)]
+    names = [
+        object_name(cluster, epoch_id, value_object().id)
+        for epoch_id in (third, second, FIRST_EPOCH)
+    ]
     assert object_names(cluster, epoch, value_object()) == names
     assert object_names(cluster, epoch, value_object(epoch=third)) == names[:1]

@@ -6,6 +6,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
@@ -68,10 +69,10 @@ def test_quota_holds_for_all_namespaces_of_an_account_and_for_no_other() -> None
 
 def test_key_counts_its_name_metadata_and_whole_value() -> None:
     value = bytes(range(250))
-    log, large = shop(bytes=302), large_put(b"k", value)._replace(namespace=GOODS)
+    log, large = shop(bytes=302), structs.replace(large_put(b"k", value), namespace=GOODS)
     apply(log.store, chunk_batch(value))
-    assert log.outcome(large._replace(metadata=b'"ab"')).code == OVER
-    log.write(large._replace(metadata=b'"a"'))
+    assert log.outcome(structs.replace(large, metadata=b'"ab"')).code == OVER
+    log.write(structs.replace(large, metadata=b'"a"'))
     assert usage(log) == Usage(bytes=302, keys=1, namespaces=2)
 
 
@@ -120,7 +121,7 @@ def test_changes_of_quotas_and_namespaces_count_within_their_group() -> None:
     writes: list[Operation] = [Put(GOODS, b"a", b""), a, DeleteNamespace(GOODS), a, b]
     writes += [quota(keys=2), b, c]
     outcomes = log.group((CreateNamespace(NamespaceId(b"N" * 16), ACCOUNT, "n"),), *zip(writes))
-    assert [one.code for one in outcomes] == ["", "", OVER, "", "", OVER, "", "", OVER]
+    assert [outcome.code for outcome in outcomes] == ["", "", OVER, "", "", OVER, "", "", OVER]
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -140,10 +141,10 @@ def test_judge_agrees_with_a_model_whatever_part_of_the_tail_is_applied(seed: in
         expected = []
         for write in writes:
             after = dict(sizes)
-            for one in write:
-                after.pop((one.namespace, one.key), None)
-                if isinstance(one, Put):
-                    after[one.namespace, one.key] = 49 + len(one.value)
+            for change in write:
+                after.pop((change.namespace, change.key), None)
+                if isinstance(change, Put):
+                    after[change.namespace, change.key] = 49 + len(change.value)
             fits = len(after) <= 8 and sum(after.values()) <= 900
             sizes, refusals = after if fits else sizes, refusals + (not fits)
             expected.append("" if fits else OVER)
@@ -199,5 +200,5 @@ def test_invalid_system_rows_have_no_owner_and_no_quota() -> None:
     log.write(Put(SYSTEM_NAMESPACE, system_rows.namespace_key(GOODS), b"not JSON"))
     log.write(Put(GOODS, b"k", b""))
     assert usage(log) == Usage(namespaces=1)
-    log.write(quota()._replace(value=b"not JSON"))
+    log.write(structs.replace(quota(), value=b"not JSON"))
     log.write(Put(MORE, b"k", b""))

@@ -16,11 +16,8 @@ from kvp2p.core.data.messages import (
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, version_stamp
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, ENTRY_POSITIONS_MAX
 from kvp2p.core.state.batches import AppendBatch, SnapshotBatch
-from kvp2p.core.state.serving.snapshots import (
-    is_in_log,
-    next_snapshot_request,
-    position_upto,
-)
+from kvp2p.core.state.log_positions import is_in_log, position_upto
+from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from tests.core.harness import (
     SPACE,
     all_rows,
@@ -193,6 +190,6 @@ def test_request_for_several_parts_goes_on_after_each_part() -> None:
 def test_entry_keeps_its_limit_if_its_last_positions_look_like_an_atomic_write() -> None:
     count = ENTRY_POSITIONS_MAX + 1
     entry = entry_with(0, *range(1, count + 1), key=b"k", row=value_row(count))
-    sizes = [len(one.positions) for one in pull(receive(store_with_space(), entry))[0]]
+    sizes = [len(entry.positions) for entry in pull(receive(store_with_space(), entry))[0]]
     assert max(sizes) <= ENTRY_POSITIONS_MAX
     assert sum(sizes) == count

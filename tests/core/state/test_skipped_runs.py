@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import count
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
@@ -18,7 +18,7 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state import apply as apply_module
 from kvp2p.core.state import repair_rows, row_runs
 from kvp2p.core.state.batches import Batch, HashBatch, RepairBatch, SnapshotBatch
-from kvp2p.core.state.serving import snapshots as pull_and_snapshot_sender
+from kvp2p.core.state.serving import snapshots
 from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from tests.core.harness import (
     ACCOUNT,
@@ -90,10 +90,10 @@ def test_snapshot_with_runs_makes_any_older_store_equal(
     if len(changes) % 2:
         receive(source, entry)
     with pytest.MonkeyPatch.context() as patch:
-        for module in (row_runs, pull_and_snapshot_sender):
+        for module in (row_runs, snapshots):
             patch.setattr(module, "RUN_ROWS_MAX", 2)
         patch.setattr(row_runs, "RUNS_MAX", 4)
-        patch.setattr(pull_and_snapshot_sender, "ENTRY_BYTES_MAX", 400)
+        patch.setattr(snapshots, "ENTRY_BYTES_MAX", 400)
         patch.setattr(apply_module, "SNAPSHOT_ROWS_COMPARED_MAX", 3)
         copy(source, target)
     assert all_rows(target) == all_rows(source)
@@ -112,8 +112,8 @@ def test_node_beyond_the_log_receives_only_the_runs_that_differ() -> None:
     cluster.pass_ms(settings.purge_interval_ms)
     cluster.link("a", "b")
     cluster.assert_equal()
-    served = [one.request for one in a.served if isinstance(one.request, SnapshotRequest)]
-    parts = [part for one in served for part in answer(a.store, one)]
+    served = [serve.request for serve in a.served if isinstance(serve.request, SnapshotRequest)]
+    parts = [part for request in served for part in answer(a.store, request)]
     sent = sum(len(part.rows) for part in parts if isinstance(part, SnapshotPart))
     assert (sent, "snapshot_received" in b.notices) == (2 * RUN_ROWS_MAX + 1, True)
 
@@ -166,7 +166,7 @@ def test_repair_rejects_a_part_that_is_too_old_or_of_another_log(
     monkeypatch.setattr(repair_rows, "REPAIR_POSITIONS_MAX", 2)
     store = receive(new_store(), log_entry(0, 1, 3, 5))
     for stamp, is_applied in zip(count(1), (False, False, True, False, True, False)):
-        batch = RepairBatch(replace(OLD_PART, position=version(stamp)), has_majority=True)
+        batch = RepairBatch(structs.replace(OLD_PART, position=version(stamp)), has_majority=True)
         assert (apply(store, batch).repaired is not None) == is_applied
 
 

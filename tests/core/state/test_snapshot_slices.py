@@ -14,7 +14,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import ENTRY_BYTES_MAX, KEY_BYTES_MAX
 from kvp2p.core.state import apply as applying
 from kvp2p.core.state.batches import SnapshotBatch
-from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.serving.requests import serve
 from tests.core.harness import (
     SPACE,
     Cluster,
@@ -126,10 +126,10 @@ def store_with_deleted(namespaces: list[NamespaceId], rows: int) -> MemoryStore:
     """Return a store with deleted namespaces that are not swept yet."""
     store = new_store()
     with store.write() as txn:
-        for one in namespaces:
-            txn.put_row(*deletion_of(one))
+        for namespace in namespaces:
+            txn.put_row(*deletion_of(namespace))
             for number in range(rows):
-                txn.put_row(one, b"%d" % number, value_row(1))
+                txn.put_row(namespace, b"%d" % number, value_row(1))
     return store
 
 

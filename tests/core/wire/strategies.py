@@ -1,9 +1,10 @@
 """Hypothesis strategies that generate valid messages of every kind."""
 
 from hypothesis import strategies as st
+from msgspec import structs
 
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Purge, RowKey
+from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Purge, RowKey, is_purge_key
 from kvp2p.core.data.messages import (
     Ack,
     Append,
@@ -78,7 +79,6 @@ from kvp2p.core.limits import (
     STAMP_MAX,
     WALL_MS_MAX,
 )
-from kvp2p.core.state.garbage_collection import is_purge_key
 from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong
 from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
@@ -166,7 +166,10 @@ def entries(draw: st.DrawFn) -> LogEntry:
     more = [draw(st.integers(0, len(held) - 1)) for _ in marks[len(held) :]]
     indexes = draw(st.permutations([*range(len(held)), *more]))
     # The checksum of a row does not include its version.
-    newest = [(*one[:2], one[2][:12] + max(one[2][12:32], position) + one[2][32:]) for one in held]
+    newest = [
+        (*keyed_row[:2], keyed_row[2][:12] + max(keyed_row[2][12:32], position) + keyed_row[2][32:])
+        for keyed_row in held
+    ]
     return LogEntry(after, position, tuple(zip(marks, indexes, strict=True)), tuple(newest))
 
 
@@ -217,8 +220,8 @@ def puts(draw: st.DrawFn) -> Put:
     if put.is_atomic or draw(st.booleans()):
         return put
     if draw(st.booleans()):
-        return put._replace(to_bucket=True)
-    return put._replace(value=draw(object_bodies()), is_chunked=False, is_object=True)
+        return structs.replace(put, to_bucket=True)
+    return structs.replace(put, value=draw(object_bodies()), is_chunked=False, is_object=True)
 
 
 conditions: st.SearchStrategy[tuple[Condition, Version | None]] = st.one_of(
@@ -226,7 +229,7 @@ conditions: st.SearchStrategy[tuple[Condition, Version | None]] = st.one_of(
     st.tuples(st.just(Condition.VERSION_IS), versions),
 )
 deletes = st.builds(
-    lambda place, held, is_atomic: Delete(*place, *held)._replace(is_atomic=is_atomic),
+    lambda place, held, is_atomic: structs.replace(Delete(*place, *held), is_atomic=is_atomic),
     places,
     conditions,
     st.booleans(),
@@ -276,7 +279,7 @@ digests = st.builds(
     has_room=st.booleans(),
     wall_ms=st.integers(0, WALL_MS_MAX),
     clock_ms=st.integers(0, WALL_MS_MAX),
-    relays=st.none() | st.lists(nodes, max_size=3).map(tuple),
+    route=st.none() | st.lists(nodes, max_size=3).map(tuple),
     lag_ms=u32,
     ackable=positions,
     clock_term=u32,
@@ -312,7 +315,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(PullEnd, positions, st.sampled_from(PullResult)),
     st.builds(SnapshotRequest, u64, st.none() | row_keys),
     st.sets(places, max_size=5).map(
-        lambda ends: SnapshotRequest(1, None, 1, tuple(Run(one, bytes(16)) for one in sorted(ends)))
+        lambda ends: SnapshotRequest(1, None, 1, tuple(Run(end, bytes(16)) for end in sorted(ends)))
     ),
     st.builds(DigestRequest),
     snapshot_parts(),

@@ -39,7 +39,7 @@ def test_decoded_value_is_equal_unless_it_is_nested_too_deep(value: CborValue) -
 
 # Valid heads in a random order test more of the decoder than random bytes.
 shuffled_cbor = st.lists(
-    st.sampled_from([bytes((one,)) for one in range(256)])
+    st.sampled_from([bytes((byte,)) for byte in range(256)])
     | st.integers(0, 1 << 70).map(cbor2.dumps)
     | st.binary(max_size=30).map(cbor2.dumps)
     | st.text(max_size=30).map(cbor2.dumps),
@@ -115,3 +115,9 @@ def test_array_head_is_equal_to_that_of_cbor2(count: int) -> None:
 
 def test_eight_nested_arrays_are_allowed() -> None:
     assert depth(decode(b"\x81" * 8 + b"\x00", BYTES_MAX)) == 8
+
+
+@pytest.mark.parametrize("number", [0, 23, 24, (1 << 32) - 1])
+def test_number_in_eight_bytes_is_rejected_if_fewer_would_do(number: int) -> None:
+    with pytest.raises(RemoteProtocolError, match="shortest form"):
+        decode(b"\x1b" + number.to_bytes(8, "big"), 9)

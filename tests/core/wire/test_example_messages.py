@@ -52,7 +52,7 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import AccountId, NodeId, Stamp
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.core.wire.mesh_format import Ping
 from kvp2p.core.wire.operation_codec import decode_operations, encode_operations
 from kvp2p.runtime.ipc.messages import (
@@ -147,7 +147,7 @@ MESH_MESSAGES: list[Message] = [
         True,
         8,
         9,
-        relays=(NODE,),
+        route=(NODE,),
         lag_ms=10,
         ackable=at(1),
         clock_term=2,
@@ -162,7 +162,7 @@ MESH_MESSAGES: list[Message] = [
     DigestRequest(),
     SnapshotPart(1, None, None, ENTRY.rows, at(2), at(3), at(1), ((CHUNK, b"content"),)),
     Forward(1, 2, 3, (OPERATIONS[0],), Acknowledge.ALL),
-    Forward(1, 2, 3, (), relays=4),
+    Forward(1, 2, 3, (), hops=4),
     ForwardOutcome(1, Outcome(Ending.ACKED, version=VERSION)),
     Roster((Member(NODE, 1, "n1", "ws://a:1", ""),), True, EPOCH),
     Question(1, NODE, "status", (NODE,)),
@@ -198,3 +198,8 @@ def test_decoded_mesh_message_is_equal(message: Message) -> None:
 def test_mesh_payload_with_a_link_message_is_rejected() -> None:
     with pytest.raises(RemoteProtocolError, match="a Ping is not allowed here"):
         unpack(pack([encode_message(Ping(1))]))
+
+
+def test_operations_that_are_not_an_array_are_rejected() -> None:
+    with pytest.raises(RemoteProtocolError, match="must be an array"):
+        decode_operations(1)

@@ -1,4 +1,4 @@
-"""Messages between nodes: encoding, decoding and limits."""
+"""Messages between members: encoding, decoding and limits."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,6 +7,7 @@ import cbor2
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import (
@@ -63,8 +64,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.store_port import Identity
-from kvp2p.core.wire.mesh_decoder import unpack_link
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
 from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong
 from tests.core.wire.examples import CHUNK, DISK, NAMESPACE, NEXT_NAMESPACE, ROW, VERSION, at
 from tests.core.wire.strategies import link_messages, messages
@@ -75,10 +75,10 @@ from tests.simulator.world.network import unpack
 @pytest.mark.slow
 @given(st.lists(messages, min_size=1, max_size=4))
 def test_decoded_messages_are_equal_and_encode_to_the_same_bytes(sent: list[Message]) -> None:
-    payload = pack([encode_message(one) for one in sent])
+    payload = pack([encode_message(message) for message in sent])
     received = unpack(payload)
     assert received == sent
-    assert pack([encode_message(one) for one in received]) == payload
+    assert pack([encode_message(message) for message in received]) == payload
 
 
 @given(link_messages)
@@ -102,7 +102,7 @@ def test_damaged_payload_is_rejected_or_is_another_valid_payload(
         received = unpack_link(bytes(payload))
     except RemoteProtocolError:
         return
-    assert pack([encode_message(one) for one in received]) == payload
+    assert pack([encode_message(message) for message in received]) == payload
 
 
 anything = st.recursive(
@@ -128,7 +128,7 @@ def test_arbitrary_fields_are_rejected_or_encode_to_the_same_bytes(
         received = unpack_link(payload)
     except RemoteProtocolError:
         return
-    assert pack([encode_message(one) for one in received]) == payload
+    assert pack([encode_message(message) for message in received]) == payload
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,9 @@ AT_LIMITS: list[Message] = [
         tuple((Stamp(stamp + 1), 0) for stamp in range(ENTRY_POSITIONS_MAX)),
         (KEYED_ROW,),
     ),
-    StageChunks(0, tuple(ChunkId(one.to_bytes(32, "big")) for one in range(CHUNKS_PER_WRITE_MAX))),
+    StageChunks(
+        0, tuple(ChunkId(number.to_bytes(32, "big")) for number in range(CHUNKS_PER_WRITE_MAX))
+    ),
     SnapshotPart(0, None, None, (), VERSION_ZERO),
     SnapshotPart(0, (NAMESPACE, b""), (NEXT_NAMESPACE, b""), (KEYED_ROW,), LAST, LAST, LAST),
     SnapshotPart(0, (NAMESPACE, b"j"), (NAMESPACE, b"k"), (KEYED_ROW,), LAST),
@@ -191,9 +193,9 @@ INVALID: dict[str, tuple[Message, str]] = {
     ),
     "chunk pull with a short id": (
         ChunkPull(ChunkId(b"c"), 0, 300),
-        "peers would reject this ChunkPull: chunk must be",
+        "peers would reject this ChunkPull: ChunkPull.chunk",
     ),
-    "pull of 0 bytes": (Pull(at(0), 0), "peers would reject this Pull: bytes_max"),
+    "pull of 0 bytes": (Pull(at(0), 0), "peers would reject this Pull: Pull.bytes_max"),
     "roster that is too long": (
         Roster((Member(NodeId(bytes(16)), 1, "n", *["u" * 512] * 2),) * 300),
         "an encoded Roster has .* bytes; the limit is 262139",
@@ -275,8 +277,10 @@ def test_largest_write_fits_into_one_append(make: Callable[[int], Operation]) ->
         write_alone(txn, [CreateNamespace(NAMESPACE, ACCOUNT, "title")], wall_ms)
         # Conditions take no room in an entry.
         write = tuple(
-            one._replace(condition=Condition.ALWAYS) if isinstance(one, Put) else one
-            for one in largest_write(make)
+            structs.replace(operation, condition=Condition.ALWAYS)
+            if isinstance(operation, Put)
+            else operation
+            for operation in largest_write(make)
         )
         judged = judge(txn, WriteGroup(TERM_MAX, Tail(txn.position), (write,), wall_ms))
     assert judged.outcomes[0].ending is Ending.ACKED
@@ -294,7 +298,7 @@ def test_successive_plain_puts_share_a_list() -> None:
     encoded = encode_message(message)
     assert unpack(pack([encoded])) == [message]
     kinds = [operation[0] for operation in cbor2.loads(encoded)[4]]
-    assert kinds == [7, 0, 0]
+    assert kinds == [7, 0, 7]
 
 
 def test_snapshot_part_with_the_largest_row_fits_into_one_message() -> None:

@@ -1,1 +1,1 @@
-"""`scripts/docs_tables`: makes the tables of the documents from the rows of the tests."""
+"""`scripts/docs_tables`: makes the tables of the documents from the code and from test cases."""

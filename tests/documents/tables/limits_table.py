@@ -1,4 +1,6 @@
-"""The tables of kvp2p/docs/limits.md: the limits of `kvp2p/core/limits.py` that users can meet."""
+"""The tables of kvp2p/docs/reference/limits.md: the limits of `kvp2p/core/limits.py` that users can
+meet.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +25,15 @@ SECTIONS: Final = {
     "Namespaces, accounts and tokens": {
         "NAMESPACES_PER_ACCOUNT_MAX": "namespaces of one account",
         "NAMESPACE_TITLE_CHARS_MAX": "the title of a namespace",
+        "KEEP_DELETED_S_MAX": "the time for which a deleted namespace is kept",
+        "QUOTA_MAX": "a quota of keys or bytes",
         "ACCOUNTS_MAX": "accounts",
         "ACCOUNT_NAME_CHARS_MAX": "the name of an account",
         "TOKENS_MAX": "tokens of all accounts",
         "TOKENS_RESERVED": "of these, tokens that only an admin of the cluster may create",
         "TOKEN_ANCESTORS_MAX": "ancestors of a token",
         "TOKEN_NAME_CHARS_MAX": "the name of a token",
+        "TOKEN_EXPIRES_AT_MAX": "`expires_at` of a token, in unix seconds, must be below",
         "TOKEN_PREFIXES_MAX": "key prefixes of a token",
         "TOKEN_ADDRESSES_MAX": "address ranges of a token",
         "TOKEN_REQUESTS_PER_SECOND_MAX": "`requests_per_second` of a token",
@@ -94,11 +99,13 @@ SECTIONS: Final = {
         "LARGE_WRITES_MAX": "large writes that wait at the leader",
     },
     "The cluster": {
-        "TRANSIT_HOPS_MAX": "relays between a member and the leader",
+        "TRANSIT_HOPS_MAX": "transit members between a member and the leader",
         "MEMBERS_MAX": "members",
         "AUTHORITY_NAMES_MAX": "names of the certificate authority",
         "AUTHORITY_NAMES_CHARS_MAX": "all names of the certificate authority together",
         "VOTERS_MAX": "voters",
+        "REPLACE_VOTER_S_MAX": "the time after which a silent voter is replaced",
+        "URL_CHARS_MAX": "the URL of a member, or the place of the archive's key",
         "ARCHIVE_RETENTION_SECONDS_MIN": "the shortest retention of the archive",
         "ARCHIVE_RETENTION_SECONDS_MAX": "the longest retention of the archive",
         "BUCKET_THRESHOLD_BYTES_MIN": "the lowest threshold for values in the bucket",
@@ -123,14 +130,16 @@ SECTIONS: Final = {
 
 def _amount(name: str) -> str:
     """Return a limit with its unit, which is a word of its name."""
-    number, unit = int(getattr(limits, name)), ""
+    number = int(getattr(limits, name))
+    unit = ""
     words = name.split("_")
     if "BYTES" in words:
         unit = "bytes"
         for larger in ("KiB", "MiB", "GiB", "TiB"):
             if number % 1024 == 0:
-                number, unit = number // 1024, larger
-    elif "SECONDS" in words:
+                number = number // 1024
+                unit = larger
+    elif "SECONDS" in words or "S" in words:
         unit = "s"
     elif "CHARS" in words:
         unit = "characters"

@@ -36,25 +36,29 @@ class Table(NamedTuple):
 
 
 TABLES: Final = {
-    "bad-input": Table(ROOT / "kvp2p/docs/bad-input.md", bad_input.markdown, bad_input.put_into),
+    "bad-input": Table(
+        ROOT / "kvp2p/docs/reference/bad-input.md", bad_input.markdown, bad_input.put_into
+    ),
     "compatibility": Table(
-        ROOT / "kvp2p/docs/cloudflare.md",
+        ROOT / "kvp2p/docs/reference/compatibility.md",
         compatibility.markdown,
         compatibility.put_into,
     ),
     "error-codes": Table(
-        ROOT / "kvp2p/docs/error-codes.md",
+        ROOT / "kvp2p/docs/reference/error-codes.md",
         reference_tables.error_codes,
         reference_tables.put_error_codes_into,
     ),
-    "limits": Table(ROOT / "kvp2p/docs/limits.md", limits_table.markdown, limits_table.put_into),
+    "limits": Table(
+        ROOT / "kvp2p/docs/reference/limits.md", limits_table.markdown, limits_table.put_into
+    ),
     "settings": Table(
-        ROOT / "kvp2p/docs/settings.md",
+        ROOT / "kvp2p/docs/reference/settings.md",
         reference_tables.settings,
         reference_tables.put_settings_into,
     ),
     "metrics": Table(
-        ROOT / "kvp2p/docs/metrics.md", metrics_table.markdown, metrics_table.put_into
+        ROOT / "kvp2p/docs/reference/metrics.md", metrics_table.markdown, metrics_table.put_into
     ),
 }
 

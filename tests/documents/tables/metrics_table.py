@@ -1,4 +1,4 @@
-"""The tables of kvp2p/docs/metrics.md, made from `kvp2p/http/api/metrics.py` and
+"""The tables of kvp2p/docs/reference/metrics.md, made from `kvp2p/http/api/metrics.py` and
 `kvp2p/cli/deploy/alerts.yml`.
 """
 
@@ -50,7 +50,7 @@ def markdown() -> str:
     rules = alert_rules()
     lines = ["", "## Metrics", "", *table_head("metric", "meaning", "unit", "type", "alerts")]
     for name, text in METRIC_HELP.items():
-        alerts = ", ".join(one["alert"] for one in rules if name in metrics_in(one["expr"]))
+        alerts = ", ".join(rule["alert"] for rule in rules if name in metrics_in(rule["expr"]))
         lines.append(table_row(f"`{name}`", text, unit_of(name), type_of(name), alerts))
     lines += ["", "## Alerts", "", *table_head("alert", "severity", "when", "for", "what to do")]
     for rule in rules:

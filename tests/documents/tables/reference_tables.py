@@ -1,4 +1,6 @@
-"""The tables of kvp2p/docs/settings.md and kvp2p/docs/error-codes.md, made from the code."""
+"""The tables of kvp2p/docs/reference/settings.md and kvp2p/docs/reference/error-codes.md, made from
+the code.
+"""
 
 from __future__ import annotations
 
@@ -58,8 +60,8 @@ def settings() -> str:
 
 def error_codes() -> str:
     rows = [
-        table_row(f"`{code}`", str(one.status), "yes" if one.retryable else "no", one.meaning)
-        for code, one in sorted(ERROR_STATUSES.items(), key=lambda item: item[1].status)
+        table_row(f"`{code}`", str(error.status), "yes" if error.retryable else "no", error.meaning)
+        for code, error in sorted(ERROR_STATUSES.items(), key=lambda item: item[1].status)
     ]
     return "\n".join(["", *table_head("code", "status", "retry", "meaning"), *rows, "", ""])
 

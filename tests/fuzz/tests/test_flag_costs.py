@@ -1,4 +1,4 @@
-"""Random hostile flags cost what is counted for them, and the fuzzer notices if they do not."""
+"""Random hostile flags stay within their counted cost, and the fuzzer notices if they do not."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The fuzz target `replica`: cases that once failed pass now, and it reports new failures."""
+"""The fuzz target `member`: cases that once failed pass now, and it reports new failures."""
 
 from pathlib import Path
 
@@ -7,9 +7,9 @@ import pytest
 from kvp2p.core.data.messages import Digest, Vote
 from kvp2p.core.ids import FIRST_DISK
 from kvp2p.core.member.machine import MemberMachine
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack
 from tests.fuzz.container_limits import LIMITS
-from tests.fuzz.member_harness import ReplicaHarness
+from tests.fuzz.member_harness import MemberHarness
 from tests.fuzz.member_target import dump, load, run_case, run_seed, shorten_case
 from tests.simulator.world.network import unpack
 
@@ -61,7 +61,7 @@ def test_container_without_a_limit_is_a_failure(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize("kind", ["acks", "appends", "entries", "stagings", "votes", "writes"])
 @pytest.mark.parametrize("votes", [0, 1, 2], ids=["pre-candidate", "candidate", "leader"])
 def test_flood_of_a_voter_leaves_all_containers_within_their_limits(kind: str, votes: int) -> None:
-    harness = ReplicaHarness({**HEAD, "voters": ["me", 0, 1, 2], "members": [0, 1, 2]})
+    harness = MemberHarness({**HEAD, "voters": ["me", 0, 1, 2], "members": [0, 1, 2]})
 
     def hear(number: int, message: Digest | Vote) -> None:
         harness.perform(["hear", number, pack([encode_message(message)]).hex()])

@@ -1,8 +1,9 @@
 """Replacing the certificate authority through the admin API."""
 
 import time
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec import structs
 
 from kvp2p.core.data.admission import AUTHORITY_KEY, decode_authority, encode_authority
 from kvp2p.core.data.operations import Condition, Put
@@ -38,7 +39,7 @@ async def test_authority_is_not_replaced_while_a_removed_node_is_a_voter(
         with served.node.store.write() as txn:
             # The certificate stays valid, because the api process loads it every second.
             assert txn.credentials is not None
-            txn.set_credentials(replace(txn.credentials, cluster_key=b"k" * 32))
+            txn.set_credentials(structs.replace(txn.credentials, cluster_key=b"k" * 32))
             for key, value in rows.items():
                 txn.put_row(SYSTEM_NAMESPACE, key, value_row(1, value))
         refused = await served.client.post("/admin/v1/authority/rotate")

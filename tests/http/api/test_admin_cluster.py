@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from kvp2p.client.admin_requests import SettingsRequest
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.system_rows import LEADER_KEY, ClusterSettings, encode_leader, removed_key
@@ -12,7 +13,8 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import NodeStateBatch
-from kvp2p.http.api.admin.cluster import parse_settings
+from kvp2p.http.api.admin.bodies import parse_request
+from kvp2p.http.api.admin.cluster import changed_settings
 from kvp2p.runtime.ipc.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
 from tests.http.api.test_admin_routes import Served, serving_api
 
@@ -35,7 +37,7 @@ async def test_admin_commands_about_the_leader_go_to_the_node_process(short_tmp_
         force_leader = await served.client.post("/admin/v1/leader/force")
         assert (move.status_code, force_leader.status_code) == (204, 204)
         admin_commands = served.node.admin_commands
-        assert [type(one) for one in admin_commands] == [LocalMoveLeader, LocalForceLeader]
+        assert [type(command) for command in admin_commands] == [LocalMoveLeader, LocalForceLeader]
         assert isinstance(admin_commands[0], LocalMoveLeader)
         assert admin_commands[0].successor == N2
         for body in ({}, {"node_id": "n2"}, {"node_id": "A" * 32}, {"node_id": 7}):
@@ -53,7 +55,8 @@ async def test_only_an_admin_changes_the_epoch_or_the_journal(short_tmp_path: Pa
     async with serving_api(short_tmp_path) as served:
         writer = await served.new_token(permissions=["read", "write"])
         assert await served.status_for("/admin/v1/leader/journal", writer) == 403
-        for route in ("force", "rejoin", "journal/merge", "journal/forget"):
+        assert await served.status_for("/admin/v1/leader/journal/export", writer) == 403
+        for route in ("force", "rejoin", "journal/forget"):
             for header, status in (("", 401), (f"Bearer {writer}", 403)):
                 answer = await served.client.post(
                     f"/admin/v1/leader/{route}", json={}, headers={"Authorization": header}
@@ -124,18 +127,18 @@ async def test_member_that_the_settings_name_as_a_voter_is_not_removed(
 @pytest.mark.parametrize(
     ("fields", "told"),
     [
-        ({}, "the request has no setting"),
-        ({"voter": 3}, "unknown setting 'voter'"),
+        ({}, "the body has no field"),
+        ({"voter": 3}, "unknown field 'voter'"),
         ({"voters": 4}, "must be odd, from 1 to 9"),
-        ({"voters": 11}, "must be odd, from 1 to 9"),
-        ({"voters": True}, "must be odd"),
-        ({"voters": []}, "must be odd"),
+        ({"voters": 11}, "must be a whole number from 1 to 9"),
+        ({"voters": True}, "must be a whole number"),
+        ({"voters": []}, "a list of 1 to 9 items"),
         ({"voters": [N2.hex(), N3.hex()]}, "must be odd"),
-        ({"voters": ["n2"]}, "invalid node id 'n2'"),
+        ({"voters": ["n2"]}, "each 32 lower-case hex digits"),
         ({"voters": [STRANGER.hex()]}, "no member has the id 7373"),
         ({"voters": [N2.hex(), N3.hex(), N2.hex()]}, "listed twice"),
-        ({"acknowledge": "leader"}, "must be one of majority, all"),
-        ({"acknowledge": ["all"]}, "must be one of majority, all"),
+        ({"acknowledge": "leader"}, "must be one of all, majority"),
+        ({"acknowledge": ["all"]}, "must be one of all, majority"),
         ({"replace_after_s": 0}, "must be a whole number from 1"),
         ({"keep_deleted_s": -1}, "must be a whole number from 0"),
         ({"replace_after_s": 1.5}, "must be a whole number from 1"),
@@ -146,10 +149,11 @@ def test_wrong_setting_is_rejected_with_the_allowed_values(
     fields: dict[str, object], told: str
 ) -> None:
     with pytest.raises(RequestError) as raised:
-        parse_settings(fields, ClusterSettings(), {N2, N3})
+        changed_settings(ClusterSettings(), parse_request(fields, SettingsRequest), {N2, N3})
     assert told in raised.value.message
 
 
 def test_setting_that_is_not_named_keeps_its_value() -> None:
     before = ClusterSettings(5, Acknowledge.ALL, 77)
-    assert parse_settings({"voters": 1}, before, set()) == ClusterSettings(1, Acknowledge.ALL, 77)
+    changed = changed_settings(before, SettingsRequest(voters=1), set())
+    assert changed == ClusterSettings(1, Acknowledge.ALL, 77)

@@ -1,12 +1,12 @@
 """A token never has more than its parent, and can be revoked with all its descendants."""
 
 import time
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
+from msgspec import structs
 from starlette.requests import Request
 
 from kvp2p.core.data.operations import (
@@ -22,7 +22,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import TOKEN_ADDRESSES_MAX, TOKEN_ANCESTORS_MAX
 from kvp2p.http.api.cloudflare_rest.tokens import ACCOUNT_RESOURCE, ADMIN_GROUP
-from kvp2p.http.api.json_responses import read_object
+from kvp2p.http.api.json_responses import read_body
 from kvp2p.runtime.ipc.messages import LocalOutcome, SubmitWrite
 from kvp2p.runtime.tokens.inheritance import child_of
 from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules, is_allowed
@@ -38,7 +38,7 @@ TOKENS = "/admin/v1/tokens"
 
 def token(name: str, **limits: Any) -> Token:
     digest = hash_token(name)
-    return replace(
+    return structs.replace(
         limited_token(), token_hash=digest, token_id=digest.hex()[:16], name=name, **limits
     )
 
@@ -66,7 +66,7 @@ def test_child_may_be_used_only_from_addresses_of_its_parent() -> None:
         (("!10.1.0.2/32",), ["10.2.0.1"]),
     ):
         ranges = child(parent, addresses=asked).addresses
-        assert [one for one in clients if is_allowed(ranges, one)] == allowed
+        assert [address for address in clients if is_allowed(ranges, address)] == allowed
     for wider in ("10.0.0.0/7", "11.0.0.1/32", "::a00:1/128"):
         with pytest.raises(RequestError, match="is not inside one range of your own token"):
             child(parent, addresses=("10.1.0.0/16", wider))
@@ -76,9 +76,9 @@ def test_child_may_be_used_only_from_addresses_of_its_parent() -> None:
 
 def admitted(rules: TokenRules, tokens: list[Token]) -> int:
     count = 0
-    for one in tokens:
+    for asking in tokens:
         try:
-            rules.admit(one, "10.0.0.1")
+            rules.admit(asking, "10.0.0.1")
         except RequestError:
             continue
         count += 1
@@ -135,7 +135,7 @@ async def revoke(served: Served, token_id: str, caller: Any = None) -> httpx.Res
 
 async def listed(served: Served, caller: Any = None) -> dict[str, dict[str, Any]]:
     answer = await served.client.get(TOKENS, headers=caller and by(caller))
-    return {one["name"]: one for one in answer.json()["tokens"]}
+    return {token["name"]: token for token in answer.json()["tokens"]}
 
 
 async def test_both_routes_give_a_child_the_limits_of_its_parent(short_tmp_path: Path) -> None:
@@ -176,12 +176,14 @@ async def test_revocation_takes_along_all_descendants_also_those_created_meanwhi
         last = await create(served, "last", middle)
         assert (await served.client.delete(f"{TOKENS}/{middle['id']}")).status_code == 204
         assert "last" in await listed(served), "children stay unless the request says otherwise"
-        ancestors = tuple(Ancestor(one["id"]) for one in (stolen, middle, last))
+        ancestors = tuple(Ancestor(ancestor["id"]) for ancestor in (stolen, middle, last))
         late = [token(f"late {n}", ancestors=ancestors) for n in range(1_600)]
 
         def write_after_late_children(write: SubmitWrite) -> LocalOutcome:
             if Delete(SYSTEM_NAMESPACE, token_key(hash_token(last["token"]))) in write.operations:
-                served.node.apply(tuple(Put(SYSTEM_NAMESPACE, *encode_token(one)) for one in late))
+                served.node.apply(
+                    tuple(Put(SYSTEM_NAMESPACE, *encode_token(descendant)) for descendant in late)
+                )
             return LocalOutcome(write.request, served.node.apply(write.operations))
 
         served.node.script = write_after_late_children
@@ -189,7 +191,9 @@ async def test_revocation_takes_along_all_descendants_also_those_created_meanwhi
         assert set(await listed(served)) == {"first admin token", "sibling"}
         audit = short_tmp_path / "n1" / "audit.log"
         await until(lambda: audit.exists() and audit.read_text().count("token.revoke") == 1_603)
-        assert {one.get("subject") for one in lines_of(audit)} >= {one.token_id for one in late}
+        assert {line.get("subject") for line in lines_of(audit)} >= {
+            descendant.token_id for descendant in late
+        }
 
 
 async def test_revocation_that_fails_halfway_says_so_and_can_be_repeated(
@@ -229,7 +233,7 @@ async def test_revocations_ask_only_for_a_majority_whatever_the_settings_say(
         await create(served, "child", stolen)
         served.node.writes.clear()
         assert (await revoke(served, stolen["id"])).status_code == 204
-        asked = [one.acknowledge for one in served.node.writes if one.operations]
+        asked = [write.acknowledge for write in served.node.writes if write.operations]
         assert asked == [Acknowledge.MAJORITY] * 2
 
 
@@ -242,9 +246,9 @@ async def test_token_that_is_revoked_while_the_body_arrives_commands_nothing(
 
         async def read_and_revoke(request: Request) -> object:
             served.node.apply((Delete(SYSTEM_NAMESPACE, token_key(hash_token(stolen["token"]))),))
-            return await read_object(request)
+            return await read_body(request)
 
-        monkeypatch.setattr("kvp2p.http.api.admin.cluster.read_object", read_and_revoke)
+        monkeypatch.setattr("kvp2p.http.api.admin.bodies.read_body", read_and_revoke)
         path, body = f"/admin/v1/leader/{command}", {"node_id": "2" * 32}
         assert (await served.client.post(path, json=body, headers=by(stolen))).status_code == 401
         assert served.node.admin_commands == []

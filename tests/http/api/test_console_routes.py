@@ -19,7 +19,7 @@ from kvp2p.core.ids import NamespaceId, NodeId
 from kvp2p.core.limits import MEMBERS_MAX
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import NodeStateBatch
-from kvp2p.http.api.metrics import INTERVALS_MAX, Intervals
+from kvp2p.http.api.traffic_history import INTERVALS_MAX, Intervals
 from kvp2p.http.gateway.counters import Counters
 from scripts.programs.cluster.ports import choose_ports
 from tests.http.api.test_admin_routes import NAMESPACE, Served, serving_api
@@ -41,7 +41,7 @@ async def test_files_need_no_token_and_may_load_nothing_from_elsewhere(
         assert "connect-src 'self';" in policy
         for name in re.findall(r'(?:href|src)="(.*?)"', page.text):
             assert (await get(f"/console/{name}")).status_code == 200
-        for name in ("kvp2p/docs/console.md", "%2e%2e/app.py", "keys", "/etc/passwd"):
+        for name in ("kvp2p/docs/guides/use/console.md", "%2e%2e/app.py", "keys", "/etc/passwd"):
             assert (await get(f"/console/{name}")).status_code == 404
         module = await get("/kvp2p.js")
         assert module.headers["access-control-allow-origin"] == "*"
@@ -70,7 +70,9 @@ async def test_token_learns_its_rights_and_only_its_namespaces(short_tmp_path: P
             own = (await served.client.get("/admin/v1/self", headers=headers)).json()
             assert own["token"]["permissions"] == fields["permissions"]
             assert {right for right, is_given in own["may"].items() if is_given} == rights
-            assert {one["title"]: one["keys"] for one in own["namespaces"]} == namespaces
+            assert {
+                namespace["title"]: namespace["keys"] for namespace in own["namespaces"]
+            } == namespaces
             for path in ("cluster", "traffic", f"nodes/{OTHER.hex()}/traffic"):
                 assert await served.status_for(f"/admin/v1/{path}", token) == 403
         assert all((await served.client.get("/admin/v1/self")).json()["may"].values())
@@ -134,16 +136,18 @@ async def test_silent_members_delay_the_status_by_two_seconds_in_total(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0), backlog=MEMBERS_MAX) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        members = tuple(Member(NodeId(b"%016d" % one), 1, f"n{one}", "", url) for one in range(31))
+        members = tuple(
+            Member(NodeId(b"%016d" % number), 1, f"n{number}", "", url) for number in range(31)
+        )
         async with serving_api(short_tmp_path) as served:
             with served.node.store.write() as txn:
                 apply_batch(txn, NodeStateBatch(members=members))
             status = json.dumps({"node_id": members[0].node.hex(), "position": "00" * 20}).encode()
-            for one in members[:2]:  # the second one claims to be the first
-                served.node.documents[f"{one.node.hex()}/status"] = zlib.compress(status)
+            for member in members[:2]:  # the second one claims to be the first
+                served.node.documents[f"{member.node.hex()}/status"] = zlib.compress(status)
             with trio.fail_after(15):
                 cluster = (await served.client.get("/admin/v1/cluster", timeout=15)).json()
-    assert [one["name"] for one in cluster["members"] if one["status"]] == ["n0"]
+    assert [member["name"] for member in cluster["members"] if member["status"]] == ["n0"]
     assert cluster["members"][1]["error"] == f"no answer over the links, nor from {url}"
 
 
@@ -169,7 +173,11 @@ def test_intervals_around_a_restart_or_a_pause_are_missing() -> None:
     intervals.add(0, {})
     for at, reads in ((10, 5), (20, 9), (30, 2), (40, 900), (50, 901), (90, 950), (100, 953)):
         intervals.add(at, samples_after(reads))
-    assert {one["end"]: sum(one["reads"]) for one in intervals.kept} == {20: 4, 50: 1, 100: 3}
+    assert {interval["end"]: sum(interval["reads"]) for interval in intervals.kept} == {
+        20: 4,
+        50: 1,
+        100: 3,
+    }
 
 
 def test_only_the_last_hour_is_kept() -> None:
@@ -183,7 +191,7 @@ def test_only_the_last_hour_is_kept() -> None:
 async def test_node_samples_its_traffic_without_being_asked(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvp2p.http.api.metrics.INTERVAL_S", 1)
+    monkeypatch.setattr("kvp2p.http.api.traffic_history.INTERVAL_S", 1)
     async with serving_api(short_tmp_path) as served:
         served.node.documents["metrics"] = json.dumps(samples_after(3)).encode()
         get = served.client.get

@@ -35,7 +35,7 @@ async def test_join_token_is_listed_without_its_secret_until_it_is_revoked(
         edge = (await rest.client.post(PATH, json={**wanted, "expires_in": 9_000})).json()
         member = (await rest.client.post(PATH)).json()
         assert edge["unmatched"] == ["later-*"]
-        kinds = [parse_join_token(one["join_token"]).is_for_edges for one in (edge, member)]
+        kinds = [parse_join_token(created["join_token"]).is_for_edges for created in (edge, member)]
         assert kinds == [True, False]
         first, second = await listed(rest)
         assert (first["id"], first["edge"], first["uses"]) == (member["id"], False, 1)
@@ -66,8 +66,8 @@ async def test_join_token_leaves_the_list_with_its_parent_and_with_its_authority
 async def test_invalid_terms_are_refused_with_their_limit(short_tmp_path: Path) -> None:
     async with serving(short_tmp_path) as rest:
         for wanted, message in (
-            ({"usess": 1}, "unknown field `usess`; the fields are uses,"),
-            ({"uses": "2"}, "invalid body"),
+            ({"usess": 1}, "unknown field 'usess'; this request takes uses,"),
+            ({"uses": "2"}, "uses must be a whole number"),
             ({"uses": 33}, "uses of a token for members must be from 1 to 32"),
             ({"expires_in": 86_401}, "must be from 1 to 86400"),
             ({"writable": True}, "only for edges"),

@@ -1,7 +1,7 @@
 """Random flags and contexts get the same answers as from `@openfeature/flagd-core`.
 
 The rules have all operators. An attribute may be missing, null or of another type. The
-differences that docs/flags.md names are left out.
+differences that docs/reference/flags.md names are left out.
 """
 
 import json
@@ -127,7 +127,7 @@ class Generator(Random):
                 shares = [[result(), *self.choice(weights)] for _ in range(self.randint(1, 4))]
                 return {"fractional": [*by, *shares]}
         pairs = [(self.condition(depth), result()) for _ in range(self.randint(1, 2))]
-        return {"if": [one for pair in pairs for one in pair] + [result()] * self.randrange(2)}
+        return {"if": [part for pair in pairs for part in pair] + [result()] * self.randrange(2)}
 
     def flag(self) -> dict[str, Any]:
         values: Any = self.choice([[True, False], WORDS, NUMBERS, [{}, {"a": [1, None]}]])
@@ -185,7 +185,10 @@ def test_ten_thousand_random_flags_get_the_answers_of_flagd_core() -> None:
     different = [
         (*pair, case) for pair, case in zip(answers, cases, strict=True) if pair[0] != pair[1]
     ]
-    assert not different, (len(different), min(different, key=lambda one: len(str(one))))
+    assert not different, (
+        len(different),
+        min(different, key=lambda difference: len(str(difference))),
+    )
     reasons, text = Counter(ours[0] for ours, _ in answers), json.dumps(cases)
     assert reasons.keys() == {"TARGETING_MATCH", "DEFAULT", "STATIC", "DISABLED", "GENERAL"}
     assert reasons["TARGETING_MATCH"] > 6_000

@@ -4,6 +4,7 @@ import time
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.operations import Delete, Ending, Outcome
 from kvp2p.core.limits import AUDIT_SEARCHES_MAX
@@ -59,7 +60,7 @@ async def test_large_value_is_returned_and_expired_one_is_not(
         deleted = hex_version(r.writer.stamp)
         r.writer.write(Delete(NAMESPACE, b"k"))
         listed = (await r.ask("GET", "/v1/words/k?history")).json["versions"]
-        assert [(one.get("size"), one.get("has_value")) for one in listed] == [
+        assert [(version.get("size"), version.get("has_value")) for version in listed] == [
             *((None, None), (400_000, True), (6, False))
         ]
         assert (await r.ask("GET", f"/v1/words/k?version={large}")).body == bytes(400_000)
@@ -99,7 +100,7 @@ async def test_all_pages_of_the_keys_at_a_time_show_one_state(short_tmp_path: Pa
         first = (await r.ask("GET", target)).json
         r.writer.put(b"b", b"2")  # its stamp is before that time, too
         second = (await r.ask("GET", f"{target}&cursor={first['cursor']}")).json
-    assert [one["then"]["version"] for one in second["keys"]] == [old]
+    assert [key["then"]["version"] for key in second["keys"]] == [old]
 
 
 async def test_keys_at_a_time_are_refused_unless_they_are_exact(short_tmp_path: Path) -> None:
@@ -127,7 +128,8 @@ async def test_times_are_refused_while_the_clusters_clock_is_ahead(short_tmp_pat
     async with rig(short_tmp_path) as r:
         r.node.answer = lambda _: Outcome(Ending.ACKED)
         version, now_ms = r.writer.put(b"k", b"1"), int(time.time() * 1_000)
-        r.node_port.readiness.clock_ahead_ms = now_ms + 3_600_000 - int(time.monotonic() * 1_000)
+        ahead_ms = now_ms + 3_600_000 - int(time.monotonic() * 1_000)
+        r.node_port.readiness = structs.replace(r.node_port.readiness, clock_ahead_ms=ahead_ms)
         assert "a leader was ahead" in (await r.ask("GET", f"/v1/words?at={now_ms}")).body.decode()
         assert (await r.ask("GET", f"/v1/words?at={version}")).status == 200
 
@@ -145,7 +147,7 @@ async def test_history_shows_the_authors_to_tokens_that_may_write(
 
         async def authors_for(token: str) -> list[str | None]:
             listed = (await r.ask("GET", "/v1/words/k?history", token=token)).json["versions"]
-            return [one.get("by", {}).get("token") for one in listed]
+            return [version.get("by", {}).get("token") for version in listed]
 
         assert await authors_for(ADMIN) == [WRITER, ADMIN, WRITER, None]
         assert await authors_for(READER) == [None] * 4
@@ -203,7 +205,7 @@ async def test_deleted_keys_are_listed_with_their_last_value_in_bounded_pages(
         assert found.json == {"keys": [listed], "list_complete": True}
         first = (await r.ask("GET", "/v1/words?deleted&limit=1")).json
         rest = (await r.ask("GET", f"/v1/words?deleted&cursor={first['cursor']}")).json
-        assert (first["keys"], [one["name"] for one in rest["keys"]]) == ([listed], ["b"])
+        assert (first["keys"], [key["name"] for key in rest["keys"]]) == ([listed], ["b"])
         assert (await r.ask("GET", "/v1/words?deleted", token=WRITER)).code == "forbidden"
         assert (await r.ask("GET", "/v1/words?deleted&cursor=x")).code == "bad_cursor"
         monkeypatch.setattr("kvp2p.http.gateway.native.history.LIST_ROWS_SCANNED_MAX", 2)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec import structs
 
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -101,9 +102,9 @@ async def test_conditions_are_sent_to_the_leader(short_tmp_path: Path) -> None:
         reply = await wire.ask(request("DELETE", "/v1/words/none", headers={"If-Match": "*"}))
         assert (reply.status, "kv-version" in reply.headers) == (412, False)
         conditions = [
-            one.operations[0].condition
-            for one in r.node.submitted
-            if isinstance(one.operations[0], Put | Delete)
+            write.operations[0].condition
+            for write in r.node.submitted
+            if isinstance(write.operations[0], Put | Delete)
         ]
         is_, present = Condition.VERSION_IS, Condition.PRESENT
         assert conditions == [Condition.ABSENT, Condition.ABSENT, is_, is_, present, is_, present]
@@ -342,7 +343,7 @@ async def test_write_says_when_it_is_to_be_acknowledged(short_tmp_path: Path) ->
                 + request(method, "/v1/words/k")
             )
             assert {(await wire.reply()).status for _ in range(3)} <= {200, 204}
-            assert [one.acknowledge for one in r.node.submitted[-3:]] == [
+            assert [write.acknowledge for write in r.node.submitted[-3:]] == [
                 Acknowledge.MAJORITY,
                 Acknowledge.ALL,
                 Acknowledge.DEFAULT,
@@ -396,7 +397,7 @@ async def test_pipelined_writes_run_together_and_are_answered_in_order(
         assert versions == sorted(versions)
         assert (await wire.reply()).status == 204
         assert (await wire.reply()).code == "bad_key"
-        puts, deletes = [one.operations for one in r.node.submitted]
+        puts, deletes = [write.operations for write in r.node.submitted]
         assert puts[0] == Put(NAMESPACE, b"k0", b"0", by_title="words")
         assert puts[1:] == tuple(Put(NAMESPACE, b"k%d" % n, b"%d" % n) for n in range(1, 5))
         assert deletes == (Delete(NAMESPACE, b"k0", by_title="words"),)
@@ -433,7 +434,7 @@ async def test_outcomes_in_another_order_are_sorted(short_tmp_path: Path) -> Non
             )
             await trio.sleep(0.01)
         replies = [(await wire.reply()).json["version"] for _ in range(3)]
-        assert replies == [one.request.to_bytes(20, "big").hex() for one in r.node.submitted]
+        assert replies == [write.request.to_bytes(20, "big").hex() for write in r.node.submitted]
 
 
 async def test_pipelined_read_sees_the_write_before_it(short_tmp_path: Path) -> None:
@@ -468,7 +469,7 @@ async def test_long_pipeline_of_writes_gets_all_responses(short_tmp_path: Path) 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(send)
             assert {(await wire.reply()).status for _ in range(count)} == {200}
-        puts = [put[:3] for write in r.node.submitted for put in write.operations]
+        puts = [structs.astuple(put)[:3] for write in r.node.submitted for put in write.operations]
         assert puts == [(NAMESPACE, b"k%d" % n, b"v" * 1000) for n in range(count)]
 
 
@@ -523,7 +524,7 @@ async def test_read_waits_until_the_node_covers_the_version(short_tmp_path: Path
             + request("GET", "/v1/words/k")
         )
         assert [(await wire.reply()).body for _ in range(2)] == [b"new", b"new"]
-        assert [one.version.hex() for one in r.node.awaited] == [version]
+        assert [wait.version.hex() for wait in r.node.awaited] == [version]
 
 
 async def test_read_is_503_when_the_version_does_not_arrive(short_tmp_path: Path) -> None:
@@ -615,7 +616,7 @@ async def test_pipelined_requests_wait_for_the_write_of_a_namespace(short_tmp_pa
 @pytest.mark.parametrize(
     "segment",
     ["", "a" * 32, "A" * 32, "%2e", "..", "%ff", "%zz", "t" * 513, "a#b"],
-    ids=lambda one: one[:8],
+    ids=lambda text: text[:8],
 )
 async def test_invalid_title_is_rejected(short_tmp_path: Path, segment: str) -> None:
     async with rig(short_tmp_path) as r:
@@ -633,9 +634,9 @@ async def test_each_namespace_gets_a_new_id(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         ids = {(await r.ask("PUT", f"/v1/title{n}")).json["id"] for n in range(3)}
         drawn = {
-            one.operations[0].namespace.hex()
-            for one in r.node.submitted
-            if isinstance(one.operations[0], CreateNamespace)
+            write.operations[0].namespace.hex()
+            for write in r.node.submitted
+            if isinstance(write.operations[0], CreateNamespace)
         }
         assert len(ids) == 3
         assert ids == drawn

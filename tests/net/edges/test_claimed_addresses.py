@@ -1,4 +1,4 @@
-"""The addresses that an edge dials on the word of a neighbour, on real sockets."""
+"""Which of the addresses that a neighbour announces an edge dials, on real sockets."""
 
 import socket
 from collections.abc import Iterator

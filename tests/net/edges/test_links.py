@@ -62,10 +62,10 @@ class End:
         self.react(event)
 
     def all(self, kind: type[_T]) -> list[_T]:
-        return [one for one in self.events if isinstance(one, kind)]
+        return [event for event in self.events if isinstance(event, kind)]
 
     def messages(self) -> list[EdgeMessage]:
-        return [one.message for one in self.all(Arrived)]
+        return [event.message for event in self.all(Arrived)]
 
     def send(self, message: EdgeMessage, *links: int) -> None:
         self.links.perform(Transmit(links, message))
@@ -74,7 +74,7 @@ class End:
         """Return the number of the link at the other end. Its first message has arrived."""
         before = len(other.all(Arrived))
         self.links.perform(Dial(number, (via or other).url, is_tunnel=via is not None))
-        await until(lambda: any(one.link == number for one in self.all(LinkOpened)))
+        await until(lambda: any(event.link == number for event in self.all(LinkOpened)))
         self.send(Prune(), number)
         await until(lambda: len(other.all(Arrived)) > before)
         return other.all(Arrived)[-1].link
@@ -143,7 +143,7 @@ async def test_failed_dial_ends_once_and_a_dial_that_is_given_up_does_not() -> N
         edge.links.perform(Dial(-3, "nonsense"))
         await edge.dial(member, -4)
         await until(lambda: len(edge.all(LinkEnded)) == 2)
-    assert {one.link for one in edge.events} == {-2, -3, -4}
+    assert {event.link for event in edge.events} == {-2, -3, -4}
     assert LinkEnded(-2, "connection refused") in edge.events
 
 

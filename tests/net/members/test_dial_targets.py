@@ -52,7 +52,7 @@ def test_new_url_replaces_the_old_url_of_a_target() -> None:
     first.backoff.next_seconds()
     assert not targets.add(target(A, "ws://a:1"))
     assert not targets.add(target(A, "ws://a:2"))
-    assert [one.url for one in targets.all()] == ["ws://a:2"]
+    assert [known.url for known in targets.all()] == ["ws://a:2"]
     assert first.backoff.next_seconds() <= 0.1  # a new address starts again with the shortest wait
 
 

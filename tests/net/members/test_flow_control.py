@@ -19,7 +19,7 @@ from kvp2p.core.limits import (
     MESH_MESSAGE_BYTES_MAX,
     SHARED_PAYLOAD_BYTES_MAX,
 )
-from kvp2p.core.wire.mesh_encoder import encode_message
+from kvp2p.core.wire.mesh_codec import encode_message
 from kvp2p.core.wire.mesh_format import ELEMENT_BYTES_MAX, Credit, Ping
 from kvp2p.net.members.flow_control import (
     CREDIT_BYTES_MAX,

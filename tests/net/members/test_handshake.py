@@ -121,7 +121,7 @@ def test_reflected_hello_is_refused() -> None:
     assert refusal_of(dialler, start(dialler)).reason == "self_connection"
 
 
-def test_relayed_proof_with_a_changed_nonce_is_refused() -> None:
+def test_forwarded_proof_with_a_changed_nonce_is_refused() -> None:
     # The attacker has no key. It dials GREAT and pretends to be SMALL. Meanwhile SMALL dials the
     # attacker, which passes SMALL's proof on to GREAT.
     victim = Handshake(SMALL, True, NONCES[0])
@@ -231,7 +231,7 @@ def test_any_changed_byte_prevents_the_link(step: int, data: st.DataObject) -> N
         if messages - 1 != step:
             return message
         at = data.draw(st.integers(0, len(message) - 1))
-        value = data.draw(st.integers(0, 255).filter(lambda one: one != message[at]))
+        value = data.draw(st.integers(0, 255).filter(lambda byte: byte != message[at]))
         return message[:at] + bytes((value,)) + message[at + 1 :]
 
     try:

@@ -3,11 +3,11 @@
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import pytest
 import trio
 import trio.testing
+from msgspec import structs
 
 from kvp2p.core.data.messages import Forward, Lane, Message, Pull, ReleaseChunks, Roster
 from kvp2p.core.data.operations import Acknowledge, DeleteNamespace, Put
@@ -20,8 +20,7 @@ from kvp2p.core.limits import (
     LINK_PROGRESS_BYTES_MIN,
     QUEUE_RESERVE_BYTES,
 )
-from kvp2p.core.wire.mesh_decoder import unpack_link
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
 from kvp2p.core.wire.mesh_format import Credit, Ping, Pong
 from kvp2p.net.members.link import SEND_WAITS_ABOVE_BYTES, Encoder, Link
 from kvp2p.net.members.mesh_settings import MeshSettings
@@ -600,7 +599,7 @@ async def test_forwarded_write_arrives_unchanged_except_for_its_deadline() -> No
         a.try_send(sent)
         received = await consumer.receive()
         assert isinstance(received, Forward)
-        assert replace(received, deadline_ns=sent.deadline_ns) == sent
+        assert structs.replace(received, deadline_ns=sent.deadline_ns) == sent
         assert sent.deadline_ns - 5_000_000_000 < received.deadline_ns <= sent.deadline_ns, (
             "early, never late [I10]"
         )

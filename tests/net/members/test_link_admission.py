@@ -5,6 +5,7 @@ import ssl
 import trio
 
 from kvp2p.core.ids import NodeId
+from kvp2p.net.join_messages import EdgeWelcome, Welcome
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.members.handshake import Refusal
 from kvp2p.net.tcp import PeerCertificate
@@ -31,14 +32,13 @@ class Security:
         assert certificate.name == node.hex()
         return Refusal.NOT_ADMITTED if node in self.refused else None
 
-    async def admit(
-        self, secret: bytes, node: NodeId, public_key: bytes, remote: str
-    ) -> list[bytes]:
+    async def admit(self, secret: bytes, node: NodeId, public_key: bytes, remote: str) -> Welcome:
         await trio.lowlevel.checkpoint()
         raise AssertionError("nobody joins in these tests")
 
-    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
-        return await self.admit(secret, NodeId(bytes(16)), edge.public_key, remote)
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> EdgeWelcome:
+        await trio.lowlevel.checkpoint()
+        raise AssertionError("nobody joins in these tests")
 
 
 async def test_link_that_is_not_admitted_any_more_is_closed() -> None:

@@ -20,6 +20,7 @@ from kvp2p.core.ids import ClusterId, NamespaceId, NodeId
 from kvp2p.core.limits import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX, LINK_PROGRESS_BYTES_MIN
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net import rate_limited_log
+from kvp2p.net.join_messages import EdgeWelcome, Welcome
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.members import link_registry
 from kvp2p.net.members.handshake import CHECKS, Refusal
@@ -209,7 +210,7 @@ async def test_log_says_that_a_dialled_port_is_not_a_mesh_port() -> None:
             listeners = await nursery.start(trio.serve_tcp, answer, 0)
             a.mesh.connect(None, f"ws://127.0.0.1:{listeners[0].socket.getsockname()[1]}")
             await until(lambda: bool(warnings(logs)))
-    (detail,) = (one["detail"] for one in logs if one["log_level"] == "warning")
+    (detail,) = (line["detail"] for line in logs if line["log_level"] == "warning")
     assert detail.startswith(
         "this is not a mesh port, because it refused the websocket upgrade with HTTP status 404"
     )
@@ -394,7 +395,7 @@ async def test_node_with_a_wrong_key_or_cluster_is_refused_and_both_nodes_log_wh
             assert a.mesh.links() == refused_node.mesh.links() == {}
     # Each node logs the refusal once, not at each attempt.
     assert warnings(logs) == [("handshake_refused", reason)] * 2
-    assert {one["check"] for one in logs if one["log_level"] == "warning"} == {CHECKS[reason]}
+    assert {line["check"] for line in logs if line["log_level"] == "warning"} == {CHECKS[reason]}
     assert a.mesh.failed_dials == {}
     assert refused_node.mesh.failed_dials == {a.url: FailedDial(a.url, CHECKS[reason])}
     assert "kkk" not in str(logs)
@@ -445,7 +446,7 @@ async def test_wire_version_of_a_peer_counts_only_with_the_certificate_of_the_me
         a.mesh.connect(B, b.url)
         a.mesh.connect(C, b.url)
         both = f"the peer has wire version 98 to 99 instead of {WIRE_VERSION}"
-        await until(lambda: sum(both in one.problem for one in failed.values()) == 2)
+        await until(lambda: sum(both in target.problem for target in failed.values()) == 2)
         assert (failed[B].versions, failed[C].versions) == ((98, 99), None)
         assert b.mesh.failed_dials == {}, "incoming connections do not count"
 
@@ -468,11 +469,12 @@ class Members:
 
     async def admit(  # async is required by LinkSecurity
         self, secret: bytes, node: NodeId, public_key: bytes, remote: str
-    ) -> list[bytes]:
+    ) -> Welcome:
         raise AssertionError("no machine joins")
 
-    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> list[bytes]:
-        return await self.admit(secret, NodeId(bytes(16)), edge.public_key, remote)
+    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> EdgeWelcome:
+        await trio.lowlevel.checkpoint()
+        raise AssertionError("no machine joins")
 
 
 @pytest.mark.slow

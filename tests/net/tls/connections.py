@@ -29,8 +29,10 @@ def contexts(
 ) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Return the settings of a node for incoming and outgoing links."""
     chain = issue(authority, KEY, node, PRIVATE_KEY, ["localhost"], at or time.time()).chain
-    material = (chain, PRIVATE_KEY, trusted)
-    return link_server_context(*material), link_client_context(*material)
+    return (
+        link_server_context(chain=chain, private_key=PRIVATE_KEY, trusted=trusted),
+        link_client_context(chain=chain, private_key=PRIVATE_KEY, trusted=trusted),
+    )
 
 
 async def connect(
@@ -55,9 +57,9 @@ async def connect(
     made, other = ends["server"], ends["client"]
     for end in (other, made):
         if isinstance(end, TlsFailed):
-            for one in (made, other):
-                if isinstance(one, TlsSocket):
-                    one.close()
+            for outcome in (made, other):
+                if isinstance(outcome, TlsSocket):
+                    outcome.close()
             raise end
     assert isinstance(made, TlsSocket)
     assert isinstance(other, TlsSocket)

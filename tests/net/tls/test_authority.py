@@ -3,11 +3,11 @@
 import os
 import ssl
 import time
-from dataclasses import replace
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from msgspec import structs
 
 from kvp2p.core.data.admission import Authority, decode_authority, encode_authority
 from kvp2p.core.errors import StoreCorrupt
@@ -56,7 +56,7 @@ def test_certificate_is_valid_for_the_names_of_its_node() -> None:
         "xn--bcher-kva.example",
         "localhost",
     ]
-    assert [str(one) for one in found.get_values_for_type(x509.IPAddress)] == [
+    assert [str(address) for address in found.get_values_for_type(x509.IPAddress)] == [
         *("127.0.0.1", "::1", "fe80::1"),
     ]
     assert certificate.subject.rfc4514_string() == f"CN={NODE.hex()}"
@@ -91,7 +91,7 @@ def test_replaced_authority_cannot_deceive_clients_with_the_new_certificate() ->
 
 
 def test_authority_whose_key_is_damaged_can_be_replaced() -> None:
-    damaged = replace(successors(0)[0], sealed_key=b"damaged")
+    damaged = structs.replace(successors(0)[0], sealed_key=b"damaged")
     with pytest.raises(StoreCorrupt, match="rotate-ca"):
         unseal(damaged, KEY)
     assert unseal(create_authority(CLUSTER, KEY, time.time(), damaged), KEY)

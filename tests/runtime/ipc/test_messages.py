@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvp2p.core.data.operations import DeleteNamespace
+from kvp2p.core.data.operations import Delete, DeleteNamespace
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
-from kvp2p.core.ids import NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX, LOCAL_MESSAGE_BYTES_MAX
 from kvp2p.runtime.ipc.messages import (
     Hello,
@@ -22,7 +22,7 @@ from kvp2p.runtime.ipc.messages import (
 )
 from tests.core.wire.strategies import local_messages
 
-WRITE = [[3, bytes(16), False]]
+WRITE = [[3, bytes(16), False, False, ""]]
 
 
 def packet(value: object) -> bytes:
@@ -75,22 +75,24 @@ def test_packet_above_the_limit_is_rejected_when_its_length_arrives() -> None:
 
 INVALID: dict[str, tuple[Any, str]] = {
     "number as a message": (1, "Expected `array`"),
-    "unknown kind": (["Other", 1], "Invalid value 'Other'"),
-    "field too many": (["LocalForceLeader", 1, 2], "at most length"),
-    "role as bytes": (["Hello", b"gateway", 1], "Expected `str`"),
-    "write with a number as its operations": (["SubmitWrite", 1, 1, 0, 0, []], "operations must"),
-    "write with a boolean as its deadline": (["SubmitWrite", 1, True, WRITE, 0, []], "got `bool`"),
-    "write with an unknown acknowledgement": (["SubmitWrite", 1, 1, WRITE, 3, []], "enum value 3"),
-    "write with a short token hash": (["SubmitWrite", 1, 1, WRITE, 0, [b"h"]], "must be 32 bytes"),
-    "short version": (["AwaitVersion", 1, bytes(19), 1], "length >= 20"),
-    "counter without a name": (["Report", [["", 1]]], "length >= 1"),
-    "query with a long name": (["Query", 1, "w" * 81], "length <= 80"),
-    "truncated outcome": (["LocalOutcome", 1, [0, "", ""]], "an Outcome must be"),
-    "chunk with a short id": (["LocalStageChunk", 1, 1, bytes(16), b"c"], "length >= 32"),
-    "empty chunk": (["LocalStageChunk", 1, 1, bytes(32), b""], "length >= 1"),
-    "chunk that is too long": (["LocalStageChunk", 1, 1, bytes(32), bytes(262_145)], "<= 262144"),
-    "move to a node with a short id": (["LocalMoveLeader", 1, bytes(8)], "length >= 16"),
-    "offset of more than a year": (["SetClock", 1, CLOCK_OFFSET_MS_MAX + 1], "Expected `int` <="),
+    "unknown kind": ([99, 1], "Invalid value 99"),
+    "field too many": ([8, 1, 2], "at most length"),
+    "role as bytes": ([1, b"gateway", 1], "Expected `str`"),
+    "write with a number as its operations": ([2, 1, 1, 0, 0, []], "Expected `array`"),
+    "write with a boolean as its deadline": ([2, 1, True, WRITE, 0, []], "got `bool`"),
+    "write with an unknown acknowledgement": ([2, 1, 1, WRITE, 3, []], "enum value 3"),
+    "write with a short token hash": ([2, 1, 1, WRITE, 0, [b"h"]], "must be 32 bytes"),
+    "truncated operation": ([2, 1, 1, [WRITE[0][:2]], 0, []], "lacks a field"),
+    "invalid operation": ([2, 1, 1, [Delete(SYSTEM_NAMESPACE, b"\0")], 0, []], "reserved for"),
+    "short version": ([11, 1, bytes(19), 1], "length >= 20"),
+    "counter without a name": ([12, [["", 1]]], "length >= 1"),
+    "query with a long name": ([13, 1, "w" * 81], "length <= 80"),
+    "truncated outcome": ([14, 1, [0, "", ""]], "lacks a field"),
+    "chunk with a short id": ([3, 1, 1, bytes(16), b"c"], "length >= 32"),
+    "empty chunk": ([3, 1, 1, bytes(32), b""], "length >= 1"),
+    "chunk that is too long": ([3, 1, 1, bytes(32), bytes(262_145)], "<= 262144"),
+    "move to a node with a short id": ([9, 1, bytes(8)], "length >= 16"),
+    "offset of more than a year": ([17, 1, CLOCK_OFFSET_MS_MAX + 1], "Expected `int` <="),
 }
 
 
@@ -117,6 +119,12 @@ def test_encoding_an_invalid_message_raises_a_local_error(
         encode_local([message])
 
 
-def test_operations_have_the_format_of_the_mesh() -> None:
-    (message,) = LocalDecoder().feed(packet(["SubmitWrite", 1, 1, WRITE, 0, []]))
+def test_operations_have_the_fields_of_the_mesh() -> None:
+    (message,) = LocalDecoder().feed(packet([2, 1, 1, WRITE, 0, []]))
     assert message.operations == (DeleteNamespace(NamespaceId(bytes(16))),)  # type: ignore[union-attr]
+
+
+def test_edge_accepts_the_text_of_only_one_token() -> None:
+    assert LocalDecoder(is_edge=True).feed(packet([2, 1, 1, WRITE, 0, [b"text"]]))
+    with pytest.raises(RemoteProtocolError, match="the limit of an edge is 1"):
+        LocalDecoder(is_edge=True).feed(packet([2, 1, 1, WRITE, 0, [b"text"] * 2]))

@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import pytest
 import trio
+from msgspec import structs
 
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, refused, unknown
 from kvp2p.core.data.row import ValueObject
@@ -78,7 +79,7 @@ async def test_write_is_not_sent_if_one_of_its_uploads_fails(error: Exception, c
     async with trio.open_nursery() as nursery:
         around = Surroundings(nursery)
         around.errors[b"other"] = error
-        outcome = await around.write(PUT, PUT._replace(key=b"other"))
+        outcome = await around.write(PUT, structs.replace(PUT, key=b"other"))
     assert (outcome.ending, outcome.code, around.submitted) == (Ending.REFUSED, code, [])
 
 

@@ -7,10 +7,11 @@ import pytest
 import trio
 
 from kvp2p.client.admin_documents import EncryptionStatus
-from kvp2p.server.node import status
-from kvp2p.server.node.status import StoreEncryption
+from kvp2p.runtime.config import edit_settings
+from kvp2p.server.node import process
+from kvp2p.server.node.process import StoreEncryption
 from kvp2p.server.offline.data_directory import create_cluster
-from kvp2p.server.offline.encrypt_node import encrypt_node, write_setting
+from kvp2p.server.offline.encrypt_node import encrypt_node
 from kvp2p.store.encryption import master_key
 from kvp2p.store.lmdb_store import LmdbStore
 
@@ -27,7 +28,7 @@ def test_plain_store_with_a_master_key_is_a_problem(directory: Path) -> None:
             bytes_left=0,
             problem="",
         )
-        write_setting(directory / "kvp2p.toml", "file:missing.key")
+        edit_settings(directory / "kvp2p.toml", {"master_key": "file:missing.key"})
         problem = StoreEncryption(store).status().problem
         assert "the store is not encrypted; run `kvp2p encrypt`" in problem
 
@@ -50,7 +51,7 @@ async def test_lost_master_key_is_noticed_by_a_thread_and_not_by_the_event_loop(
         with monkeypatch.context() as patched:
             patched.setattr(master_key, "_read_file", None)  # a call would fail
             assert encryption.status().problem == ""
-        monkeypatch.setattr(status, "CHECK_SECONDS", 0.01)
+        monkeypatch.setattr(process, "CHECK_SECONDS", 0.01)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(encryption.run)
             while not encryption.problem:  # noqa: ASYNC110  there is no event to wait for

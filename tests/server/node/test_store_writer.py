@@ -26,7 +26,8 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
-from kvp2p.server.node.member_driver import BatchOutcome, StoreWriter
+from kvp2p.server.node.member_driver import BatchOutcome
+from kvp2p.server.node.store_writer import StoreWriter
 from tests.server.node.fake_mesh import GatedStore, make_store
 from tests.waiting import until
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvp2p.net.joining import Welcome
+from kvp2p.net.join_messages import Welcome
 from kvp2p.server.offline.data_directory import Created, NewCluster, _create
 from kvp2p.store.lmdb_store import LmdbStore
 

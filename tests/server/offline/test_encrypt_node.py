@@ -13,11 +13,11 @@ import pytest
 from kvp2p.core.errors import ConfigError, MasterKeyError, StoreFull, StoreLocked
 from kvp2p.core.limits import STORE_RESERVE_BYTES
 from kvp2p.core.state.apply import apply_batch
-from kvp2p.runtime.config import load_config
+from kvp2p.runtime.config import edit_settings, load_config
 from kvp2p.server.offline import encrypt_node as module
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.data_directory import create_cluster
-from kvp2p.server.offline.encrypt_node import Encrypted, encrypt_node, write_setting
+from kvp2p.server.offline.encrypt_node import Encrypted, encrypt_node
 from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.server.supervisor.startup_checks import lock_directory
 from kvp2p.store.encryption import master_key, whole_store
@@ -75,7 +75,7 @@ def test_encrypted_node_has_the_same_rows_and_the_new_setting(
 ) -> None:
     before = rows(directory)
     progress: list[tuple[int, int]] = []
-    done = encrypt_node(directory, setting, on_progress=lambda *one: progress.append(one))
+    done = encrypt_node(directory, setting, on_progress=lambda *step: progress.append(step))
     assert done == Encrypted(was_encrypted=False, has_remains=False)
     assert all(bytes_done <= total for bytes_done, total in progress)
     assert load_config(directory / "kvp2p.toml").master_key == setting
@@ -105,8 +105,8 @@ class Killed(BaseException):
 @pytest.mark.parametrize(
     ("is_encrypted", "step"),
     [
-        *((False, step) for step in ("write_setting", "begin", "advance")),
-        *((True, step) for step in ("begin", "write_setting", "keep_master_key", "advance")),
+        *((False, step) for step in ("edit_settings", "begin", "advance")),
+        *((True, step) for step in ("begin", "edit_settings", "keep_master_key", "advance")),
     ],
 )
 @pytest.mark.parametrize("is_after", [False, True])
@@ -163,38 +163,6 @@ def test_full_disk_ends_the_command_and_the_next_one_continues(
     assert rows(directory) == before
     encrypt_node(directory)
     assert rows(directory) == before
-
-
-# --- settings
-
-
-@pytest.mark.parametrize(
-    ("before", "after"),
-    [
-        ("", 'master_key = "file:k"\n'),
-        ("# mine\n[store]\n", '# mine\nmaster_key = "file:k"\n[store]\n'),
-        ("# mine\nhost = 'a' # b\n", "# mine\nhost = 'a' # b\nmaster_key = \"file:k\"\n"),
-        (
-            "host = 'a'\n\n# the store\n[store]\nmap_bytes = 1\n",
-            "host = 'a'\nmaster_key = \"file:k\"\n\n# the store\n[store]\nmap_bytes = 1\n",
-        ),
-        ("master_key='x' # old\nhost = 'a'\n", "master_key = \"file:k\"\nhost = 'a'\n"),
-    ],
-)
-def test_only_one_line_of_the_settings_changes(tmp_path: Path, before: str, after: str) -> None:
-    path = tmp_path / "kvp2p.toml"
-    path.write_text(before)
-    write_setting(path, "file:k")
-    assert path.read_text() == after
-
-
-def test_settings_that_cannot_be_changed_safely_stay_as_they_are(tmp_path: Path) -> None:
-    path = tmp_path / "kvp2p.toml"
-    text = "host = '''\nmaster_key = 1\n'''\n"
-    path.write_text(text)
-    with pytest.raises(ConfigError, match='add this line to it: master_key = "file:k"'):
-        write_setting(path, "file:k")
-    assert path.read_text() == text
 
 
 # --- errors before anything changes
@@ -313,7 +281,7 @@ def test_settings_that_cannot_be_written_stop_only_a_change_of_the_master_key(
     def fail(_path: Path) -> NoReturn:
         raise OSError(errno.EROFS, "Read-only file system")
 
-    monkeypatch.setattr(module, "replace_atomically", fail)
+    monkeypatch.setattr("kvp2p.runtime.config.replace_atomically", fail)
     assert encrypt_node(directory).was_encrypted
     with pytest.raises(ConfigError, match=r"kvp2p\.toml cannot be written: Read-only"):
         encrypt_node(directory, make_key(tmp_path / "second.key"))
@@ -340,7 +308,7 @@ def with_master_key(directory: Path, setting: str, where: Path) -> Path:
     """Return a backup whose settings have this master key."""
     settings = directory / "kvp2p.toml"
     before = settings.read_text()
-    write_setting(settings, setting)
+    edit_settings(settings, {"master_key": setting})
     made = make_backup(directory, where / "changed").file
     settings.write_text(before)
     return made

@@ -15,6 +15,7 @@ from typing import Any
 import httpx
 import pytest
 import trio
+from msgspec import structs
 
 from kvp2p import Client
 from kvp2p.core.data.operations import Acknowledge, Delete, Ending, Operation, Outcome, Put
@@ -148,12 +149,15 @@ async def test_stolen_edge_cannot_write_what_a_gateway_would_refuse(member: Memb
     good = Put(member.namespace, b"refused", b"v")
     async with linked(member) as till:
         for bad, code in (
-            (good._replace(key=b"\xff"), "bad_key"),
+            (structs.replace(good, key=b"\xff"), "bad_key"),
             (Delete(member.namespace, b".."), "bad_key"),
-            (good._replace(metadata=b"{\r\nSet-Cookie: a"), "bad_metadata"),
-            (good._replace(metadata=b"1\nSet-Cookie: a\r\n"), "bad_headers"),
-            (good._replace(metadata=b"\nContent-Type: text/html\r\n\r\n<script>"), "bad_headers"),
-            (good._replace(expires_at=1), "bad_expiry"),
+            (structs.replace(good, metadata=b"{\r\nSet-Cookie: a"), "bad_metadata"),
+            (structs.replace(good, metadata=b"1\nSet-Cookie: a\r\n"), "bad_headers"),
+            (
+                structs.replace(good, metadata=b"\nContent-Type: text/html\r\n\r\n<script>"),
+                "bad_headers",
+            ),
+            (structs.replace(good, expires_at=1), "bad_expiry"),
         ):
             assert (await till.write(bad)).code == code
         assert (await till.write(good, seconds=-1)).code == "deadline_passed"

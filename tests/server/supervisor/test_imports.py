@@ -38,6 +38,7 @@ UNWANTED = {
     "hypercorn",
     "h2",
     "obstore",
+    "tomlkit",
     "prometheus_client",
 }
 

@@ -62,7 +62,7 @@ def test_json_log_has_one_object_per_line() -> None:
             "-c",
             (
                 "import logging, structlog\n"
-                "from kvp2p.server import log_output\n"
+                "from kvp2p.runtime import log_output\n"
                 "log = structlog.get_logger('kvp2p.node')\n"
                 "log_output.configure('info', 'json', 'node')\n"
                 "log.debug('not_shown')\n"

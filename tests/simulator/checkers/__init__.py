@@ -1,5 +1,5 @@
 """The checkers: functions that test whether the history of a run keeps the promises of
-`kvp2p/docs/guarantees.md`.
+`kvp2p/docs/explanation/guarantees.md`.
 
 Decides: which checkers judge a history.
 Keeps true: a checker sees only the records of a history (`tests/simulator/history.py`). So the

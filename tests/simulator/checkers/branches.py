@@ -1,4 +1,4 @@
-"""I11: after a fork, the branch that stays keeps all promises, and nothing vanishes in silence.
+"""I11: after a fork, the branch that stays keeps all promises, and no write is lost silently.
 
 Decides: what remains of a history when the abandoned branches are left out, and where each of their
 acknowledged writes must be at the end.
@@ -41,7 +41,7 @@ from tests.simulator.history import (
     Watched,
 )
 
-# Each epoch has its own settings of archive and bucket, as `kvp2p/docs/operations.md` says.
+# Each epoch has its own settings of archive and bucket, as `recover/new-epoch.md` says.
 _OF_ONE_EPOCH = ((SYSTEM, ARCHIVE_KEY.hex()), (SYSTEM, BUCKET_KEY.hex()))
 
 
@@ -62,10 +62,12 @@ def _final_branch(history: Sequence[Record]) -> Sequence[Record]:
     fork = next((at for at, record in enumerate(history) if isinstance(record, Forked)), None)
     if fork is None:
         return history
-    reunited_ns = next((one.at_ns for one in history if isinstance(one, Reunited)), None)
+    reunited_ns = next((record.at_ns for record in history if isinstance(record, Reunited)), None)
     if reunited_ns is None:
         return history[:fork]
-    copies = (one.at_ns for one in history if isinstance(one, Forked) and one.is_unmarked)
+    copies = (
+        record.at_ns for record in history if isinstance(record, Forked) and record.is_unmarked
+    )
     copy_ns = min(copies, default=reunited_ns)
     abandoned = {record.version for record in history if isinstance(record, Abandoned)}
     kept: list[Record] = []
@@ -92,7 +94,9 @@ def check_final_branch_is_serializable(history: Sequence[Record]) -> Iterator[Vi
     if reunited is None or not reunited.is_exact:
         return
     early = {
-        one.write for one in history if isinstance(one, Invoked) and one.at_ns < reunited.at_ns
+        record.write
+        for record in history
+        if isinstance(record, Invoked) and record.at_ns < reunited.at_ns
     }
     kept: list[Record] = []
     for record in _final_branch(history):
@@ -118,26 +122,34 @@ def check_nothing_vanishes_in_silence(history: Sequence[Record]) -> Iterator[Vio
     """
     abandoned = {record.version: record for record in history if isinstance(record, Abandoned)}
     following: dict[str, list[Abandoned]] = {}
-    for one in abandoned.values():
-        following.setdefault(one.after, []).append(one)
+    for entry in abandoned.values():
+        following.setdefault(entry.after, []).append(entry)
     states = list(states_of(history))
-    journal = {(one.version, (one.namespace, one.key)) for state in states for one in state.journal}
-    hides = {one.version for one in history if isinstance(one, Issued) and _ends(one.operation)}
-    rows = {(one.namespace, one.key): one for state in states for one in state.rows}
+    journal = {
+        (kept.version, (kept.namespace, kept.key)) for state in states for kept in state.journal
+    }
+    hides = {
+        record.version
+        for record in history
+        if isinstance(record, Issued) and _ends(record.operation)
+    }
+    rows = {(stored.namespace, stored.key): stored for state in states for stored in state.rows}
     invoked = {record.write: record for record in history if isinstance(record, Invoked)}
     for end in history:
         if not isinstance(end, Ended) or end.ending != "acked" or end.existing:
             continue
         for operation, version in zip(invoked[end.write].operations, end.versions, strict=True):
-            position, key = abandoned.get(version), _row_key(operation)
+            position = abandoned.get(version)
+            key = _row_key(operation)
             if position is None or not position.has_disk or (version, key) in journal:
                 continue
-            later, row = list(_later(version, following)), rows.get(key)
+            later = list(_later(version, following))
+            row = rows.get(key)
             if position.is_kept or key in _OF_ONE_EPOCH or any(map(_replaces(operation), later)):
                 continue
             if _has_purged_namespace(operation, later, hides):
                 continue
-            is_purged = _is_garbage(operation) and any(one.horizon >= version for one in later)
+            is_purged = _is_garbage(operation) and any(entry.horizon >= version for entry in later)
             is_back = row and not row.is_tombstone and _is_before(row.version, position, abandoned)
             if not is_purged or (row and is_back and (row.version, key) not in journal):
                 text = f"write {end.write} of {show_key(key)} was acknowledged as {version}"
@@ -150,9 +162,9 @@ def _ends(operation: Requested) -> bool:
 
 def _has_purged_namespace(operation: Requested, later: list[Abandoned], hides: set[str]) -> bool:
     """Return whether later positions have hidden the namespace of an operation, and purged it."""
-    own = [one for one in later if (one.namespace, one.key) == _namespace_row(operation)]
-    last = max((one.version for one in own), default="")
-    return last in hides and any(one.horizon >= last for one in later)
+    own = [entry for entry in later if (entry.namespace, entry.key) == _namespace_row(operation)]
+    last = max((entry.version for entry in own), default="")
+    return last in hides and any(entry.horizon >= last for entry in later)
 
 
 def _is_before(version: str, position: Abandoned, abandoned: dict[str, Abandoned]) -> bool:
@@ -185,7 +197,8 @@ def _is_garbage(operation: Requested) -> bool:
 
 def _replaces(operation: Requested) -> Callable[[Abandoned], bool]:
     """Return whether a later position has replaced the row of an operation, or its namespace."""
-    key, namespace = _row_key(operation), _namespace_row(operation)
+    key = _row_key(operation)
+    namespace = _namespace_row(operation)
     return lambda later: (
         (later.namespace, later.key) == key
         or ((later.namespace, later.key) == namespace and later.is_delete)

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec import structs
+
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, refused
 from kvp2p.core.data.row import ChunkId, ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.member.events import EndUpload, StageChunk
@@ -42,7 +44,7 @@ def split_in_chunks(operation: Operation) -> tuple[Operation, list[tuple[ChunkId
     body = encode_chunk_list(
         ChunkList(len(value), CHUNK_BYTES, tuple(chunk for chunk, _ in chunks))
     )
-    return operation._replace(value=body), chunks
+    return structs.replace(operation, value=body), chunks
 
 
 class Upload:

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
+from msgspec import structs
+
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
     Condition,
@@ -74,7 +76,8 @@ class ContendingClients:
         if self._bank is None or not cluster.recorder.ledger.is_exact:
             return
         found = [self._read_account(cluster.hosts[0], key) for key in ACCOUNTS]
-        total, opened = sum(one[0] for one in found if one), OPENING_BALANCE * len(ACCOUNTS)
+        total = sum(account[0] for account in found if account)
+        opened = OPENING_BALANCE * len(ACCOUNTS)
         if any(found) and total != opened:
             text = f"the accounts have a total of {total}, not {opened}"
             cluster.recorder.alarm(cluster.hosts[0], "C9", text)
@@ -108,12 +111,12 @@ class ContendingClients:
                 self._open_accounts(host, self._bank)
                 return
             put = Put(self._bank, key, self._unique(found[0] + change), is_atomic=True)
-            puts.append(put._replace(condition=Condition.VERSION_IS, if_version=found[1]))
+            puts.append(structs.replace(put, condition=Condition.VERSION_IS, if_version=found[1]))
         self._write(host, *puts)
 
     def _open_accounts(self, host: Host, bank: NamespaceId) -> None:
         puts = [Put(bank, key, self._unique(OPENING_BALANCE), is_atomic=True) for key in ACCOUNTS]
-        self._write(host, *(put._replace(condition=Condition.ABSENT) for put in puts))
+        self._write(host, *(structs.replace(put, condition=Condition.ABSENT) for put in puts))
 
     def _read_account(self, host: Host, key: bytes) -> tuple[int, Version] | None:
         """Return the balance and the version of an account, or None if the node lacks it."""
@@ -161,7 +164,7 @@ class ContendingClients:
                 self._cluster.readers.get_linearizably(host, put.namespace, put.key)
 
         if random.random() < 0.6:
-            self._write(host, put._replace(condition=Condition.ABSENT), then=then)
+            self._write(host, structs.replace(put, condition=Condition.ABSENT), then=then)
         else:
             condition = random.choice((Condition.ALWAYS, Condition.PRESENT, Condition.PRESENT))
             self._write(host, Delete(put.namespace, put.key, condition), then=then)
@@ -170,7 +173,8 @@ class ContendingClients:
 
     def _use_namespace(self, host: Host, random: Random) -> None:
         """Create a namespace, or write to one, rename it or delete it."""
-        title, chance = f"passing {random.randrange(TITLES)}", random.random()
+        title = f"passing {random.randrange(TITLES)}"
+        chance = random.random()
         if chance < 0.3 or not self._namespaces:
             self._create(host, random, title)
             return

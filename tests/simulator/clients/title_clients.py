@@ -13,6 +13,8 @@ from contextlib import suppress
 from random import Random
 from typing import Final
 
+from msgspec import structs
+
 from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
@@ -92,7 +94,10 @@ class TitleClients:
         put = Put(namespace, b"key %d" % random.randrange(3), self._unique(), by_title=title)
         writes: list[tuple[Operation, ...]] = [
             (put,),
-            (put._replace(is_atomic=True), Put(namespace, b"pair", self._unique(), is_atomic=True)),
+            (
+                structs.replace(put, is_atomic=True),
+                Put(namespace, b"pair", self._unique(), is_atomic=True),
+            ),
             (Delete(namespace, put.key, by_title=title),),
             (DeleteNamespace(namespace, by_title=title),),
         ]

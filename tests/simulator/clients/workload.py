@@ -13,6 +13,8 @@ import math
 from dataclasses import dataclass
 from random import Random
 
+from msgspec import structs
+
 from kvp2p.core.data.operations import (
     Condition,
     CreateNamespace,
@@ -164,19 +166,21 @@ class Workload:
 
     def is_idle(self) -> bool:
         """Return whether no client waits for an outcome."""
-        return not self.contenders.waiting and not any(one.is_waiting for one in self.sessions)
+        return not self.contenders.waiting and not any(
+            session.is_waiting for session in self.sessions
+        )
 
 
 def _atomic_if_possible(operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
     """Return the operations as an atomic write, or unchanged if a gateway would reject that."""
-    changes = [one for one in operations if isinstance(one, Put | Delete)]
+    changes = [operation for operation in operations if isinstance(operation, Put | Delete)]
     if (
-        len({(one.namespace, one.key) for one in changes}) < len(operations)
+        len({(operation.namespace, operation.key) for operation in changes}) < len(operations)
         or is_large(operations)
         or sum(map(operation_bytes, operations)) > ATOMIC_BYTES_MAX
     ):
         return operations
-    return tuple(one._replace(is_atomic=True) for one in changes)
+    return tuple(structs.replace(operation, is_atomic=True) for operation in changes)
 
 
 class _Session:
@@ -363,13 +367,14 @@ class _Session:
         if self.random.random() < 0.5:
             return tuple(operations)
         return tuple(
-            one._replace(
+            structs.replace(
+                operation,
                 key=b"imported %d" % self.random.randrange(10_000),
                 condition=Condition.ALWAYS,
                 if_version=None,
             )
-            for one in operations
-            if isinstance(one, Put | Delete)
+            for operation in operations
+            if isinstance(operation, Put | Delete)
         )
 
     def _create(self) -> Operation:
@@ -385,7 +390,8 @@ class _Session:
     def _operation(self) -> Operation:
         plan, random = self.workload.plan, self.random
         namespace, key = self._place()
-        condition, version = Condition.ALWAYS, None
+        condition = Condition.ALWAYS
+        version = None
         if random.random() < plan.conditional_share:
             key = b"key %d" % (len(key) % RACED_KEYS)
             condition = random.choice((Condition.VERSION_IS, Condition.ABSENT, Condition.PRESENT))
@@ -401,7 +407,7 @@ class _Session:
             expires_in_s = random.randint(1, 4 if is_brief else plan.expires_in_s_max)
         put = Put(namespace, key, self._value(), metadata, 0, condition, version, expires_in_s)
         if self._large.random() < plan.chunked_share:
-            put = put._replace(value=self._large_value(put.value), is_chunked=True)
+            put = structs.replace(put, value=self._large_value(put.value), is_chunked=True)
         return put
 
     def _place(self) -> tuple[NamespaceId, bytes]:
@@ -450,7 +456,11 @@ class _Session:
 
         Then read two keys at this node: the last key that the write has changed, and another one.
         """
-        places = [(one.namespace, one.key) for one in written if isinstance(one, Put | Delete)][-1:]
+        places = [
+            (operation.namespace, operation.key)
+            for operation in written
+            if isinstance(operation, Put | Delete)
+        ][-1:]
         if self.workload.namespaces:
             places.append(
                 (

@@ -15,9 +15,9 @@ A seed determines the whole run: at the same commit it gives the same events on 
 a violation the program prints the seed, the commit, the violated claim and the last events. With
 --shrink it finds the few faults and client operations that the violation needs, and prints those.
 
-kvp2p/docs/guarantees.md explains the claims, such as C1 and I3. Each line of a trace begins with
-the virtual time in seconds and the name of a node. Then `<` marks an input of the node, `>` its
-reaction, and `--` an action of the simulator.
+kvp2p/docs/explanation/guarantees.md explains the claims, such as C1 and I3. Each line of a trace
+begins with the virtual time in seconds and the name of a node. Then `<` marks an input of the node,
+`>` its reaction, and `--` an action of the simulator.
 
 Exit status: 0 no violation; 1 a violation (with --twice: a seed gave two different runs; with
 --grade: a planted bug was not found; with --traffic or --edges: a figure misses its goal); 2 wrong
@@ -227,7 +227,10 @@ def grade_all(options: argparse.Namespace, jobs: int) -> int:
     firsts = range(first, first + options.ranges * RANGE_STEP, RANGE_STEP)
     names = [options.planted] if options.planted else list(ALL_PLANTED_BUGS)
     return grade(
-        names, [range(one, one + GRADE_SEEDS) for one in firsts], jobs, by_checkers=options.checkers
+        names,
+        [range(start, start + GRADE_SEEDS) for start in firsts],
+        jobs,
+        by_checkers=options.checkers,
     )
 
 

@@ -1,7 +1,7 @@
 """Faults of clocks that involve the whole cluster: a power cut, and a wrong time server.
 
 Decides: which clocks are wrong, and when the machines return.
-Keeps true: after a majority of the clocks was ahead, the operator does what `operations.md` says.
+Keeps true: after a majority of the clocks was ahead, the operator does what `time.md` says.
 """
 
 from __future__ import annotations

@@ -1,14 +1,15 @@
-"""Changes of the voters, and nodes that look well but cannot ack.
+"""Changes of the voters, and members that look healthy but cannot ack.
 
-Keeps true: a fault counts only at its end. So it lasts longer than writes may pause, and the
-checkers of `availability.py` can judge it.
+Keeps true: a fault counts as an effect only when it ends. By then it has lasted longer than writes
+may pause, so `checkers/availability.py` can judge it.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
 from typing import Final
+
+from msgspec import structs
 
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
@@ -39,7 +40,8 @@ def _slow_chunks(nemesis: Nemesis, random: Random, victims: list[Host]) -> None:
 
 def _write_large_value(nemesis: Nemesis, random: Random) -> None:
     """Give thin links something to carry. Clients may write no large value, or soon replace it."""
-    cluster, leader = nemesis.cluster, nemesis.cluster.running_leader()
+    cluster = nemesis.cluster
+    leader = nemesis.cluster.running_leader()
     if leader is None:
         return
     namespace = NamespaceId(random.randbytes(16))
@@ -95,6 +97,6 @@ def _set_voters(
         if is_last and outcome is not None and outcome.ending is Ending.ACKED:
             nemesis.count_effect("change_voters")
 
-    settings = replace(leader.machine.shared.cluster_settings, voters=voters)
+    settings = structs.replace(leader.machine.shared.cluster_settings, voters=voters)
     row = Put(SYSTEM_NAMESPACE, SETTINGS_KEY, encode_settings(settings))
     nemesis.cluster.write(leader, row, on_outcome=on_outcome)

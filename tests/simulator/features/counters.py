@@ -62,7 +62,7 @@ class Counters(Feature):
             if outcome is not None and outcome.ending is Ending.ACKED and outcome.version:
                 self.counts["increments"] += len(puts)
                 for put, total in zip(puts, outcome.sums, strict=True):
-                    self._seen.setdefault((put[:2], outcome.version), set()).add(b"%d" % total)
+                    self._seen.setdefault((put.row_key, outcome.version), set()).add(b"%d" % total)
 
         self._waiting += 1
         self.cluster.write(host, *puts, on_outcome=ended)
@@ -74,12 +74,13 @@ class Counters(Feature):
         return not self._waiting
 
     def recover(self) -> None:
-        host, recorder = self.cluster.hosts[0], self.cluster.recorder
+        host = self.cluster.hosts[0]
+        recorder = self.cluster.recorder
         if not recorder.ledger.is_exact:
             return  # an epoch began with rows of which its log knows nothing
         self._read_all(host)
         amounts = {
-            (put[:2], bytes.fromhex(record.version)): int(put.value)
+            (put.row_key, bytes.fromhex(record.version)): int(put.value)
             for record in recorder.history
             if isinstance(record, Issued)
             and (put := self._increments.get(record.operation.content))
@@ -94,7 +95,7 @@ class Counters(Feature):
 
     def _read_all(self, host: Host) -> None:
         with host.disk.store.read() as txn:
-            for counter in dict.fromkeys(put[:2] for put in self._increments.values()):
+            for counter in dict.fromkeys(put.row_key for put in self._increments.values()):
                 if (row := host.read_row(txn, *counter)) is not None:
                     entry = decode_row(*counter, row)
                     self._seen.setdefault((counter, entry.version), set()).add(entry.value)

@@ -1,7 +1,7 @@
 """Quotas as a feature of a run: an operator limits the account that all clients use.
 
 Decides: the quotas. They are near the usage, and are lifted from time to time.
-Keeps true: it raises an alarm unless all of this holds, as `kvp2p/docs/operations.md` promises.
+Keeps true: it raises an alarm unless all of this holds, as `guides/secure/quotas.md` promises.
 * I5. The usage never rises above its quota. It is counted here, from the rows. The exception is a
   leader that has lost rows to damage.
 * I4. The usage that a store reports is this count.

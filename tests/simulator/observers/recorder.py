@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from msgspec import structs
+
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Append, Heartbeat, Message, RequestVote, TimeoutNow, Vote
 from kvp2p.core.data.operations import (
@@ -70,7 +72,7 @@ def _condition_of(operation: Put | Delete) -> str:
 def to_requested(operation: Operation, hidden_s: int = 0) -> Requested:
     """Return an operation as the history records it. `hidden_s` is that of `ClusterPlan`."""
     if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
-        by_id = to_requested(operation._replace(by_title=""), hidden_s)
+        by_id = to_requested(structs.replace(operation, by_title=""), hidden_s)
         return replace(by_id, by_title=operation.by_title)
     match operation:
         case Put(namespace=namespace, key=key) if (
@@ -83,18 +85,29 @@ def to_requested(operation: Operation, hidden_s: int = 0) -> Requested:
             namespace=namespace, key=key, value=value, metadata=metadata, expires_in=expires_in_s
         ):
             expires_in_s = 1 if operation.expires_at else expires_in_s
-            content, condition = content_of(value, metadata), _condition_of(operation)
-            what = (namespace.hex(), key.hex(), content, expires_in_s, condition)
+            content = content_of(value, metadata)
+            condition = _condition_of(operation)
             return Requested(
-                "put",
-                *what,
-                operation.is_atomic,
-                operation.is_chunked,
+                kind="put",
+                namespace=namespace.hex(),
+                key=key.hex(),
+                content=content,
+                expires_in_s=expires_in_s,
+                condition=condition,
+                is_atomic=operation.is_atomic,
+                is_large=operation.is_chunked,
                 expires_at_s=operation.expires_at,
             )
         case Delete(namespace=namespace, key=key):
-            what = (namespace.hex(), key.hex(), ABSENT_CONTENT, 0, _condition_of(operation))
-            return Requested("delete", *what, operation.is_atomic)
+            return Requested(
+                kind="delete",
+                namespace=namespace.hex(),
+                key=key.hex(),
+                content=ABSENT_CONTENT,
+                expires_in_s=0,
+                condition=_condition_of(operation),
+                is_atomic=operation.is_atomic,
+            )
         case CreateNamespace(namespace=namespace, title=title):
             return Requested("create", namespace.hex(), "", ABSENT_CONTENT, title=title)
         case RenameNamespace(namespace=namespace, title=title):
@@ -158,7 +171,7 @@ class Recorder:
         deadline_ms: int,
     ) -> None:
         """Record that a client sends a write."""
-        requested = tuple(to_requested(one, self.hidden_s) for one in operations)
+        requested = tuple(to_requested(operation, self.hidden_s) for operation in operations)
         now_ns = self._schedule.now_ns
         self.history.append(Invoked(now_ns, write, session, host.name, requested, deadline_ms))
 
@@ -228,7 +241,9 @@ class Recorder:
             if judged is not None and judged[0] == entry:
                 del self._judged[entry.position]
                 self._positions["issued"] += len(entry.positions)
-                self.history += [replace(one, at_ns=self._schedule.now_ns) for one in judged[1]]
+                self.history += [
+                    replace(record, at_ns=self._schedule.now_ns) for record in judged[1]
+                ]
 
     def on_handled(self, host: Host, event: Event, effects: Sequence[Effect]) -> None:
         """Check a machine after an event, and remember what its leader has accepted."""
@@ -286,7 +301,8 @@ class Recorder:
     def _on_received(
         self, host: Host, shared: SharedState, event: Received, effects: Sequence[Effect]
     ) -> None:
-        message, process = event.message, (host.name, host.life)
+        message = event.message
+        process = (host.name, host.life)
         if isinstance(message, Heartbeat):
             # Before the first digest on a link, a node does not know the epoch of the sender.
             is_leader = shared.leader == event.peer and event.peer in dict(shared.digests())

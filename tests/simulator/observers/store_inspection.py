@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
+    ROW_KIND,
     STATE_HASH_MASK,
     ChunkId,
     Kind,
@@ -66,10 +67,16 @@ def state_of(txn: StoreReadTransaction, node: str, clock_ms: int) -> StoreState:
             continue
         recount += row_state_hash(namespace, key, row, seed)
         content = content_of_row(txn, namespace, key, row)
-        is_tombstone = row[0] == Kind.TOMBSTONE
-        where = (namespace.hex(), key.hex())
+        is_tombstone = row[ROW_KIND] == Kind.TOMBSTONE
         rows.append(
-            StoredRow(*where, row_version(row).hex(), content, is_tombstone, row_expires_at(row))
+            StoredRow(
+                namespace=namespace.hex(),
+                key=key.hex(),
+                version=row_version(row).hex(),
+                content=content,
+                is_tombstone=is_tombstone,
+                expires_at_s=row_expires_at(row),
+            )
         )
     counted, named = chunk_counts(txn)
     return StoreState(

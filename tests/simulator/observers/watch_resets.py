@@ -1,4 +1,4 @@
-"""C23: a watcher gets `reset` only for a reason that `docs/watch.md` lists.
+"""C23: a watcher gets `reset` only for a reason that `docs/reference/watch.md` lists.
 
 In and out: the Purges that leaders judge, and the position of a watcher, in; a verdict out.
 """

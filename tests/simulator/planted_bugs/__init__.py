@@ -1,10 +1,10 @@
 """Planted bugs: known mistakes that test the simulator.
 
-Only tests and `scripts/simulate --grade` use them.
+Only tests and `scripts/simulate` use them.
 
-Decides: which bugs there are. Each bug is a subclass of `Host` that misuses the real machine, its
-disk, its links or its clients from outside. The product has no switch for them.
-In and out: the name of a bug in; the subclass of `Host` out. The first line of the subclass's
+Decides: which bugs there are. Each bug is a subclass of a host, usually of `Host`, that misuses the
+real machine, its disk, its links or its clients from outside. The product has no switch for them.
+In and out: the name of a bug in; its subclass out. The first line of the subclass's
 docstring says what the bug does, and which rule it breaks.
 """
 
@@ -67,8 +67,8 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "write applied after its deadline": forwarding_bugs.DeadlineFromArrival,
     "forwarded write retried as new": forwarding_bugs.RetriedAsNew,
     "write reported visible too early": forwarding_bugs.VisibleTooEarly,
-    "relay refuses a write that it has sent": forwarding_bugs.RelayRefusesSentWrite,
-    "relay pushes nothing": forwarding_bugs.RelayPushesNothing,
+    "transit member refuses a write that it has sent": forwarding_bugs.TransitRefusesSentWrite,
+    "transit member pushes nothing": forwarding_bugs.TransitPushesNothing,
     "increment forgets its counter": judge_bugs.CounterForgotten,
     "quota checked against an old usage": judge_bugs.UsageOfLastSecond,
     # large values

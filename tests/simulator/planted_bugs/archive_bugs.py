@@ -49,9 +49,15 @@ class NewestRowUploaded(_ChangesSegments):
     """A segment has the newest row of a key at each of its positions [A7]."""
 
     def changed(self, segment: Segment) -> Segment:
-        newest = {one[:2]: one for entry in segment.entries for one in entry.rows}
+        newest = {
+            (namespace, key): (namespace, key, row)
+            for entry in segment.entries
+            for namespace, key, row in entry.rows
+        }
         entries = [
-            replace(entry, rows=tuple(newest[one[:2]] for one in entry.rows))
+            structs.replace(
+                entry, rows=tuple(newest[namespace, key] for namespace, key, _ in entry.rows)
+            )
             for entry in segment.entries
         ]
         return structs.replace(segment, entries=entries)
@@ -71,7 +77,7 @@ class FloorLogRemoved(ArchiverHost):
     def request(self, action: BucketAction, answer: Answer) -> None:
         if isinstance(action, DeleteObjects) and "/log/" in action.names[0]:
             listed = objects_in(self.bucket.list(action.names[0].rpartition("/")[0] + "/"))
-            action = DeleteObjects([one.name for one in listed[: len(action.names) + 2]])
+            action = DeleteObjects([stored.name for stored in listed[: len(action.names) + 2]])
         super().request(action, answer)
 
 

@@ -32,7 +32,8 @@ class _View:
     """A transaction with some other attributes."""
 
     def __init__(self, txn: ReadTransaction, changes: dict[str, object]) -> None:
-        self._txn, self._changes = txn, changes
+        self._txn = txn
+        self._changes = changes
         vars(self).update(changes)
 
     def ignoring_losses(self) -> _View:
@@ -78,7 +79,8 @@ class StopShortensHold(TimeCommands):
     """The hold falls back when the archive stops [B11]."""
 
     def archive_stop(self, txn: ReadTransaction) -> list[Operation]:
-        operations, bucket = super().archive_stop(txn), bucket_of(txn)
+        operations = super().archive_stop(txn)
+        bucket = bucket_of(txn)
         if bucket and archive_of(txn):
             version = row_version(txn.row(SYSTEM_NAMESPACE, BUCKET_KEY) or b"")
             operations.append(bucket_put(structs.replace(bucket, keep_s=KEEP_S[0]), version))
@@ -97,10 +99,10 @@ class HiddenNamespacesSkipped(KeeperHost):
 
     def view(self, txn: ReadTransaction) -> ReadTransaction:
         def all_rows(after: RowKey | None = None) -> Iterator[KeyedRow]:
-            for one in txn.all_rows(after):
-                own = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(one[0]))
+            for keyed_row in txn.all_rows(after):
+                own = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(keyed_row[0]))
                 if not system_rows.hides_namespace(own):
-                    yield one
+                    yield keyed_row
 
         return changed_view(txn, all_rows=all_rows)
 
@@ -113,7 +115,8 @@ class StaleStoreScanned(KeeperHost):
     def view(self, txn: ReadTransaction) -> ReadTransaction:
         rows = self._rows = self._rows or list(txn.all_rows())
         return changed_view(
-            txn, all_rows=lambda at: (one for one in rows if not at or one[:2] > at)
+            txn,
+            all_rows=lambda at: (keyed_row for keyed_row in rows if not at or keyed_row[:2] > at),
         )
 
 
@@ -134,7 +137,7 @@ class MoveWithoutCondition(KeeperHost):
 
     def perform(self, action: KeeperAction, answer: Answer) -> None:
         if isinstance(action, MoveValue):
-            action = action._replace(put=action.put._replace(condition=Condition.ALWAYS))
+            action = action._replace(put=structs.replace(action.put, condition=Condition.ALWAYS))
         super().perform(action, answer)
 
 
@@ -143,7 +146,7 @@ class MoveDropsExpiry(KeeperHost):
 
     def perform(self, action: KeeperAction, answer: Answer) -> None:
         if isinstance(action, MoveValue):
-            action = action._replace(put=action.put._replace(expires_at=0))
+            action = action._replace(put=structs.replace(action.put, expires_at=0))
         super().perform(action, answer)
 
 

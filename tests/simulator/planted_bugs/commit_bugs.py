@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from msgspec import structs
+
 from kvp2p.core.data.log_entry import LogEntry, Tail
 from kvp2p.core.data.messages import Ack, Digest
 from kvp2p.core.data.operations import Ending, Outcome
@@ -47,7 +49,9 @@ class OldTermCounted(_Leading):
             peers = {node: digest.last for node, digest in shared.digests()}
             if isinstance(event.message, Ack):
                 peers[event.peer] = event.message.position
-            lasts = {one: peers.get(one.node, shared.position) for one in shared.voters.voter_ids()}
+            lasts = {
+                voter: peers.get(voter.node, shared.position) for voter in shared.voters.voter_ids()
+            }
             reached = shared.voters.reached(
                 lasts | {shared.voter_id: shared.store.tail.last}, shared.position
             )
@@ -99,5 +103,5 @@ class GapIgnored(Host):
         if isinstance(event, Received) and isinstance(event.message, LogEntry) and self.machine:
             applying = self.machine.election.log.applying
             if applying < event.message.after:
-                event = replace(event, message=replace(event.message, after=applying))
+                event = replace(event, message=structs.replace(event.message, after=applying))
         super().deliver(event)

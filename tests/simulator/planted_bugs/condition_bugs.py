@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import cached_property
 
+from msgspec import structs
+
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import (
     Condition,
@@ -61,11 +63,12 @@ class ConditionFromCache(Host):
 
     def _check(self, operation: Operation) -> Operation:
         if isinstance(operation, Put | Delete) and _holds(operation, self._cached(operation)):
-            return operation._replace(condition=Condition.ALWAYS)
+            return structs.replace(operation, condition=Condition.ALWAYS)
         return operation
 
     def _cached(self, operation: Put | Delete) -> Version | None:
-        now_ns, place = self.now().mono_ns, (operation.namespace, operation.key)
+        now_ns = self.now().mono_ns
+        place = (operation.namespace, operation.key)
         read_ns, version = self._read.get(place, (0, None))
         if not read_ns or now_ns - read_ns > SECOND:
             with self.disk.store.read() as txn:
@@ -81,9 +84,9 @@ class ConditionFromReplica(Host):
         if isinstance(event, Write) and self.machine is not None and not self.machine.shared.leads:
             with self.disk.store.read() as txn:
                 is_met = all(
-                    _holds(one, _version_at(txn, one))
-                    for one in event.operations
-                    if isinstance(one, Put | Delete)
+                    _holds(operation, _version_at(txn, operation))
+                    for operation in event.operations
+                    if isinstance(operation, Put | Delete)
                 )
             if not is_met:
                 self.perform(
@@ -116,7 +119,7 @@ class EmptinessNotChecked(Host):
 
 def _recursive(operation: Operation) -> Operation:
     if isinstance(operation, DeleteNamespace):
-        return operation._replace(if_empty=False)
+        return structs.replace(operation, if_empty=False)
     return operation
 
 
@@ -133,7 +136,7 @@ class VersionLowered(Host):
             and not leads
         ):
             lowered = moved_version(outcome.version, -(LOWERED_MS << 16))
-            effect = replace(effect, outcome=outcome._replace(version=lowered))
+            effect = replace(effect, outcome=structs.replace(outcome, version=lowered))
         super().perform(effect)
 
 
@@ -143,13 +146,17 @@ class PartialWrite(Host):
     def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
         outcomes, _ = super().judge(txn, group)
         parts = [
-            [(one,) for one in write] if outcome.ending is Ending.REFUSED and write else [write]
+            [(operation,) for operation in write]
+            if outcome.ending is Ending.REFUSED and write
+            else [write]
             for write, outcome in zip(group.writes, outcomes, strict=True)
         ]
         writes = tuple(part for write in parts for part in write)
         judged = super().judge(txn, group._replace(writes=writes, tokens=()))
-        each = iter(judged.outcomes)
-        return judged._replace(outcomes=tuple(_worst([next(each) for _ in one]) for one in parts))
+        remaining = iter(judged.outcomes)
+        return judged._replace(
+            outcomes=tuple(_worst([next(remaining) for _ in part]) for part in parts)
+        )
 
 
 def _worst(outcomes: list[Outcome]) -> Outcome:

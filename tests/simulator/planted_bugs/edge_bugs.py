@@ -62,7 +62,11 @@ class RevocationIgnored(EdgeHost):
     def apply(self, batch: EdgeBatch) -> EdgeResult:
         if isinstance(batch, DeltaBatch):
             writes = batch.delta.writes
-            kept = (one for one in writes if one[0] != SYSTEM_NAMESPACE or not is_tombstone(one[2]))
+            kept = (
+                (namespace, key, row, version)
+                for namespace, key, row, version in writes
+                if namespace != SYSTEM_NAMESPACE or not is_tombstone(row)
+            )
             batch = DeltaBatch(structs.replace(batch.delta, writes=tuple(kept)))
         return super().apply(batch)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from msgspec import structs
+
 from kvp2p.core.data.messages import RequestVote, Vote
 from kvp2p.core.ids import FIRST_DISK, VERSION_BYTES, Version
 from kvp2p.core.member.events import Event, Received, Send
@@ -16,7 +18,7 @@ class VoteForOlderLog(Host):
     def deliver(self, event: Event) -> None:
         if isinstance(event, Received) and isinstance(event.message, RequestVote):
             newest = Version(b"\xff" * VERSION_BYTES)
-            event = replace(event, message=replace(event.message, last=newest))
+            event = replace(event, message=structs.replace(event.message, last=newest))
         super().deliver(event)
 
 

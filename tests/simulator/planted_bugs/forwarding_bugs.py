@@ -1,9 +1,11 @@
-"""Planted bugs of forwarding and of relays: writes that are late, repeated or wrongly reported."""
+"""Planted bugs of forwarding and transit: writes that are late, repeated or wrongly reported."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import cached_property
+
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Forward, ForwardOutcome
@@ -29,7 +31,7 @@ class DeadlineFromArrival(Host):
     def deliver(self, event: Event) -> None:
         if isinstance(event, Received) and isinstance(event.message, Forward):
             deadline_ns = self.now().mono_ns + WRITE_DEADLINE_MS * MS
-            event = replace(event, message=replace(event.message, deadline_ns=deadline_ns))
+            event = replace(event, message=structs.replace(event.message, deadline_ns=deadline_ns))
         super().deliver(event)
 
 
@@ -54,7 +56,8 @@ class RetriedAsNew(Host):
         ):
             super().perform(effect)
             return
-        life, tell = self.life, self._waiting[effect.request]
+        life = self.life
+        tell = self._waiting[effect.request]
 
         def retry() -> None:
             if self.is_alive and self.life == life:
@@ -65,8 +68,8 @@ class RetriedAsNew(Host):
         self.world.schedule.after(100 * MS, retry)
 
 
-class RelayRefusesSentWrite(Host):
-    """A relay that loses the leader refuses the writes that it has passed on [I10]."""
+class TransitRefusesSentWrite(Host):
+    """A transit member that loses the leader refuses the writes that it has passed on [I10]."""
 
     @cached_property
     def _unanswered(self) -> dict[tuple[NodeId, int], None]:
@@ -88,8 +91,8 @@ class RelayRefusesSentWrite(Host):
         super().perform(effect)
 
 
-class RelayPushesNothing(Host):
-    """Only the leader pushes entries, so a member behind a relay must pull them [C18]."""
+class TransitPushesNothing(Host):
+    """Only the leader pushes entries, so a member behind a transit member must pull them [C18]."""
 
     def perform(self, effect: Effect) -> None:
         is_push = isinstance(effect, Send) and isinstance(effect.message, LogEntry)

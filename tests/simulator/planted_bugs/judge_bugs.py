@@ -14,7 +14,7 @@ class CounterForgotten(Host):
 
     def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
         puts = [put for write in group.writes for put in write if isinstance(put, Put)]
-        counters = {put[:2] for put in puts if put.is_increment}
+        counters = {put.row_key for put in puts if put.is_increment}
         view = changed_view(txn, row=lambda *at: None if at in counters else txn.row(*at))
         return super().judge(view, group)
 
@@ -22,7 +22,8 @@ class CounterForgotten(Host):
 class UsageOfLastSecond(Host):
     """A leader checks quotas against a usage that is up to a second old [I5]."""
 
-    _second, _usage = 0, Usage()
+    _second = 0
+    _usage = Usage()
 
     def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
         if self._second != group.wall_ms // 1_000:

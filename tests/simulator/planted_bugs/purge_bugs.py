@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from msgspec import structs
+
 from kvp2p.core.state.apply import apply_batch, state_of
 from kvp2p.core.state.batches import Batch, BatchResult, SnapshotBatch
 from kvp2p.core.state.judge import Judgement, WriteGroup
@@ -23,7 +25,7 @@ class SnapshotRemovesNothing(StoreRules):
                 for row in (*txn.all_rows(after=part.after), *part.rows)
                 if part.upto is None or row[:2] <= part.upto
             }
-            batch = replace(batch, part=replace(part, rows=tuple(sorted(rows.values()))))
+            batch = replace(batch, part=structs.replace(part, rows=tuple(sorted(rows.values()))))
         return apply_batch(txn, batch, is_full=is_full)
 
 

@@ -180,7 +180,7 @@ class _OtherPages(Host):
     ) -> Page:
         page = super().list_page(txn, namespace, prefix, limit, cursor, now)
         passed = self._passed.get(cursor or "", ())
-        existing = tuple(one for one in passed if _exists(txn.row(namespace, one.key)))
+        existing = tuple(listed for listed in passed if _exists(txn.row(namespace, listed.key)))
         page = replace(page, keys=self.after(existing, len(passed) - len(existing), page.keys))
         if page.cursor is not None:
             self._passed[page.cursor] = existing + page.keys

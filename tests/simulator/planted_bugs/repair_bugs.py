@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from msgspec import structs
+
 from kvp2p.core.data.row import join_rows
 from kvp2p.core.member.events import Event, Start
 from kvp2p.core.member.machine import MemberMachine
@@ -20,9 +22,10 @@ class RepairJoins(StoreRules):
     def apply(self, txn: WriteTransaction, batch: Batch, *, is_full: bool = False) -> BatchResult:
         if isinstance(batch, RepairBatch):
             rows = tuple(
-                (*one[:2], join_rows(txn.row(*one[:2]), one[2])) for one in batch.part.rows
+                (namespace, key, join_rows(txn.row(namespace, key), row))
+                for namespace, key, row in batch.part.rows
             )
-            batch = replace(batch, part=replace(batch.part, rows=rows))
+            batch = replace(batch, part=structs.replace(batch.part, rows=rows))
         return apply_batch(txn, batch, is_full=is_full)
 
 

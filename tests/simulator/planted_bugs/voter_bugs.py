@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from msgspec import structs
+
 from kvp2p.core.data.messages import Digest
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.core.member.events import Event, Received
@@ -16,8 +18,8 @@ class NothingIsOverdue(Host):
     def deliver(self, event: Event) -> None:
         super().deliver(event)
         if self.machine is not None and (leader := self.machine.election.leader) is not None:
-            leader.replication.recent_lasts.clear()
-            leader.replication.recent_lasts.append(VERSION_ZERO)
+            leader.quorum.recent_lasts.clear()
+            leader.quorum.recent_lasts.append(VERSION_ZERO)
 
 
 class VoterAddedTooEarly(NothingIsOverdue):
@@ -25,5 +27,5 @@ class VoterAddedTooEarly(NothingIsOverdue):
 
     def deliver(self, event: Event) -> None:
         if isinstance(event, Received) and isinstance(digest := event.message, Digest):
-            event = replace(event, message=replace(digest, ackable=digest.position))
+            event = replace(event, message=structs.replace(digest, ackable=digest.position))
         super().deliver(event)

@@ -130,7 +130,8 @@ class ResetByEarlierPurge(Host):
     _purged_s = 0
 
     def read_watch(self, watch: Watch, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
-        self._purged_s, seen = max(self._purged_s, txn.purged.expired_s), watch.position
+        self._purged_s = max(self._purged_s, txn.purged.expired_s)
+        seen = watch.position
         is_at_purge = seen is not None and seen.version < txn.purged.position
         if is_at_purge and now_s < self._purged_s and watch.progress is not StopReason.LOST:
             watch.progress = StopReason.LOST

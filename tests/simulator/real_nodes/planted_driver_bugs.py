@@ -6,9 +6,8 @@ product has no switch for them.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import trio
+from msgspec import structs
 
 from kvp2p.core.data.messages import Forward, Message
 from kvp2p.core.ids import NodeId, Now
@@ -59,7 +58,9 @@ class _DeadlineFromArrival(SimulatedDriver):
 
     def _add_message(self, peer: NodeId, message: Message) -> None:
         if isinstance(message, Forward):
-            message = replace(message, deadline_ns=self.now().mono_ns + WRITE_DEADLINE_MS * MS)
+            message = structs.replace(
+                message, deadline_ns=self.now().mono_ns + WRITE_DEADLINE_MS * MS
+            )
         super()._add_message(peer, message)
 
 

@@ -7,6 +7,8 @@ no scenario breaks a promise.
 from collections.abc import Callable
 from random import Random
 
+from msgspec import structs
+
 from kvp2p.core.data.messages import Ack, Append, Heartbeat, Lane, Message, RequestVote
 from kvp2p.core.data.operations import Condition, Ending, Put, RenameNamespace
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
@@ -94,7 +96,9 @@ def _leads(host: Host) -> bool:
 
 def _want_three_voters(sim: SimulatedCluster, thin_links: int) -> SimulatedCluster:
     """Write a large value that some followers get very slowly. Then ask for three voters."""
-    cluster, leader, monitor = sim.cluster, sim.cluster.running_leader(), Monitor(sim.cluster)
+    cluster = sim.cluster
+    leader = sim.cluster.running_leader()
+    monitor = Monitor(sim.cluster)
     assert leader is not None
     victims = [host for host in cluster.hosts if host is not leader][:thin_links]
     directions = [(host.node, victim.node) for host in cluster.hosts for victim in victims]
@@ -147,7 +151,9 @@ def voter_without_a_write_stands(host_type: type[Host]) -> SimulatedCluster:
 def old_entry_reaches_a_majority(host_type: type[Host]) -> SimulatedCluster:
     """An entry reaches a majority in a later term, and is replaced (figure 8 of the Raft paper)."""
     sim = ThreeVoters(host_type)
-    a, b, c = sim.a, sim.b, sim.c
+    a = sim.a
+    b = sim.b
+    c = sim.c
     sim.passes = _none
     old = sim.append(b"key")
     # b is elected, and its first entry stays in its own tail.
@@ -227,7 +233,7 @@ def lagging_node_gets_a_condition(host_type: type[Host]) -> SimulatedCluster:
     assert sim.delete(sim.a, b"key") is Ending.ACKED
     sim.run(0.01)
     sim.passes = _all
-    sim.write(sim.c, Put(NAMESPACE, b"key", b"second")._replace(condition=Condition.ABSENT))
+    sim.write(sim.c, structs.replace(Put(NAMESPACE, b"key", b"second"), condition=Condition.ABSENT))
     return sim
 
 

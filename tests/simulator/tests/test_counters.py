@@ -10,6 +10,7 @@ from functools import partial
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.limits import WRITE_DEADLINE_MS
@@ -21,7 +22,7 @@ from tests.simulator.world.host import Host
 from tests.simulator.world.virtual_time import MS
 
 pytestmark = pytest.mark.slow
-INCREMENT = (increment()._replace(namespace=NAMESPACE),)
+INCREMENT = (structs.replace(increment(), namespace=NAMESPACE),)
 
 
 def count_amid_faults(seed: int, host_type: type[Host] = Host) -> list[str]:
@@ -56,7 +57,7 @@ def count_amid_faults(seed: int, host_type: type[Host] = Host) -> list[str]:
             if step == 20 and crashes:
                 victim.crash(random.random(), 1)
             elif step == 20:
-                simulated.connect_only([one for one in cluster.hosts if one is not victim])
+                simulated.connect_only([other for other in cluster.hosts if other is not victim])
         simulated.run(random.choice((0.1, 4)))
         simulated.connect_only(cluster.hosts)
         if crashes:

@@ -76,12 +76,16 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
         AMONG_OTHERS,
     ),
     "write reported visible too early": (needs("drop"), "check_outcomes_are_honest", AMONG_OTHERS),
-    "relay refuses a write that it has sent": (
+    "transit member refuses a write that it has sent": (
         needs("members_without_leader_link"),
         "check_writes_are_applied_once",
         AMONG_OTHERS,
     ),
-    "relay pushes nothing": (needs("members_without_leader_link"), "check_no_alarm", AMONG_OTHERS),
+    "transit member pushes nothing": (
+        needs("members_without_leader_link"),
+        "check_no_alarm",
+        AMONG_OTHERS,
+    ),
     "increment forgets its counter": (needs("counters"), "check_no_alarm", ALONE),
     "quota checked against an old usage": (
         needs("quotas", "atomic_writes"),
@@ -233,7 +237,7 @@ def test_every_planted_bug_has_a_seed_or_a_scenario() -> None:
 def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
     kinds, claim = BUG_RUNS[name]
     runs = (short_run(seed, kinds, PLANTED_EDGE_BUGS[name]) for seed in range(10))
-    assert any(one.claim == claim for run in runs for one in run.violations)
+    assert any(violation.claim == claim for run in runs for violation in run.violations)
 
 
 @pytest.mark.slow
@@ -262,14 +266,18 @@ def test_scenario_breaks_a_promise_only_with_its_bug(name: str) -> None:
     assert scenario(Host).violations() == []
     sim = scenario(PLANTED_BUGS[name])
     assert sim.violations()
-    finders = tuple(one.__name__ for one in CHECKERS if any(one(sim.cluster.history)))
+    finders = tuple(
+        candidate.__name__ for candidate in CHECKERS if any(candidate(sim.cluster.history))
+    )
     assert is_found(finders, checker, is_alone=is_alone), finders
 
 
 @pytest.mark.slow
 def test_ledger_finds_that_a_counted_entry_of_an_old_term_is_replaced() -> None:
     sim = scenarios.old_entry_reaches_a_majority(PLANTED_BUGS["old term committed by counting"])
-    assert any("but the log of its epoch went to" in one.text for one in sim.violations())
+    assert any(
+        "but the log of its epoch went to" in violation.text for violation in sim.violations()
+    )
 
 
 class NeverFull(Host):

@@ -1,4 +1,4 @@
-"""A simulated host: one node's process on virtual time. It drives the real replica machine.
+"""A simulated host: one member's process on virtual time. It drives the real member machine.
 
 Decides: how effects are performed, what a crash leaves on the disk, and how a process restarts.
 Keeps true: the host's part of the contract in `kvp2p/core/member/events.py`. Effects are performed
@@ -14,10 +14,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
+
+from msgspec import structs
 
 from kvp2p.core.data.messages import ChunkPull, Member, Message, Pull, SnapshotRequest
 from kvp2p.core.data.operations import Outcome
@@ -51,7 +53,8 @@ from kvp2p.core.state.apply import summarize
 from kvp2p.core.state.batches import Batch, BatchResult
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.judge import Judgement, WriteGroup, judge
-from kvp2p.core.state.serving.snapshots import next_snapshot_request, serve
+from kvp2p.core.state.serving.requests import serve
+from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import Page, page_of
 from kvp2p.store.reads.watch import EventGroup, Watch
@@ -72,7 +75,7 @@ _T = TypeVar("_T")
 
 
 class MachineFailed(Exception):
-    """A replica machine raised an exception, or its check failed. `__cause__` is the exception."""
+    """A member machine raised an exception, or its check failed. `__cause__` is the exception."""
 
 
 @contextmanager
@@ -99,7 +102,7 @@ def read_at_start(store: MemoryStore, read: Callable[[ReadTransaction], _T], ran
 
 
 class Machine(Protocol):
-    """The interface of a replica machine. Observers read its state in `shared`."""
+    """The interface of a member machine. Observers read its state in `shared`."""
 
     @property
     def shared(self) -> SharedState: ...
@@ -184,11 +187,13 @@ class Host:
         self._boot_ns = self.world.schedule.now_ns - 1 - int(self.random.random() * 3_600_000 * MS)
         self.started_ns = self.now().mono_ns
         summary = read_at_start(self.disk.store, summarize, self.random)
-        known = [one.incarnation for one in summary.members if one.node == self.node]
+        known = [member.incarnation for member in summary.members if member.node == self.node]
         # The incarnation must grow even if the disk was replaced by an older copy, which does not
         # know the last incarnation. So `member` keeps that number too. A real node uses the clock
         # of the operating system instead.
-        self.member = replace(self.member, incarnation=max([self.member.incarnation, *known]) + 1)
+        self.member = structs.replace(
+            self.member, incarnation=max([self.member.incarnation, *known]) + 1
+        )
         self.machine = self.make_machine()
         self.deliver(Start(summary, self.member, self.seeds))
 
@@ -316,7 +321,8 @@ class Host:
         self.world.observer.on_handled(self, event, effects)
         # A client that gets a reply may send its next request at once. The effects of that request
         # must not overtake those that are left.
-        queue, is_nested = self._effects, bool(self._effects)
+        queue = self._effects
+        is_nested = bool(self._effects)
         queue += effects
         while queue and queue is self._effects and not is_nested:
             self.perform(queue[0])

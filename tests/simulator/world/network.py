@@ -17,9 +17,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from random import Random
 from typing import Final
+
+from msgspec import structs
 
 from kvp2p.core.data.messages import (
     DROPPABLE,
@@ -37,8 +38,7 @@ from kvp2p.core.data.messages import (
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.member.events import Event, PeerDown, PeerUp, Received, SendFailed
-from kvp2p.core.wire.mesh_decoder import unpack_link
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
 from kvp2p.core.wire.mesh_format import Credit, Ping, Pong
 from tests.simulator.world.network_links import (
     QUEUE_RESERVE,
@@ -58,8 +58,13 @@ _STALL_MS: Final = 1_000  # a link that holds up a message for longer has a faul
 # the machine counts the parts of a chunk, and a Forward that arrives twice would be two writes
 # [I10].
 _NEVER_STRAYED: Final = (
-    *(Forward, ChunkPull, ChunkPart, ChunkMissing),
-    *(StageChunks, ChunksStaged, ReleaseChunks),
+    Forward,
+    ChunkPull,
+    ChunkPart,
+    ChunkMissing,
+    StageChunks,
+    ChunksStaged,
+    ReleaseChunks,
 )
 _LOSE_ALL: Final = -1  # `lost_after_ns` of an end that is down: all messages to it are lost
 
@@ -91,8 +96,18 @@ class Network:
         self.hosts: dict[str, Endpoint] = {}  # by URL
         self.counts: dict[str, int] = dict.fromkeys(
             (
-                *("sent", "delivered", "dropped", "overflowed", "lost", "held_back", "slowed"),
-                *("strayed", "link_timeouts", "resets", "links", "queued_max"),
+                "sent",
+                "delivered",
+                "dropped",
+                "overflowed",
+                "lost",
+                "held_back",
+                "slowed",
+                "strayed",
+                "link_timeouts",
+                "resets",
+                "links",
+                "queued_max",
             ),
             0,
         )
@@ -154,7 +169,7 @@ class Network:
         self.counts["links"] += 1
         link = Link(
             self.counts["links"],
-            {one.node: LinkEnd(one, one.life, one.booted_ns) for one in (host, target)},
+            {side.node: LinkEnd(side, side.life, side.booted_ns) for side in (host, target)},
         )
         self._links[pair_of(host.node, target.node)] = link
         handshake_ms = 4 * self.profile.delay_ms
@@ -336,7 +351,7 @@ class Network:
         receivers_ns = to.host.oscillator.own_ns(now_ns) - to.booted_ns
         senders_ns = source.host.oscillator.own_ns(now_ns) - source.booted_ns
         ahead_ns = receivers_ns - senders_ns - int(self.profile.delay_ms * MS)
-        return replace(forward, deadline_ns=forward.deadline_ns + ahead_ns)
+        return structs.replace(forward, deadline_ns=forward.deadline_ns + ahead_ns)
 
     @staticmethod
     def _deliver_later(end: LinkEnd, event: Event) -> Callable[[], None]:
@@ -409,7 +424,7 @@ class Network:
                 end.host.deliver(PeerDown(peer, reason))
             end.is_up = False
             end.lost_after_ns = _LOSE_ALL
-            if all(one.lost_after_ns == _LOSE_ALL for one in link.ends.values()):
+            if all(side.lost_after_ns == _LOSE_ALL for side in link.ends.values()):
                 self._end_link(pair_of(node, peer), link)
 
         return go_down

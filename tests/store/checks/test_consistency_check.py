@@ -1,11 +1,11 @@
 """The consistency check reports every kind of damage, and none in a sound store."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
@@ -23,7 +23,7 @@ from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, EpochId, NamespaceId
 from kvp2p.core.state.batches import EpochBatch, JournalBatch, NamespaceSweep, SnapshotBatch
 from kvp2p.core.state.quotas import count_usage
 from kvp2p.core.state.row_join import state_hash_seed
-from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.store_port import NamespaceTotals, Usage
 from kvp2p.store.checks.consistency import Damage, StoreCheck
 from kvp2p.store.lmdb_store import LmdbStore
@@ -210,7 +210,7 @@ DAMAGES: dict[str, tuple[Damaging, list[tuple[str, NamespaceId | None, bytes | N
 
 
 def what(damage: list[Damage]) -> list[tuple[str, NamespaceId | None, bytes | None]]:
-    return [(one.what, one.namespace, one.key) for one in damage]
+    return [(found.what, found.namespace, found.key) for found in damage]
 
 
 @pytest.mark.parametrize("name", DAMAGES)
@@ -241,7 +241,9 @@ def test_check_in_slices_finds_the_same_damage_as_in_one_transaction(store: Lmdb
     ):
         with store.write() as writer:
             DAMAGES[name][0](writer)
-    check, damage, slices = StoreCheck(), [], 0
+    check = StoreCheck()
+    damage = []
+    slices = 0
     while check.stage:
         with store.read() as reader:
             damage += check.go_on(reader, bytes_max=1).damage
@@ -290,7 +292,7 @@ def test_check_skips_the_totals_of_a_namespace_that_got_its_first_row_meanwhile(
     with store.read() as reader:
         rest = check.go_on(reader)
     assert new in check.not_compared
-    assert {one.namespace for one in rest.damage if one.what == "totals"} == {b"Z" * 16}
+    assert {damage.namespace for damage in rest.damage if damage.what == "totals"} == {b"Z" * 16}
 
 
 def test_check_ends_while_a_leader_writes_faster_than_it_reads(store: LmdbStore) -> None:
@@ -303,7 +305,7 @@ def test_check_ends_while_a_leader_writes_faster_than_it_reads(store: LmdbStore)
             damage += check.go_on(reader, bytes_max=1_000).damage
         if not check.stage:
             break
-        write(store, *(Put(SPACE, b"z%d/%d" % (number, one), b"v") for one in range(30)))
+        write(store, *(Put(SPACE, b"z%d/%d" % (number, index), b"v") for index in range(30)))
     assert check.stage == ""
     assert ("row", last, b"k") in what(damage), "the next namespace is checked"
     assert SPACE in check.not_compared
@@ -325,11 +327,17 @@ def test_position_without_a_row_is_valid_when_the_log_cannot_serve_it(store: Lmd
 
 def recount(writer: StoreWriteTransaction) -> None:
     rows = list(writer.rows(SPACE))
-    state_hash = sum(row_state_hash(SPACE, *one, state_hash_seed(writer)) for one in rows)
-    live = [counted_bytes(*one) for one in rows if not is_tombstone(one[1])]
-    deleted = [counted_bytes(*one) for one in rows if is_tombstone(one[1])]
-    counts = (len(rows), len(live), sum(live), sum(deleted))
-    writer.set_totals(SPACE, NamespaceTotals(state_hash & STATE_HASH_MASK, *counts))
+    state_hash = sum(row_state_hash(SPACE, key, row, state_hash_seed(writer)) for key, row in rows)
+    live = [counted_bytes(key, row) for key, row in rows if not is_tombstone(row)]
+    deleted = [counted_bytes(key, row) for key, row in rows if is_tombstone(row)]
+    totals = NamespaceTotals(
+        state_hash=state_hash & STATE_HASH_MASK,
+        rows=len(rows),
+        live=len(live),
+        live_bytes=sum(live),
+        deleted_bytes=sum(deleted),
+    )
+    writer.set_totals(SPACE, totals)
     for account, usage in count_usage(writer).items():
         writer.set_usage(account, usage)
 
@@ -354,8 +362,8 @@ def test_check_reports_no_damage_while_a_node_joins_another_epoch(store: LmdbSto
     with peer.read() as reader:
         (part,) = serve(reader, SnapshotRequest(1, None))
     assert isinstance(part, SnapshotPart)
-    first = replace(part, upto=part.rows[0][:2], rows=part.rows[:1])
-    last = replace(part, after=first.upto, rows=part.rows[1:])
+    first = structs.replace(part, upto=part.rows[0][:2], rows=part.rows[:1])
+    last = structs.replace(part, after=first.upto, rows=part.rows[1:])
     append(store, Put(SPACE, b"in the tail", b"v"))
     for batch in (
         JournalBatch(at(3)),

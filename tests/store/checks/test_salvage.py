@@ -16,7 +16,7 @@ from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.errors import RowsLost, StoreBeyondRepair, StoreCorrupt, StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId
 from kvp2p.core.state.batches import ChunkBatch, RepairBatch
-from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.serving.requests import serve
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.checks.salvage import needs_salvage, salvage
 from kvp2p.store.checks.scrub import scrub

@@ -276,12 +276,12 @@ def test_replica_reads_plain_converted_and_new_values(
             def everything() -> list[object]:
                 return [
                     (
-                        one.title,
-                        page := replica.list(one.namespace),
-                        [replica.get(one.namespace, key.key) for key in page.keys],
-                        [replica.find(one.namespace, key.key) for key in page.keys],
+                        record.title,
+                        page := replica.list(record.namespace),
+                        [replica.get(record.namespace, key.key) for key in page.keys],
+                        [replica.find(record.namespace, key.key) for key in page.keys],
                     )
-                    for one in replica.namespaces()
+                    for record in replica.namespaces()
                 ]
 
             before = everything()
@@ -359,7 +359,7 @@ def test_plain_row_in_an_encrypted_store_is_an_error(store: LmdbStore, master: M
 
 def test_value_of_one_table_is_an_error_in_another_one(store: LmdbStore, master: MasterKey) -> None:
     encrypt_all(store, master)
-    (key, value) = next(one for one in stored(store, ROWS).items() if one[1])
+    (key, value) = next(record for record in stored(store, ROWS).items() if record[1])
     change_file(store, LONG_KEYS, key, value)
     with LmdbStore.open(store.directory, readonly=True) as reading, reading.read() as reader:
         assert reader.tables.get(ROWS, key)
@@ -369,10 +369,12 @@ def test_value_of_one_table_is_an_error_in_another_one(store: LmdbStore, master:
 
 def test_scrub_names_the_key_of_a_damaged_row(store: LmdbStore, master: MasterKey) -> None:
     encrypt_all(store, master)
-    full_key, row = next(one for one in stored(store, ROWS).items() if one[0].startswith(SPACE))
+    full_key, row = next(
+        record for record in stored(store, ROWS).items() if record[0].startswith(SPACE)
+    )
     change_file(store, ROWS, full_key, row[:-1] + bytes([row[-1] ^ 1]))
-    found = [one for one in check_store(store.directory) if one.what == "row"]
-    assert [(one.namespace, one.key) for one in found] == [(SPACE, full_key[16:])]
+    found = [damage for damage in check_store(store.directory) if damage.what == "row"]
+    assert [(damage.namespace, damage.key) for damage in found] == [(SPACE, full_key[16:])]
     with (
         Replica(store.directory, now=lambda: 0.0) as replica,
         pytest.raises(StoreCorrupt, match="cannot be decrypted"),
@@ -384,7 +386,9 @@ def test_change_of_the_key_stops_at_damage_and_goes_on_after_a_salvage(
     store: LmdbStore, master: MasterKey
 ) -> None:
     encrypt_all(store, master)
-    full_key, row = next(one for one in stored(store, ROWS).items() if one[0].startswith(SPACE))
+    full_key, row = next(
+        record for record in stored(store, ROWS).items() if record[0].startswith(SPACE)
+    )
     damaged = row[:-1] + bytes([row[-1] ^ 1])
     change_file(store, ROWS, full_key, damaged)
     with pytest.raises(StoreCorrupt):
@@ -437,7 +441,7 @@ def test_writers_change_their_value_key_in_the_first_transaction_after_its_limit
             for key in range(6):
                 writer.put_row(SPACE, b"new-%d-%d" % (number, key), b"\x01" + bytes(50))
     used = [value[:8] for key, value in stored(store, ROWS).items() if b"new-" in key]
-    assert {used.count(one) for one in used} == {12}
+    assert {used.count(nonce) for nonce in used} == {12}
     assert len(rows_of(store)) > 24
 
 
@@ -454,7 +458,7 @@ def test_process_keeps_a_limited_number_of_ciphers(
         opened.begin_writing(number)
         encrypted.append(opened.encrypt(b"%d" % value, b"place"))
     for _ in range(2):
-        assert [opened.decrypt(one, b"place") for one in encrypted] == [
+        assert [opened.decrypt(ciphertext, b"place") for ciphertext in encrypted] == [
             b"%d" % n for n in range(10)
         ]
     assert len(opened._ciphers) <= 3
@@ -517,9 +521,9 @@ def test_damaged_data_key_is_an_error(
 ) -> None:
     encrypt_all(store, master)
     document = json.loads(stored(store, META)[RING_NAME])
-    wrapped = document["keys"]["0"]["wrapped"]
-    wrapped[master.fingerprint] = "00" * 60
-    document["keys"]["0"]["hash"] = "another"
+    wrapped = document["wrapped"]["0"]
+    wrapped[master.fingerprint] = "A" * 80
+    document["hashes"]["0"] = "another"
     change_file(store, META, RING_NAME, json.dumps(document).encode())
     monkeypatch.setattr(master_key, "_failures", {})
     with (

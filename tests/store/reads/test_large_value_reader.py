@@ -10,6 +10,7 @@ from kvp2p import Replica
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.data.row import (
+    ROW_VERSION,
     ChunkId,
     ChunkList,
     Kind,
@@ -115,7 +116,7 @@ def test_old_value_is_visible_until_all_chunks_of_the_new_one_arrive(
         with node.replica.view() as view:
             row = view.visible_row(SPACE, key)
             assert row is not None
-            assert row[12:32] == old.version
+            assert row[ROW_VERSION] == old.version
             assert not view.has_all_chunks(version)
             assert view.has_all_chunks(old.version)
         node.pull(LARGE, index)
@@ -138,10 +139,13 @@ def test_new_key_is_not_visible_until_all_its_chunks_arrive(node: Follower) -> N
         assert node.replica.find("things", key) is None
         with node.replica.view() as view:
             assert view.visible_row(SPACE, key.encode()) is None
-    assert [one.key for one in node.replica.list("things").keys] == [b"z"]
+    assert [listed.key for listed in node.replica.list("things").keys] == [b"z"]
     node.pull(LARGE, 0, 1, 2)
     node.pull(OTHER, 0, 1)
-    assert [one.key for one in node.replica.list("things", limit=2).keys] == [b"fresh", b"gone"]
+    assert [listed.key for listed in node.replica.list("things", limit=2).keys] == [
+        b"fresh",
+        b"gone",
+    ]
 
 
 def test_old_large_value_is_visible_until_all_chunks_of_the_new_one_arrive(node: Follower) -> None:

@@ -12,7 +12,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import VERSION_ZERO, Version
 from kvp2p.core.limits import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
 from kvp2p.core.state.batches import ApplyBatch, ChunkBatch, SnapshotBatch
-from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.serving.requests import serve
 from kvp2p.store.reads.watch import Event, StopReason, Watch, encode_position
 from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import (
@@ -57,7 +57,9 @@ class Log:
     def pulled(self) -> tuple[LogEntry, ...]:
         with self.store.read() as txn:
             return tuple(
-                one for one in serve(txn, Pull(VERSION_ZERO, 1 << 20)) if isinstance(one, LogEntry)
+                message
+                for message in serve(txn, Pull(VERSION_ZERO, 1 << 20))
+                if isinstance(message, LogEntry)
             )
 
     def replicate(self, follower: MemoryStore | None = None) -> MemoryStore:
@@ -91,7 +93,9 @@ class Client:
     """A watcher that remembers its last position, as clients do."""
 
     def __init__(self, store: MemoryStore, prefix: bytes = b"", after: str | None = None) -> None:
-        self.store, self.prefix, self.position = store, prefix, after
+        self.store = store
+        self.prefix = prefix
+        self.position = after
         self.watch = Watch(SPACE, prefix, after)
 
     def step(self, now_s: float = NOW_S) -> list[str]:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.ids import FIRST_DISK, EpochId
@@ -95,7 +94,7 @@ def test_watcher_does_not_pass_an_expiry_whose_row_a_snapshot_has_removed() -> N
     follower = log.replicate()
     client = ready_client(follower)
     log.purge(before_s=NOW_S + 60)
-    apply(follower, SnapshotBatch(replace(log.snapshot(), upto=(SPACE, b"z")), None))
+    apply(follower, SnapshotBatch(structs.replace(log.snapshot(), upto=(SPACE, b"z")), None))
     assert client.read(NOW_S + 99) == []
     assert client.move_to(log.store).read(NOW_S + 99) == ["reset", "ready"]
 
@@ -108,7 +107,7 @@ def test_watcher_does_not_skip_a_delete_whose_tombstone_a_snapshot_has_removed()
     log.delete(b"k")
     log.replicate(follower)
     log.purge(before_s=NOW_S + 60)
-    apply(follower, SnapshotBatch(replace(log.snapshot(), upto=(SPACE, b"z")), None))
+    apply(follower, SnapshotBatch(structs.replace(log.snapshot(), upto=(SPACE, b"z")), None))
     assert client.read(NOW_S + 99) == []
     part = log.snapshot()
     apply(follower, SnapshotBatch(part, part.position))
@@ -163,8 +162,8 @@ def test_value_that_a_fast_clock_has_skipped_is_not_missed(early_s: int, events:
     log.put(b"k", expires_at=NOW_S + 60)
     with log.store.read() as txn:
         skipped, _expired = client.watch.read(txn, NOW_S + 86_400)
-    place = (client.watch.namespace, client.watch.prefix)
-    client.watch = Watch(*place, encode_position(skipped.position, *place))
+    position = encode_position(skipped.position, client.watch.namespace, client.watch.prefix)
+    client.watch = Watch(client.watch.namespace, client.watch.prefix, position)
     assert client.read(NOW_S + 60 - early_s)[:2] == events
 
 

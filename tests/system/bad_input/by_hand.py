@@ -24,8 +24,7 @@ from trio_websocket import (
 from kvp2p.core.data.messages import Digest, Message
 from kvp2p.core.errors import HandshakeRefused
 from kvp2p.core.wire.cbor import CborValue, decode
-from kvp2p.core.wire.mesh_decoder import unpack_link
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
 from kvp2p.core.wire.mesh_format import LinkMessage, Ping, Pong
 from kvp2p.net.link_security import secure_outgoing
 from kvp2p.net.members.flow_control import lane_of
@@ -41,7 +40,7 @@ UPGRADE = (
 )
 ENDS_WITHIN_S = 3 * LINK_TIMEOUT_S
 MESSAGE_BYTES_MAX = 1 << 24  # the longest message that this client accepts
-PROOF, REFUSE = 2, 4  # kinds of messages of a handshake
+PROOF, REFUSE, REFUSE_VERSION, REFUSE_COPY = 2, 4, 13, 14  # kinds of messages of a handshake
 AnyMessage = TypeVar("AnyMessage")
 
 
@@ -103,6 +102,10 @@ class Socket:
                 message = fields_of(await self.receive())
                 if message[0] == REFUSE:
                     word = str(message[-1])
+                elif message[0] == REFUSE_VERSION:
+                    word = "other_version"
+                elif message[0] == REFUSE_COPY:
+                    word = "copied_node_id"
         except ConnectionClosed as error:
             if word or error.reason is None:
                 return word or "lost"
@@ -213,8 +216,8 @@ class Member:
     async def hears(self, kind: type[AnyMessage]) -> AnyMessage:
         """Wait for a message of this kind, and remove it from `heard`."""
         with trio.fail_after(ENDS_WITHIN_S):
-            await until(lambda: any(isinstance(one, kind) for one in self.heard))
-        message = next(one for one in self.heard if isinstance(one, kind))
+            await until(lambda: any(isinstance(heard, kind) for heard in self.heard))
+        message = next(heard for heard in self.heard if isinstance(heard, kind))
         self.heard.remove(message)
         return message
 

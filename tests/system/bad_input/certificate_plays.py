@@ -17,15 +17,14 @@ from kvp2p.core.data.messages import Forward, ForwardOutcome, Roster
 from kvp2p.core.data.operations import Put
 from kvp2p.core.errors import LinkClosed, TlsFailed
 from kvp2p.core.ids import NodeId
-from kvp2p.core.wire.cbor import CborValue, encode
-from kvp2p.net.members.handshake import NONCE_BYTES, Handshake, Refusal
+from kvp2p.core.wire.cbor import encode
+from kvp2p.net.members.handshake import HANDSHAKE_CODEC, NONCE_BYTES, CopyRefusal, Handshake
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.authority import create_private_key
 from kvp2p.net.tls.contexts import TLS_FIRST_BYTE, joining_context, link_server_context
 from tests.system.bad_input import certificates
 from tests.system.bad_input.by_hand import (
     ENDS_WITHIN_S,
-    REFUSE,
     UPGRADE,
     accepted,
     connected,
@@ -113,7 +112,8 @@ async def certificate_of_an_unknown_node(cluster: Cluster) -> str:
 
 
 async def certificate_with_another_key(cluster: Cluster) -> str:
-    present, admitted = cluster.node_ids["n2"], cluster.nodes.take()
+    present = cluster.node_ids["n2"]
+    admitted = cluster.nodes.take()
     return one_of(
         {
             await _refusal(cluster, cluster.nodes.issue(present), present),
@@ -132,7 +132,7 @@ async def removed_member(cluster: Cluster) -> str:
         deadline_ns = time.monotonic_ns() + 5_000_000_000
         await bad.say(Forward(1, term, deadline_ns, (Put(WORDS, b"victim", b"bad"),)))
         ending = await bad.ending()
-        assert not [one for one in bad.heard if isinstance(one, ForwardOutcome)]
+        assert not [message for message in bad.heard if isinstance(message, ForwardOutcome)]
     return ending
 
 
@@ -145,9 +145,9 @@ async def copy_claim_of_a_removed_member(cluster: Cluster) -> str:
         assert hello is not None
         await link.send(hello)
         ours.receive(await link.receive())
-        shown: list[CborValue] = ["10.0.0.1", "10.0.0.2"]
-        mac = ours._mac(True, encode(shown))  # the member still has the key of the cluster
-        await link.send(encode([REFUSE, mac, *shown, str(Refusal.COPIED_NODE_ID)]))
+        shown = ("10.0.0.1", "10.0.0.2")
+        mac = ours._mac(True, encode([*shown]))  # the member still has the key of the cluster
+        await link.send(HANDSHAKE_CODEC.encode(CopyRefusal(mac, shown)))
         assert await link.ending() in {"no link", "lost"}
     await trio.sleep(0.2)  # the time that the leader would need to stop
     assert cluster.statuses()["n1"]["takes_writes"]
@@ -258,7 +258,7 @@ async def trap_without_tls(cluster: Cluster) -> str:
         with trio.fail_after(ENDS_WITHIN_S):
             await until(lambda: len(received) >= 6)
     # The node answers with nothing, or with the alert (21) that ends a TLS handshake.
-    assert {one[:1] for one in received} <= {TLS_FIRST_BYTE, b"\x15", b""}
+    assert {message[:1] for message in received} <= {TLS_FIRST_BYTE, b"\x15", b""}
     return "the node keeps dialling"
 
 

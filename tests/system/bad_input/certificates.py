@@ -17,17 +17,14 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    load_pem_private_key,
-)
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import NameOID
 
 from kvp2p.core.data.admission import Authority, admission, decode_authority
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import encode_removed, removed_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, NodeId
-from kvp2p.net.joining import Welcome
+from kvp2p.net.join_messages import Welcome
 from kvp2p.net.tls.authority import (
     create_authority,
     create_private_key,
@@ -43,7 +40,11 @@ NODE_PREFIX: Final = b"\xff" * 8
 # Each link of a hand-made member uses the next id. When an id is used again, its last link is over.
 ADMITTED_NODES: Final = 500
 DAY_S: Final = 86_400
-_SEQUENCE, _SET, _TEXT, _BIT_STRING, _VERSION = 0x30, 0x31, 0x0C, 0x03, 0xA0
+_SEQUENCE = 0x30
+_SET = 0x31
+_TEXT = 0x0C
+_BIT_STRING = 0x03
+_VERSION = 0xA0
 _OCTETS, _EXTENSIONS = 0x04, 0xA3
 _ALTERNATIVE_NAMES = bytes.fromhex("0603551d11")
 _COMMON_NAME: Final = bytes.fromhex("0603550403")  # the identifiers of X.509, in DER
@@ -118,7 +119,8 @@ class AdmittedNodes:
 def self_made(_: AdmittedNodes, node: NodeId) -> Certificate:
     """Make a certificate that no authority has signed."""
     private_key = create_private_key()
-    key, name = _load(private_key), x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node.hex())])
+    key = _load(private_key)
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node.hex())])
     now = datetime.now(UTC)
     made = (
         x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
@@ -131,7 +133,8 @@ def self_made(_: AdmittedNodes, node: NodeId) -> Certificate:
 
 def of_another_cluster(_: AdmittedNodes, node: NodeId) -> Certificate:
     """Issue a certificate with the authority of another cluster."""
-    cluster_key, private_key = bytes(32), create_private_key()
+    cluster_key = bytes(32)
+    private_key = create_private_key()
     now = time.time()
     authority: Authority = create_authority(ClusterId(b"another cluster!"), cluster_key, now)
     return Certificate(
@@ -189,7 +192,8 @@ def _by_hand(
     nodes: AdmittedNodes, subject: bytes, algorithm: bytes = b"\x30\x0a" + _ECDSA
 ) -> Certificate:
     """Sign a certificate with a new key and this subject, as a removed member could."""
-    private_key, signer = create_private_key(), nodes.authority_key()
+    private_key = create_private_key()
+    signer = nodes.authority_key()
     issuer = x509.load_pem_x509_certificate(nodes.authority.certificate.encode())
     # Without a host name, the TLS library would check the subject against the authority's names.
     hosts = x509.SubjectAlternativeName([x509.DNSName("localhost")]).public_bytes()

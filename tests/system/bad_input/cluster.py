@@ -3,14 +3,13 @@
 `n1` leads. `n2` also dials a URL where no node listens. Tests can listen there, as a stranger
 could. A separate process, the *witness*, runs honest clients (`honest_client.py`).
 
-The cluster has admitted more nodes, as which the tests open links (`certificates.py`).
+The cluster has admitted more members, and the tests open links in their names (`certificates.py`).
 """
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 import time
@@ -38,7 +37,8 @@ from kvp2p.core.data.system_rows import (
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, EpochId, NamespaceId, NodeId
 from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.state.system_state import occasion_for_new_signing_key
-from kvp2p.net.joining import SECRET_BYTES, Welcome
+from kvp2p.net.join_messages import SECRET_BYTES, Welcome
+from kvp2p.runtime.config import edit_settings, load_config
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.listing import encode_cursor
 from kvp2p.store.reads.replica import Replica
@@ -60,7 +60,9 @@ FOREIGN_ACCOUNT = AccountId(b"f" * 16)
 WAIT_S = 15.0
 WINDOW_S_MIN = 1.5  # enough for 60 requests of the witness
 
-HEAD_TIMEOUT_S, BODY_TIMEOUT_S, IDLE_TIMEOUT_S = 1.5, 2.0, 5.0
+HEAD_TIMEOUT_S = 1.5
+BODY_TIMEOUT_S = 2.0
+IDLE_TIMEOUT_S = 5.0
 HANDSHAKE_TIMEOUT_S, LINK_TIMEOUT_S = 2.0, 3.0
 # A join token that expires at once.
 EXPIRING_SECRET = b"e" * SECRET_BYTES
@@ -207,7 +209,7 @@ class Cluster:
             log.seek(since)
             lines = log.read().decode("utf-8", "replace").splitlines()
         events = [json.loads(line) for line in lines if line.startswith("{")]
-        return [f"{one['event']} {one.get('reason', '')}".strip() for one in events]
+        return [f"{event['event']} {event.get('reason', '')}".strip() for event in events]
 
     def log_end(self, name: str) -> int:
         """Return the file position at the end of a node's log."""
@@ -246,7 +248,7 @@ class Cluster:
             latencies_ms=tuple(row[2] for row in within),
             wrong=tuple(f"{row[0]}: {row[3]}" for row in within if row[3]),
             grown_kib={
-                name: max(one[name] for one in memory) - memory[0][name] for name in self.pids
+                name: max(sample[name] for sample in memory) - memory[0][name] for name in self.pids
             },
         )
 
@@ -269,10 +271,7 @@ class Cluster:
 
 def _dial_also(path: Path, trap_url: str) -> None:
     """Add a URL to the setting `join` of a node."""
-    before = path.read_text(encoding="utf-8")
-    after = re.sub(r"^(join = .*)\]$", rf'\1, "{trap_url}"]', before, flags=re.MULTILINE)
-    assert after != before, "the file has no setting `join`"
-    path.write_text(after, encoding="utf-8")
+    edit_settings(path, {"join": [*load_config(path).join, trap_url]})
 
 
 def _tokens(account: AccountId) -> tuple[dict[str, bytes], list[Operation]]:
@@ -338,7 +337,9 @@ def _fill(cluster: Cluster) -> None:
         Put(SYSTEM_NAMESPACE, account_key(FOREIGN_ACCOUNT), encode_account("foreign")),
     ]
     keys: list[Operation] = [
-        Put(one, key, b"good") for one in (WORDS, OTHERS) for key in (b"good", b"more", b"victim")
+        Put(namespace, key, b"good")
+        for namespace in (WORDS, OTHERS)
+        for key in (b"good", b"more", b"victim")
     ]
     now = int(time.time())
     revoked = token_key(hash_token(words["revoked"].decode()))
@@ -349,7 +350,7 @@ def _fill(cluster: Cluster) -> None:
         # while they are removed.
         cluster.nodes.removals(),
         cluster.nodes.admissions(),
-        [Delete(*one[:2]) for one in cluster.nodes.removals()],
+        [Delete(put.namespace, put.key) for put in cluster.nodes.removals()],
         [
             Delete(SYSTEM_NAMESPACE, revoked),
             Put(
@@ -389,8 +390,8 @@ def _processes(cluster: Cluster) -> dict[str, int]:
 def _end_all(directory: Path, launches: dict[str, Launch]) -> None:
     for node in read_state(directory).nodes:
         stop_node(node)
-    for one in launches.values():
-        one.process.wait()
+    for launched in launches.values():
+        launched.process.wait()
 
 
 @contextmanager

@@ -110,7 +110,8 @@ class Client:
 
     def _put(self, connection: Connection) -> str:
         self._writes += 1
-        key, value = f"{self._prefix}{self._writes % KEYS}", b"%d" % self._writes * 10
+        key = f"{self._prefix}{self._writes % KEYS}"
+        value = b"%d" % self._writes * 10
         status, headers, body = connection.ask("PUT", f"{self._base}/{key}", value)
         # With `KV-Visible: pending`, the node may still return the old value, so do not check it.
         self._last = (key, value) if status == 200 and "kv-visible" not in headers else None

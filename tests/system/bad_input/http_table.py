@@ -284,8 +284,8 @@ LISTS: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what="`limit` of 0, 1 001, −1, 2^63 or `ten`, or without a value",
         sends=tuple(
-            request("GET", f"/v1/words?limit={one}")
-            for one in ("0", "1001", "-1", str(1 << 63), "ten", "")
+            request("GET", f"/v1/words?limit={limit}")
+            for limit in ("0", "1001", "-1", str(1 << 63), "ten", "")
         ),
         status=400,
         code="bad_limit",
@@ -304,8 +304,8 @@ LISTS: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what="an invalid or changed cursor",
         sends=tuple(
-            request("GET", f"/v1/words?cursor={one}")
-            for one in ("x", "$cursor-", "A$cursor", "%FF", "c" * 4_000)
+            request("GET", f"/v1/words?cursor={cursor}")
+            for cursor in ("x", "$cursor-", "A$cursor", "%FF", "c" * 4_000)
         ),
         status=400,
         code="bad_cursor",
@@ -415,7 +415,7 @@ API_ROUTES: tuple[tuple[str, str, bytes | None], ...] = (
     ("POST", "/admin/v1/leader/move", b"{}"),
     ("POST", "/admin/v1/leader/force", b""),
     ("POST", "/admin/v1/leader/rejoin", b"{}"),
-    ("POST", "/admin/v1/leader/journal/merge", b"{}"),
+    ("GET", "/admin/v1/leader/journal/export", None),
     ("POST", "/admin/v1/leader/journal/forget", b"{}"),
     ("GET", "/admin/v1/accounts", None),
     ("POST", "/admin/v1/accounts", b'{"name":"bad"}'),
@@ -539,8 +539,8 @@ ROUTES: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what="an unknown path",
         sends=tuple(
-            request("GET", one)
-            for one in ("/v2", "/v2/words/good", "//v1/words/good", "/V1/words/good", "*")
+            request("GET", path)
+            for path in ("/v2", "/v2/words/good", "//v1/words/good", "/V1/words/good", "*")
         ),
         status=404,
         code="route_not_found",
@@ -548,8 +548,8 @@ ROUTES: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what="an unknown namespace",
         sends=tuple(
-            request("GET", f"/v1/{one}/good")
-            for one in ("nowhere", "0" * 32, "f" * 32, "Words", "words%20")
+            request("GET", f"/v1/{namespace}/good")
+            for namespace in ("nowhere", "0" * 32, "f" * 32, "Words", "words%20")
         ),
         status=404,
         code="namespace_not_found",
@@ -684,8 +684,8 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what="another transfer coding before `chunked`",
         sends=tuple(
-            raw(*PUT_LINES, b"Transfer-Encoding: " + one, body=b"0\r\n\r\n")
-            for one in (b"gzip, chunked", b"deflate, chunked")
+            raw(*PUT_LINES, b"Transfer-Encoding: " + coding, body=b"0\r\n\r\n")
+            for coding in (b"gzip, chunked", b"deflate, chunked")
         ),
         status=501,
         code="not_implemented",
@@ -694,8 +694,8 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what="an `Expect` header other than `100-continue`",
         sends=tuple(
-            raw(*PUT_LINES, b"Expect: " + one, b"Content-Length: 1", body=b"v")
-            for one in (b"a-cookie", b"", b"100")
+            raw(*PUT_LINES, b"Expect: " + expectation, b"Content-Length: 1", body=b"v")
+            for expectation in (b"a-cookie", b"", b"100")
         ),
         status=417,
         code="expectation_failed",
@@ -747,8 +747,7 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
         what="`Expect: 100-continue`, short chunk extensions, or a trailer",
         sends=(
             raw(
-                *PUT_LINES[:1],
-                *PUT_LINES[1:],
+                *PUT_LINES,
                 b"Expect: 100-continue",
                 b"Content-Length: 1",
                 body=b"v",
@@ -804,8 +803,8 @@ API: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what="an unknown route",
         sends=tuple(
-            request("GET", one)
-            for one in (
+            request("GET", path)
+            for path in (
                 "/console/missing.js",
                 "/admin",
                 "/admin/v1/status/",
@@ -816,8 +815,9 @@ API: tuple[HttpRow | StoredRow, ...] = (
         code="route_not_found",
     ),
     HttpRow(
-        what="a new token with an empty or long name",
+        what="a new token with a missing, empty or long name",
         sends=(
+            request("POST", "/admin/v1/tokens", b""),
             request("POST", "/admin/v1/tokens", b'{"name":"","permissions":["read"]}'),
             request(
                 "POST", "/admin/v1/tokens", b'{"name":"' + b"n" * 129 + b'","permissions":["read"]}'
@@ -828,11 +828,21 @@ API: tuple[HttpRow | StoredRow, ...] = (
         limit=128,
     ),
     HttpRow(
+        what="a new token with an empty list of namespaces",
+        sends=(
+            request(
+                "POST", "/admin/v1/tokens", b'{"name":"bad","permissions":["read"],"namespaces":[]}'
+            ),
+        ),
+        status=400,
+        code="bad_request",
+        limit=1_000,
+    ),
+    HttpRow(
         what="a new token with invalid fields",
         sends=tuple(
             request("POST", "/admin/v1/tokens", body)
             for body in (
-                b"",
                 b"{",
                 b"[]",
                 b'{"name":"bad","permissions":[]}',
@@ -840,7 +850,6 @@ API: tuple[HttpRow | StoredRow, ...] = (
                 b'{"name":"bad","permissions":["read"],"scope":"all"}',
                 b'{"name":"bad","permissions":["read"],"expires_at":1}',
                 b'{"name":"bad","permissions":["read"],"account":"00000000000000000000000000000000"}',
-                b'{"name":"bad","permissions":["read"],"namespaces":[]}',
                 b"[" * 60_000,
             )
         ),
@@ -867,17 +876,31 @@ API: tuple[HttpRow | StoredRow, ...] = (
         code="member_not_found",
     ),
     HttpRow(
-        what="an even or too large number of voters, and other invalid settings",
+        what="too many voters, or an invalid id of a voter",
+        sends=(
+            request("PUT", "/admin/v1/settings", b'{"voters":11}'),
+            request("PUT", "/admin/v1/settings", b'{"voters":["n1"]}'),
+        ),
+        status=400,
+        code="bad_request",
+        limit=9,
+    ),
+    HttpRow(
+        what="a time of 0 s until a voter is replaced",
+        sends=(request("PUT", "/admin/v1/settings", b'{"replace_after_s":0}'),),
+        status=400,
+        code="bad_request",
+        limit=31_536_000,
+    ),
+    HttpRow(
+        what="an even number of voters, and other invalid settings",
         sends=tuple(
             request("PUT", "/admin/v1/settings", body)
             for body in (
                 b"{}",
                 b'{"voters":2}',
-                b'{"voters":11}',
-                b'{"voters":["n1"]}',
                 b'{"acknowledge":"most"}',
                 b'{"acknowledge":"leader"}',
-                b'{"replace_after_s":0}',
                 b'{"leader":"n1"}',
             )
         ),

@@ -11,11 +11,7 @@ from functools import wraps
 
 import trio
 
-from kvp2p.core.data.admission import (
-    JoinTerms,
-    admitted_key,
-    join_token_creation,
-)
+from kvp2p.core.data.admission import JoinTerms, admitted_key, join_token_creation
 from kvp2p.core.data.edges import EdgeTerms
 from kvp2p.core.data.messages import Pull
 from kvp2p.core.data.operations import Delete
@@ -24,24 +20,19 @@ from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId
 from kvp2p.core.wire.cbor import encode
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
-from kvp2p.net.joining import (
-    _ASK,
-    _JOIN,
-    _JOIN_EDGE,
-    SECRET_BYTES,
-    VERSION,
-    JoinToken,
-    Welcome,
-    _join,
-    fingerprint_of,
-)
+from kvp2p.core.wire.mesh_codec import encode_message, pack
+from kvp2p.net.join_messages import SECRET_BYTES, AskAuthority, JoinAsEdge, JoinAsMember, Welcome
+from kvp2p.net.joining import VERSION, JoinToken, _join, fingerprint_of
 from kvp2p.net.members.handshake import PROTOCOL
 from kvp2p.net.tls.authority import create_private_key, public_key_of
 from kvp2p.net.tls.contexts import joining_context
 from tests.system.bad_input.by_hand import identity, shake_hands, upgraded
 from tests.system.bad_input.cluster import EXPIRING_KEY, EXPIRING_SECRET, Cluster, write
 from tests.system.bad_input.mesh_plays import Play, one_of
+
+_ASK, _JOIN, _JOIN_EDGE = (
+    kind.__struct_config__.tag for kind in (AskAuthority, JoinAsMember, JoinAsEdge)
+)
 
 MACHINES = 10
 
@@ -74,11 +65,13 @@ def _with_room(play: Play) -> Play:
     @wraps(play)
     async def with_room(cluster: Cluster) -> str:
         removals = [
-            one for one in cluster.nodes.removals() if one.key != removed_key(cluster.removed)
+            removal
+            for removal in cluster.nodes.removals()
+            if removal.key != removed_key(cluster.removed)
         ]
         await write(cluster, removals)
         ending = await play(cluster)
-        await write(cluster, [Delete(*one[:2]) for one in removals])
+        await write(cluster, [Delete(put.namespace, put.key) for put in removals])
         return ending
 
     return with_room
@@ -98,7 +91,8 @@ async def token_used_twice(cluster: Cluster) -> str:
 
 @_with_room
 async def token_used_by_many_at_once(cluster: Cluster) -> str:
-    token, answers = await _new_token(cluster), []
+    token = await _new_token(cluster)
+    answers = []
 
     async def act() -> None:
         answers.append(await _answer(token))
@@ -135,7 +129,8 @@ async def token_of_another_cluster(cluster: Cluster) -> str:
 
 @_with_room
 async def join_as_another_member(cluster: Cluster) -> str:
-    token, node = await _new_token(cluster), cluster.node_ids["n2"]
+    token = await _new_token(cluster)
+    node = cluster.node_ids["n2"]
     before = cluster.row("n1", SYSTEM_NAMESPACE, admitted_key(node))
     ending = await _answer(token, node)
     assert before is not None
@@ -146,7 +141,9 @@ async def join_as_another_member(cluster: Cluster) -> str:
 
 async def invalid_join_requests(cluster: Cluster) -> str:
     ask = encode([_ASK, PROTOCOL, VERSION])
-    secret, node, key = bytes(SECRET_BYTES), bytes(16), b"key"
+    secret = bytes(SECRET_BYTES)
+    node = bytes(16)
+    key = b"key"
     endings = set()
     for messages in (
         (b"",),

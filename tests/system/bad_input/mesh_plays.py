@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import trio
+from msgspec import structs
 from trio_websocket import ConnectionClosed
 
 from kvp2p.core.data.epoch import Epoch
@@ -56,7 +57,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.wire import mesh_format
 from kvp2p.core.wire.cbor import CborValue, encode
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.net.members.handshake import LocalIdentity
 from kvp2p.net.tcp import TcpStream
 from scripts.programs.bench.bare_edges import BareEdges
@@ -259,8 +260,8 @@ async def other_cluster(cluster: Cluster) -> str:
 async def other_version(cluster: Cluster) -> str:
     return one_of(
         {
-            await _dials(cluster, replace(identity(cluster), versions=one))
-            for one in (
+            await _dials(cluster, replace(identity(cluster), versions=versions))
+            for versions in (
                 (0, mesh_format.WIRE_VERSION - 1),
                 (mesh_format.WIRE_VERSION + 1, 99),
                 (1_000, 1_000),
@@ -378,7 +379,7 @@ async def _break(cluster: Cluster, payloads: Mapping[str | bytes, str]) -> str:
 def _altered(message: Message, **changes: CborValue) -> bytes:
     """Change some fields of a message, and return it as a payload."""
     fields = fields_of(encode_message(message))
-    names = mesh_format.KINDS[int(str(fields[0]))][1]
+    names = ("tag", *message.__struct_fields__)
     for name, value in changes.items():
         fields[names.index(name)] = value
     return encode([fields])
@@ -463,21 +464,22 @@ def made_entry(after: Version, ahead: int = 1) -> LogEntry:
 
 
 async def member_bad_entries(cluster: Cluster) -> str:
-    entry, row = made_entry(version(1)), made_row(version(2))
+    entry = made_entry(version(1))
+    row = made_row(version(2))
     return await _break(
         cluster,
         {
             _altered(
                 entry, rows=[WORDS, b"victim", row[:-1] + b"!"]
             ): "does not match its checksum",
-            _altered(entry, positions=[2, 0, 0, 0]): "the positions of an entry do not ascend",
+            _altered(entry, positions=[2, 0, 0, 0]): "the stamps do not ascend",
             _altered(entry, positions=[9, 0]): "do not end at its last position",
             _altered(entry, positions=[2, 1]): "refers to a missing row",
             _altered(entry, after=entry.position): "an entry ends at or before its start",
             _altered(entry, rows=[WORDS, b"victim", made_row(entry.after)]): "below its position",
             _altered(entry, rows=[WORDS, b"v" * 513, row]): "a key has 513 bytes",
-            _altered(entry, rows=[WORDS[:-1], b"victim", row]): "namespace must be 16 bytes",
-            _altered(entry, position=b"short"): "position must be 20 bytes",
+            _altered(entry, rows=[WORDS[:-1], b"victim", row]): "rows[0][0]: Expected `bytes`",
+            _altered(entry, position=b"short"): "position: Expected `bytes`",
         },
     )
 
@@ -517,7 +519,7 @@ async def needless_election(cluster: Cluster) -> str:
         await bad.say(RequestVote(digest.term + 1, version(1, digest.term + 1), is_pre_vote=True))
         await bad.say(Pull(digest.position, 1))
         await bad.hears(PullEnd)
-        assert not [one for one in bad.heard if isinstance(one, Vote)]
+        assert not [message for message in bad.heard if isinstance(message, Vote)]
         return await _assert_still_leads(cluster, bad, digest)
 
 
@@ -525,13 +527,14 @@ async def other_epoch(cluster: Cluster) -> str:
     who = identity(cluster)
     async with member(cluster, who) as bad:
         digest = await bad.hears(Digest)
-        epoch, term = Epoch(EpochId(b"else"), (digest.position,)), digest.term + 9
+        epoch = Epoch(EpochId(b"else"), (digest.position,))
+        term = digest.term + 9
         position = make_version(term, Stamp(1), epoch.id)
         entry = entry_of(
             digest.position, position, {Stamp(1): (WORDS, b"victim", made_row(position))}
         )
         await bad.say(
-            replace(digest, epoch=epoch, position=position, term=term, leader=who.node),
+            structs.replace(digest, epoch=epoch, position=position, term=term, leader=who.node),
             RequestVote(term, position, is_pre_vote=False),
             Roster((), removed=True, epoch=epoch.id),
             Append(term, 1, position, entry),
@@ -542,16 +545,17 @@ async def other_epoch(cluster: Cluster) -> str:
 
 async def impossible_stamps(cluster: Cluster) -> str:
     far = version(STAMP_MAX + 1)
-    entry, part = made_entry(version(1)), SnapshotPart(1, None, None, (), VERSION_ZERO)
+    entry = made_entry(version(1))
+    part = SnapshotPart(1, None, None, (), VERSION_ZERO)
     rows = {
-        _altered(entry, rows=[WORDS, b"victim", made_row(one)]): "the stamp of a row must be"
-        for one in (version(0), far, version((1 << 64) - 1))
+        _altered(entry, rows=[WORDS, b"victim", made_row(invalid)]): "the stamp of a row must be"
+        for invalid in (version(0), far, version((1 << 64) - 1))
     }
     positions = {
-        _altered(one, position=far): "the stamp of position is above the limit"
-        for one in (entry, Digest(), part)
+        _altered(message, position=far): "the stamp of position is above the limit"
+        for message in (entry, Digest(), part)
     }
-    clock = {_altered(Digest(), wall_ms=WALL_MS_MAX + 1): "wall_ms must be a number"}
+    clock = {_altered(Digest(), wall_ms=WALL_MS_MAX + 1): "wall_ms: Expected `int` <="}
     return await _break(cluster, dict([*rows.items(), *positions.items(), *clock.items()]))
 
 

@@ -115,8 +115,8 @@ def request(
     if token is not None:
         lines.append(b"Authorization: Bearer " + token.encode())
     lines += [
-        name.encode() + b": " + (one if isinstance(one, bytes) else one.encode())
-        for name, one in headers
+        name.encode() + b": " + (value if isinstance(value, bytes) else value.encode())
+        for name, value in headers
     ]
     if body is not None:
         lines.append(b"Content-Length: %d" % len(body))

@@ -1,5 +1,5 @@
-"""The tables of bad input as Markdown, for kvp2p/docs/bad-input.md. `scripts/docs_tables bad-input`
-prints them.
+"""The tables of bad input as Markdown, for kvp2p/docs/reference/bad-input.md. `scripts/docs_tables
+bad-input` prints them.
 """
 
 from __future__ import annotations

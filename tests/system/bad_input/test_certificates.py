@@ -7,7 +7,7 @@ import pytest
 
 from kvp2p.core.data.admission import encode_authority
 from kvp2p.core.ids import AccountId, ClusterId, NodeId
-from kvp2p.net.joining import Welcome
+from kvp2p.net.join_messages import Welcome
 from kvp2p.net.tls.authority import create_authority, public_key_of
 from kvp2p.net.tls.contexts import public_key_in
 from tests.system.bad_input.certificates import AdmittedNodes, Certificate, with_a_hidden_key
@@ -18,7 +18,8 @@ NODE = NodeId(b"n" * 16)
 @pytest.fixture(scope="module")
 def nodes() -> AdmittedNodes:
     """Return the nodes of a cluster that does not run."""
-    cluster, key = ClusterId(b"c" * 16), b"k" * 32
+    cluster = ClusterId(b"c" * 16)
+    key = b"k" * 32
     authority = encode_authority(create_authority(cluster, key, time.time()))
     return AdmittedNodes(Welcome(cluster, AccountId(b"a" * 16), key, authority))
 

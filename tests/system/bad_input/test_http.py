@@ -19,8 +19,8 @@ ROWS = [
     for group, rows in HTTP_GROUPS.items()
     for row in rows
 ]
-REFUSED = [one for one in ROWS if isinstance(one.values[0], HttpRow)]
-STORED = [one for one in ROWS if isinstance(one.values[0], StoredRow)]
+REFUSED = [row for row in ROWS if isinstance(row.values[0], HttpRow)]
+STORED = [row for row in ROWS if isinstance(row.values[0], StoredRow)]
 # By how much the memory of a process may grow. This is an estimate. A process may hold two values
 # of 25 MiB at a time. If it kept the values of all requests, it would exceed the limit.
 GROWN_MIB_MAX = 64.0
@@ -73,7 +73,7 @@ async def check_refusal(cluster: Cluster, row: HttpRow, message: Message) -> Non
         # send one more request after the refused one.
         smuggled = cluster.spell(request("PUT", "/v1/words/smuggled", b"x")) if row.closes else b""
         *good, reply = await answers(cluster, wire, message, row.before + 1, smuggled)
-        assert [one.status for one in good] == [200] * row.before
+        assert [answer.status for answer in good] == [200] * row.before
         is_head = message[:4] == b"HEAD" if isinstance(message, bytes) else False
         assert not is_head, "a response to HEAD has no body with an error"
         assert (reply.status, reply.code) == (row.status, row.code), reply.body

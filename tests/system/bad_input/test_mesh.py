@@ -97,7 +97,7 @@ async def assert_logged(cluster: Cluster, line: str, acted: Acted) -> None:
     times = sum(row.log == line for row in MEMBERS if row.play in acted.endings)
 
     def is_logged() -> bool:
-        return sum(bool(wanted.match(one)) for one in cluster.log_lines(name, since)) >= max(
+        return sum(bool(wanted.match(line)) for line in cluster.log_lines(name, since)) >= max(
             1, times
         )
 
@@ -132,7 +132,7 @@ async def test_nodes_are_equal_and_linked_and_no_process_has_ended(
         await until(cluster.equal_hashes)
     for name, status in cluster.statuses().items():
         assert (status["ready"], status["diverged"]) == (True, False), name
-        assert {"n1", "n2"} <= {one["name"] for one in status["members"] if one["linked"]}
+        assert {"n1", "n2"} <= {member["name"] for member in status["members"] if member["linked"]}
         lines = cluster.log_lines(name)
         assert any(line.startswith("link_up") for line in lines), "its log is read"
         assert not [line for line in lines if line.startswith(FAULTS)]

@@ -44,4 +44,4 @@ def test_node_does_not_start_with_a_wrong_setting(
     monkeypatch.setattr(gc, "disable", lambda: None)
     assert main() == 3
     assert capsys.readouterr().err == f"kvp2p: {tmp_path / 'kvp2p.toml'}: {row.says}\n"
-    assert [one.name for one in tmp_path.iterdir()] == ["kvp2p.toml"], "it created files"
+    assert [path.name for path in tmp_path.iterdir()] == ["kvp2p.toml"], "it created files"

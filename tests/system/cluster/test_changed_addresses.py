@@ -4,16 +4,17 @@ The tests run in order, on one cluster. They need `ip`, `unshare` and `nsenter`,
 """
 
 import json
-import re
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from kvp2p.runtime.config import edit_settings
 from tests.documents.test_documents import ROOT, code_blocks, shell_environment
 from tests.waiting import wait_until
 
@@ -41,11 +42,14 @@ class Machine:
         self.directory = directory
         self.environment = shell_environment()
         self.environment["PATH"] += ":/usr/sbin:/sbin"
-        client, pipe = [*create, sys.executable, "-IS", "-c", CLIENT], subprocess.PIPE
+        client = [*create, sys.executable, "-IS", "-c", CLIENT]
+        pipe = subprocess.PIPE
         process = stack.enter_context(subprocess.Popen(client, stdin=pipe, stdout=pipe, text=True))
         assert process.stdin is not None
         assert process.stdout is not None
-        self._requests, self._responses, self.pid = process.stdin, process.stdout, process.pid
+        self._requests = process.stdin
+        self._responses = process.stdout
+        self.pid = process.pid
         assert self._responses.readline(), "this machine does not allow network namespaces"
         self.enter = ("nsenter", f"--target={self.pid}", "-U", "-n", "--preserve-credentials")
         self._node: subprocess.Popen[bytes] | None = None
@@ -75,9 +79,8 @@ class Machine:
 
     def set(self, line: str) -> None:
         """Replace a setting in kvp2p.toml."""
-        file = self.directory / "kvp2p.toml"
-        others = re.sub(rf"(?m)^{line.split(maxsplit=1)[0]} = .*\n", "", file.read_text())
-        file.write_text(f"{line}\n{others}")
+        name, value = line.split(" = ", 1)
+        edit_settings(self.directory / "kvp2p.toml", tomllib.loads(f'"{name}" = {value}'))
 
     def start(self) -> None:
         command = [
@@ -115,13 +118,13 @@ class Machine:
         """Wait until all nodes have links, and answer at their addresses by HTTPS."""
         urls = (f'"https://{address}:8787"' for address in addresses)
         self.wait_for(
-            "/admin/v1/cluster", '"state":"well"', "All 3 nodes answer.", "any one", *urls
+            "/admin/v1/cluster", '"state":"well"', "All 3 members answer.", "any one", *urls
         )
 
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Machine]]:
-    """Run three nodes, which are set up as in docs/operations.md."""
+    """Run three nodes, which are set up as in docs/guides/run/members.md."""
     folder = tmp_path_factory.mktemp("moving")
     with ExitStack() as stack:
         switch = Machine(stack, folder, "unshare", "--map-root-user", "--net")
@@ -161,7 +164,7 @@ def test_joined_node_starts_at_a_new_address_and_commands_need_no_url(
     n2.start()
     n2.wait_until_well("10.0.0.22")
     n2.must_run(*KVP2P, "put", "settings", "size", "large")
-    assert "All 3 nodes answer." in n2.run(*KVP2P, "status").stderr, "without a CA file"
+    assert "All 3 members answer." in n2.run(*KVP2P, "status").stderr, "without a CA file"
 
 
 def test_joined_node_serves_reads_without_a_network_and_follows_its_address(
@@ -180,7 +183,9 @@ def test_joined_node_serves_reads_without_a_network_and_follows_its_address(
 
 def test_cluster_moves_to_new_addresses_as_documented(machines: list[Machine]) -> None:
     n1, *others = machines
-    settings = code_blocks(ROOT / "kvp2p/docs/operations.md", "Change addresses", "toml")
+    settings = code_blocks(
+        ROOT / "kvp2p/docs/guides/run/maintenance.md", "Change addresses", "toml"
+    )
     host, join = (block.partition("#")[0].strip() for block in settings)
     for machine in others:
         machine.stop()
@@ -191,7 +196,7 @@ def test_cluster_moves_to_new_addresses_as_documented(machines: list[Machine]) -
     n1.set(host)
     for machine in machines:
         machine.start()
-    n1.wait_for("/admin/v1/cluster", "No node can lead")
+    n1.wait_for("/admin/v1/cluster", "No member can lead")
     told = n1.run(*KVP2P, "status").stderr
     assert f"If the others have moved too, set `{join}` in their kvp2p.toml" in told
     assert "force" not in told

@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.runtime.config import load_config
+from kvp2p.runtime.config import edit_settings, load_config
 from scripts.programs.cluster.data_directories import empty_member
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.ports import choose_ports
@@ -69,31 +69,31 @@ async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, O
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.deadline_s(120)
-async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_relay(
+async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_peer(
     cluster: Cluster,
 ) -> None:
-    async with clients(cluster, "relayed") as nodes:
+    async with clients(cluster, "routed") as nodes:
         for source, target in (("n1", "n3"), ("n3", "n1")):
             await in_thread(cluster.set_link, source, target, cut=True)
 
-        def is_relayed() -> bool:
+        def is_routed() -> bool:
             status = cluster.status_of("n3")
             return len(status["peers"]) == 1 and bool(status["takes_writes"])
 
-        await until(is_relayed)
+        await until(is_routed)
         large = bytes(range(256)) * 4_000
         for value in (b"small", large):
-            assert isinstance(await nodes["n3"].put("relayed", "up", value), Acked)
-            assert isinstance(await nodes["n1"].put("relayed", "down", value[::-1]), Acked)
+            assert isinstance(await nodes["n3"].put("routed", "up", value), Acked)
+            assert isinstance(await nodes["n1"].put("routed", "down", value[::-1]), Acked)
             for name, key, wanted in (("n1", "up", value), ("n3", "down", value[::-1])):
-                found = await nodes[name].get("relayed", key, linearizable=True)
+                found = await nodes[name].get("routed", key, linearizable=True)
                 assert found is not None
                 assert found.value == wanted
         status = await in_thread(cluster.status_of, "n3")
         assert (len(status["peers"]), status["ready"]) == (1, True)
         assert status["leader_node_id"] == cluster.status_of("n1")["node_id"]
         for key in ("up", "down"):  # other tests of this cluster expect no chunks
-            assert isinstance(await nodes["n1"].delete("relayed", key), Acked)
+            assert isinstance(await nodes["n1"].delete("routed", key), Acked)
         await in_thread(cluster.heal)
         await until_equal(cluster)
 
@@ -132,8 +132,8 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         told = await in_thread(cluster.kvp2p, "status", status=1)
         risk = "the leader has no link to n3, and writes stop if another one is lost"
         # The reason for a missing link appears only after a dial has timed out.
-        assert [one for one in told.splitlines() if "cannot open a link" not in one][:4] == [
-            "All 3 nodes answer, but some links are missing.",
+        assert [line for line in told.splitlines() if "cannot open a link" not in line][:4] == [
+            "All 3 members answer, but some links are missing.",
             "n3 has no link to n1 and n2.",
             f"n1 leads. The voters are n1, n2 and n3: {risk}.",
             "n3 takes no writes: there is no leader, because this node cannot reach n1 and n2.",
@@ -163,7 +163,9 @@ def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voter
     finally:
         os.kill(gateway, signal.SIGCONT)
         cluster.heal()
-    assert told.startswith("All 3 nodes answer, but some links are missing.\nn2 has no link to n3.")
+    assert told.startswith(
+        "All 3 members answer, but some links are missing.\nn2 has no link to n3."
+    )
 
 
 @pytest.mark.slow
@@ -456,10 +458,7 @@ def copy_node(cluster: Cluster, name: str, directory: Path) -> Cluster:
         started=None,
     )
     settings = directory / name / "kvp2p.toml"
-    text = settings.read_text()
-    for setting in ("data_port", "mesh_port"):
-        text = re.sub(rf"(?m)^{setting} = \d+", f"{setting} = {getattr(copy, setting)}", text)
-    settings.write_text(text)
+    edit_settings(settings, {"data_port": copy.data_port, "mesh_port": copy.mesh_port})
     write_state(directory, state._replace(nodes=[copy]))
     launch(directory, name)
     return Cluster(directory)

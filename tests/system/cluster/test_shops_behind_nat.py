@@ -23,7 +23,7 @@ from tests.system.cluster.test_changed_addresses import Machine
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(300)]
-GUIDE = ROOT / "kvp2p/docs/edges.md"
+GUIDE = ROOT / "kvp2p/docs/guides/run/edges.md"
 INTERNET, LAN = "198.51.100", "192.168.1"  # all branches have the same private addresses
 # `random` gives each connection another port, so no connection from outside can use a mapping.
 ROUTER_RULES = """table ip router {
@@ -93,7 +93,7 @@ def write(machine: Machine, path: str, value: str = "") -> None:
 
 def listed_edges(company: Company) -> dict[str, dict[str, Any]]:
     found = json.loads(company.machines["dc1"].ask("GET /admin/v1/edges"))
-    return {one["name"]: one for one in found["edges"]}
+    return {edge["name"]: edge for edge in found["edges"]}
 
 
 @pytest.fixture(scope="module")
@@ -130,7 +130,7 @@ def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
         machines["till-2"].start()
 
         # A join token has the address of the node that has created it.
-        dc1.wait_for("/admin/v1/cluster", "All 3 nodes answer.", "any one")
+        dc1.wait_for("/admin/v1/cluster", "All 3 members answer.", "any one")
         token = type_in(machines["dc3"], "kvp2p join-token create --no-vote")
         type_in(machines["office"], f"{init} office --join {token}")
         machines["office"].start()
@@ -186,7 +186,7 @@ def test_edge_list_shows_the_shops_and_status_exits_with_0(company: Company) -> 
     dc1 = company.machines["dc1"]
 
     def upstreams() -> dict[str, str]:
-        return {name: one["upstream"] or "" for name, one in listed_edges(company).items()}
+        return {name: edge["upstream"] or "" for name, edge in listed_edges(company).items()}
 
     wait_until(lambda: all(upstreams().values()) and upstreams()["till-2"] == "till-1")
     rows = type_in(dc1, commands_of("Watch and change edges")[0]).splitlines()
@@ -195,7 +195,7 @@ def test_edge_list_shows_the_shops_and_status_exits_with_0(company: Company) -> 
         ["till-2", "berlin"],
         ["till-3", "paris"],
     ]
-    dc1.wait_for("/admin/v1/cluster", '"state":"well"', "All 4 nodes answer.")
+    dc1.wait_for("/admin/v1/cluster", '"state":"well"', "All 4 members answer.")
     for name in ("dc1", "office", "till-2"):
         type_in(company.machines[name], "kvp2p status")
 

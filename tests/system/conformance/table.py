@@ -1,4 +1,5 @@
-"""The tables of kvp2p/docs/cloudflare.md: behaviour at Cloudflare, and where kvp2p differs.
+"""The tables of docs/reference/compatibility.md: behaviour at Cloudflare, and where kvp2p
+differs.
 
 `scripts/docs_tables compatibility` prints them.
 """
@@ -24,7 +25,9 @@ CLIENTS: dict[str, Groups] = {
 
 
 def markdown() -> str:
-    """Return all tables, as they stand between the two markers of kvp2p/docs/cloudflare.md."""
+    """Return all tables, as they stand between the two markers of
+    docs/reference/compatibility.md.
+    """
     return "\n".join(["", *_tables()]) + "\n"
 
 
@@ -39,8 +42,8 @@ def _tables() -> Iterator[str]:
         for group, cases in groups.items():
             yield table_row(f"**{group}**", "", "")
             yield from (
-                table_row(_cell(one.behaviour), _cell(one.shown), _cell(one.kvp2p) or SAME)
-                for one in cases
+                table_row(_cell(case.behaviour), _cell(case.shown), _cell(case.kvp2p) or SAME)
+                for case in cases
             )
         yield ""
 

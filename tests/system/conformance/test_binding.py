@@ -1,5 +1,5 @@
-"""The KV binding of a Worker, in workerd and in Miniflare, behaves as kvp2p/docs/cloudflare.md
-says.
+"""The KV binding of a Worker, in workerd and in Miniflare, behaves as
+kvp2p/docs/reference/compatibility.md says.
 """
 
 from __future__ import annotations

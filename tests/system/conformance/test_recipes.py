@@ -1,5 +1,5 @@
-"""The recipes of kvp2p/docs/cloudflare.md and the examples work as documented, with other ports and
-ids.
+"""The recipes of kvp2p/docs/guides/use/cloudflare.md and the examples work as documented, with
+other ports and ids.
 
 They use HTTPS. The tests of bindings and SDKs in this folder use plain HTTP.
 """
@@ -35,7 +35,7 @@ from tests.system.conformance.running import COMPATIBILITY_DATE, running
 pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-DOCUMENT: Final = ROOT / "kvp2p/docs/cloudflare.md"
+DOCUMENT: Final = ROOT / "kvp2p/docs/guides/use/cloudflare.md"
 EXAMPLES: Final = (ROOT / "scripts/examples/README.md").read_text(encoding="utf-8")
 SECONDS_MAX: Final = 180  # the limit for one recipe, which starts wrangler several times
 SETTINGS: Final = NAMESPACES["recipes"].hex()
@@ -256,9 +256,9 @@ await client.kv.namespaces.bulkUpdate(
 for await (const key of client.kv.namespaces.keys.list(
     id, { account_id: account, prefix: "of-sdk" },
 )) console.log(key.metadata);
-for await (const one of client.kv.namespaces.list({ account_id: account }))
-    if (one.id === id) console.log(one.title);
-for await (const one of client.accounts.list()) console.log(one.id === account);
+for await (const space of client.kv.namespaces.list({ account_id: account }))
+    if (space.id === id) console.log(space.title);
+for await (const listed of client.accounts.list()) console.log(listed.id === account);
 """
     (project / "program.mjs").write_text(code + more)
     printed = run_shell("node program.mjs", environment(conformance_cluster), project)
@@ -354,7 +354,8 @@ def test_site_example_sends_content_types_and_answers_304_to_a_known_etag(
         assert (again.status_code, again.content) == (304, b"")
         for missing in ("/no.html", "/%zz", "/" + "é" * 300):
             assert worker.get(missing).status_code == 404
-        variables, etag = environment(conformance_cluster), '"undefined"'
+        variables = environment(conformance_cluster)
+        etag = '"undefined"'
         for text in ("old", "new"):
             run_shell(f"kvp2p put site put.html {text}", variables, ROOT)
             page = worker.get("/put.html", headers={"If-None-Match": etag})
@@ -372,7 +373,8 @@ def test_site_example_serves_more_than_its_node_holds(short_tmp_path: Path) -> N
     section = section.replace("/tmp/", f"{short_tmp_path}/")  # noqa: S108  it is replaced
     start, load, _ = re.findall(r"```sh\n(.*?)\n```", section, re.DOTALL)
     upload, _, serve = load.rpartition("\n")
-    cluster, files = Cluster(short_tmp_path / "big"), short_tmp_path / "big-site"
+    cluster = Cluster(short_tmp_path / "big")
+    files = short_tmp_path / "big-site"
     try:
         run_shell(start, os.environ, ROOT)
         variables = environment(cluster, "n1")

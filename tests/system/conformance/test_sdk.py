@@ -1,4 +1,4 @@
-"""Two versions of Cloudflare's Python SDK behave as kvp2p/docs/cloudflare.md says."""
+"""Two versions of Cloudflare's Python SDK behave as docs/reference/compatibility.md says."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ CASES = [
 def write_cases(folder: Path, sdk: str) -> None:
     """Write the module `cases.py`, which has a function for each case of this SDK, to a folder."""
     lines = ["CASES = {}"]
-    for number, (_, case) in enumerate(one for one in CASES if one[0] == sdk):
+    for number, (_, case) in enumerate(candidate for candidate in CASES if candidate[0] == sdk):
         lines += [
             f"def case_{number}(client, kv, far, at, store, title, json):",
             indent(dedent(case.does), "    "),
@@ -52,7 +52,8 @@ def results_of(
 
     @cache
     def run(title: str) -> dict[str, object]:
-        state, sdk = conformance_cluster.state, SDK_OF[title]
+        state = conformance_cluster.state
+        sdk = SDK_OF[title]
         near, far = (f"{state.node(name).data_url}/client/v4" for name in ("n2", "n3"))
         folder = tmp_path_factory.mktemp(sdk)
         write_cases(folder, sdk)

@@ -1,4 +1,4 @@
-"""The tables of kvp2p/docs/cloudflare.md are made from the tested cases."""
+"""The tables of kvp2p/docs/reference/compatibility.md are made from the tested cases."""
 
 from __future__ import annotations
 

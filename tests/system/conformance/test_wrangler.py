@@ -1,4 +1,4 @@
-"""wrangler prints what kvp2p/docs/cloudflare.md says."""
+"""wrangler prints what kvp2p/docs/reference/compatibility.md says."""
 
 from __future__ import annotations
 

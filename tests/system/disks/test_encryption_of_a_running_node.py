@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.server.offline.encrypt_node import write_setting
+from kvp2p.runtime.config import edit_settings
 from tests.system.disks.nodes import Nodes, running_nodes
 from tests.system.disks.test_scrub_of_a_running_node import KEYS, PROGRAM, Writer, scrub
 from tests.waiting import wait_until
@@ -25,11 +25,14 @@ SECRET = b"a secret value "
 @pytest.fixture
 def nodes() -> Iterator[Nodes]:
     """Run one node that has values of several sizes."""
-    with tempfile.TemporaryDirectory(prefix="kvp2p-") as name, running_nodes(Path(name), 1) as one:
+    with (
+        tempfile.TemporaryDirectory(prefix="kvp2p-") as name,
+        running_nodes(Path(name), 1) as running,
+    ):
         for number in range(40):
             value = SECRET * (10 if number % 2 else 20_000)
-            assert one.put(f"old-{number}", value, KV_Metadata='{"by":"ada"}').status == 200
-        yield one
+            assert running.put(f"old-{number}", value, KV_Metadata='{"by":"ada"}').status == 200
+        yield running
 
 
 def make_key(nodes: Nodes, name: str) -> Path:
@@ -134,7 +137,7 @@ def test_restarted_processes_of_a_node_do_not_need_the_key_again(nodes: Nodes) -
 def test_status_warns_of_a_master_key_that_is_not_used_yet(nodes: Nodes) -> None:
     key = make_key(nodes, "first.key")
     nodes.stop(1)
-    write_setting(nodes.directory / "n1" / "kvp2p.toml", f"file:{key}")
+    edit_settings(nodes.directory / "n1" / "kvp2p.toml", {"master_key": f"file:{key}"})
     nodes.restart(1)
     assert "the store is not encrypted; run `kvp2p encrypt`" in nodes.log()
     assert "run `kvp2p encrypt`" in nodes.status()["encryption"]["problem"]

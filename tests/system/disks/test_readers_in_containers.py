@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -55,7 +56,8 @@ class Node:
         data_port, mesh_port = choose_ports(2)
         settings = {"data_port": data_port, "mesh_port": mesh_port, "gateways": 1}
         created = create_cluster(parent / "node", "n1", settings)
-        self.directory, self.token = created.directory, created.admin_token
+        self.directory = created.directory
+        self.token = created.admin_token
         self.account = created.account_id.hex()
         self.url = f"http://127.0.0.1:{data_port}"
         with self.open() as store:
@@ -134,7 +136,8 @@ def serving_in_a_container(node: Node) -> Iterator[list[str]]:
 
 
 def test_every_reader_refuses_a_read_only_mount_and_names_the_file(node: Node) -> None:
-    directory, backup = node.directory, node.directory.with_name("backup")
+    directory = node.directory
+    backup = node.directory.with_name("backup")
     read_only = mounting((directory, directory, "ro"))
     advice = f"Mount {directory}/store/lock.mdb writable"
     with node.open():
@@ -153,9 +156,11 @@ def test_reader_with_a_lock_file_of_its_own_is_refused(node: Node) -> None:
     private.touch()
     with (
         node.open(),
-        reader(mounting((private, node.directory / "store/lock.mdb", "rw")), node.directory) as one,
+        reader(
+            mounting((private, node.directory / "store/lock.mdb", "rw")), node.directory
+        ) as refused,
     ):
-        assert "with another lock.mdb. In a container, mount the whole directory" in one[1]
+        assert "with another lock.mdb. In a container, mount the whole directory" in refused[1]
 
 
 def test_reader_with_the_process_id_of_another_is_told_to_share_the_namespace(node: Node) -> None:
@@ -196,11 +201,14 @@ def test_node_starts_although_a_reader_has_the_id_of_its_first_child(node: Node)
 
 
 def test_sidecars_of_the_document_read_while_the_node_rewrites_their_keys(node: Node) -> None:
-    compose, pod = code_blocks(ROOT / "kvp2p/docs/deployment.md", "Read from a sidecar", "yaml")
+    compose, pod = code_blocks(
+        ROOT / "kvp2p/docs/guides/run/deployment.md", "Read from a sidecar", "yaml"
+    )
     assert "pid: service:kvp2p" in compose
     assert "shareProcessNamespace: true" in pod
     (writable,) = re.findall(r"subPath: (\S+)", pod)
-    volume, seen = node.directory.parent, node.directory.with_name("seen")
+    volume = node.directory.parent
+    seen = node.directory.with_name("seen")
     seen.mkdir()
     read_only = mounting((volume, seen, "ro"), (volume / writable, seen / writable, "rw"))
     with (
@@ -211,9 +219,10 @@ def test_sidecars_of_the_document_read_while_the_node_rewrites_their_keys(node: 
         for letter in "bcdef":
             entries = [{"key": key.decode(), "value": letter * 500} for key in KEYS]
             path = f"accounts/{node.account}/storage/kv/namespaces/{THINGS.hex()}/bulk"
-            url, body = f"{node.url}/client/v4/{path}", json.dumps(entries).encode()
-            headers = {"Content_Type": "application/json"}
-            wait_until(lambda: request("PUT", url, node.token, body, **headers).status == 200)  # noqa: B023
+            url = f"{node.url}/client/v4/{path}"
+            body = json.dumps(entries).encode()
+            put = partial(request, "PUT", url, node.token, body, Content_Type="application/json")
+            wait_until(lambda: put().status == 200)  # noqa: B023
         for arguments in (("scrub", seen / "node"), ("backup", seen / "node", volume / "backup")):
             done = run([*enter, *read_only, *KVP2P, *arguments])
             assert done.returncode == 0, done

@@ -1,4 +1,4 @@
-"""For which names `ca.pem` vouches, in the eyes of real clients."""
+"""Which names real clients accept in a certificate that was made with a stolen key."""
 
 import shutil
 from collections.abc import Iterator
@@ -54,7 +54,8 @@ def stolen_keys(directory: Path) -> Iterator[tuple[str, str]]:
 
 @EACH_CLIENT
 def test_stolen_edge_can_pose_only_as_itself(edge: Served, accepts: Verifier) -> None:
-    ca_file, keys = edge.directory / "ca.pem", list(stolen_keys(edge.directory))
+    ca_file = edge.directory / "ca.pem"
+    keys = list(stolen_keys(edge.directory))
     with showing(*keys[0]) as port:
         assert accepts(ca_file, port, "till.example")
     for stolen in keys:
@@ -76,7 +77,7 @@ def test_stolen_member_certifies_no_foreign_name(tmp_path: Path, accepts: Verifi
             assert accepts(first.ca_file, port, name) is (name == "shop"), name
     with showing(forged(*authority, BANK, is_common_name=True)) as port:
         assert not accepts(first.ca_file, port, BANK)
-    # The other clients accept this one, as operations.md warns.
+    # The other clients accept this one, as certificates.md warns.
     with showing(forged(*authority, "*.bank.example", is_common_name=True)) as port:
         assert not own_client(first.ca_file, port, BANK)
 
@@ -86,7 +87,8 @@ def test_edge_gets_a_new_ca_file_only_for_a_new_name_in_its_settings(
 ) -> None:
     monkeypatch.chdir(edge.directory)
     monkeypatch.setattr("socket.gethostname", lambda: "another-container")
-    ca_file, moved = edge.directory / "ca.pem", replace(edge.config, host="10.9.9.9")
+    ca_file = edge.directory / "ca.pem"
+    moved = replace(edge.config, host="10.9.9.9")
     before = ca_file.read_text()
     ca_file.unlink()
     with LmdbStore.open(edge.directory / "store") as store:
@@ -102,7 +104,8 @@ def test_edge_gets_a_new_ca_file_only_for_a_new_name_in_its_settings(
 def test_status_has_the_command_that_adds_a_name(cluster: EdgeCluster, tmp_path: Path) -> None:
     member = cluster.member
     settings, ca_file = member.directory / "kvp2p.toml", member.directory / "ca.pem"
-    port, old = member.config.data_port, Path(shutil.copy(ca_file, tmp_path))
+    port = member.config.data_port
+    old = Path(shutil.copy(ca_file, tmp_path))
     member.stop()
     settings.write_text('certificate_names = ["kv.example", "10.1.1.1"]\n' + settings.read_text())
     member.start()

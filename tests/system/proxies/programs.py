@@ -1,4 +1,4 @@
-"""Runs nginx and haproxy with the configurations of kvp2p/docs/proxies.md.
+"""Runs nginx and haproxy with the configurations of kvp2p/docs/guides/run/proxies.md.
 
 Keeps true: only addresses, files and the user differ from the text of the document.
 """
@@ -24,7 +24,7 @@ from scripts.programs.cluster.ports import choose_ports
 from tests.documents.test_documents import ROOT, code_blocks
 from tests.waiting import wait_until
 
-DOCUMENT: Final = ROOT / "kvp2p/docs/proxies.md"
+DOCUMENT: Final = ROOT / "kvp2p/docs/guides/run/proxies.md"
 _SEARCHED: Final = f"{os.environ['PATH']}:/usr/sbin"
 PROGRAMS: Final = {name: shutil.which(name, path=_SEARCHED) for name in ("nginx", "haproxy")}
 # What the package's nginx.conf has around the file. This one compresses every response.
@@ -48,7 +48,8 @@ def write_certificate(file: Path) -> None:
     """Write a key, and a certificate for this machine that it has signed itself."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name.from_rfc4514_string("CN=localhost")
-    now, day = dt.datetime.now(dt.UTC), dt.timedelta(days=1)
+    now = dt.datetime.now(dt.UTC)
+    day = dt.timedelta(days=1)
     names = x509.SubjectAlternativeName(
         [x509.IPAddress(ip_address("127.0.0.1")), x509.DNSName("localhost")]
     )

@@ -1,4 +1,4 @@
-"""All clients work through nginx and haproxy, configured as kvp2p/docs/proxies.md says.
+"""All clients work through nginx and haproxy, configured as kvp2p/docs/guides/run/proxies.md says.
 
 The clients trust only the certificate of the proxy. So they cannot reach a node in another way.
 """
@@ -112,7 +112,8 @@ def cluster() -> Iterator[Cluster]:
 def site(
     request: pytest.FixtureRequest, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
-    folder, state = tmp_path_factory.mktemp(request.param), cluster.state
+    folder = tmp_path_factory.mktemp(request.param)
+    state = cluster.state
     ports = [node.data_port for node in state.nodes]
     with running_proxy(request.param, folder, ports, state.nodes[0].ca_file) as url:
         yield Site(request.param, url, str(folder / "proxy.crt"), state.admin_token)
@@ -132,13 +133,13 @@ def space(kv: Client) -> str:
 
 
 def until_nodes_agree(cluster: Cluster) -> None:
-    wait_until(lambda: len({cluster.status_of(one)["state_hash"] for one in ("n1", "n2")}) == 1)
+    wait_until(lambda: len({cluster.status_of(name)["state_hash"] for name in ("n1", "n2")}) == 1)
 
 
 def test_keys_arrive_unchanged(site: Site, kv: Client, space: str) -> None:
     for key in KEYS:
         kv.put(space, key, key)
-    assert {one.name for one in kv.list(space)} == set(KEYS)
+    assert {key.name for key in kv.list(space)} == set(KEYS)
     assert [kv.get(space, key) for key in KEYS] == [key.encode() for key in KEYS]
     with site.http() as http:  # other clients do not escape slashes
         for key in ("a//b", "a/../b", "../../../x"):
@@ -155,7 +156,7 @@ def test_only_nginx_refuses_the_keys_that_the_document_names(
             kv.put(space, key, "v")
     else:
         kv.put(space, key, "v")
-        assert [one.name for one in kv.list(space)] == [key]
+        assert [listed.name for listed in kv.list(space)] == [key]
 
 
 def test_longest_url_and_largest_metadata_fit(site: Site, kv: Client) -> None:
@@ -183,7 +184,9 @@ def test_redirects_stay_under_the_path(site: Site) -> None:
 def test_openapi_document_leads_to_the_path(site: Site) -> None:
     with site.http() as http:
         answer = http.get(f"{site.url}/openapi.json")
-    assert [answer.url.join(one["url"]) for one in answer.json()["servers"]] == [f"{site.url}/"]
+    assert [answer.url.join(server["url"]) for server in answer.json()["servers"]] == [
+        f"{site.url}/"
+    ]
 
 
 def test_watch_with_a_url_token_gets_each_event_at_once(site: Site, kv: Client, space: str) -> None:
@@ -214,7 +217,7 @@ async def test_async_client_watches_and_pipelined_connection_stays_open(
         gets = [PipelinedRequest(b"GET", f"/v1/{space}/k".encode())] * 1_100
         results = await connection.request_many(gets)
         connection.close()
-    assert {one.body if isinstance(one, Response) else one for one in results} == {b"v"}
+    assert {result.body if isinstance(result, Response) else result for result in results} == {b"v"}
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
@@ -290,7 +293,8 @@ def server(tmp_path: Path) -> Iterator[Any]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "node.pem")
     server: Any = ThreadingHTTPServer(("127.0.0.1", 0), LosingNode)
-    server.socket, server.writes = context.wrap_socket(server.socket, server_side=True), []
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    server.writes = []
     threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
     yield server
     server.shutdown()
@@ -323,7 +327,7 @@ def test_each_node_answers_the_requests_that_name_it(kv: Client) -> None:
     for member in kv.members():
         answer = kv.admin("GET", f"/nodes/{member.node_id}/status")
         assert answer["node_id"] == member.node_id
-        assert kv.admin("POST", f"/nodes/{member.node_id}/leader/journal/merge", {})["rows"] == []
+        assert kv.admin("GET", f"/nodes/{member.node_id}/leader/journal/export")["rows"] == []
     assert kv.health().through_proxy
 
 
@@ -331,7 +335,8 @@ def test_each_node_answers_the_requests_that_name_it(kv: Client) -> None:
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_proxy_with_the_first_authority_works_after_rotations(name: str, tmp_path: Path) -> None:
     with running_cluster(1) as alone:
-        node, first = alone.node("n1"), tmp_path / "first-ca.pem"
+        node = alone.node("n1")
+        first = tmp_path / "first-ca.pem"
         first.write_bytes(Path(node.ca_file).read_bytes())
         for _ in range(3):
             alone.kvp2p("cluster", "rotate-ca")
@@ -386,12 +391,12 @@ def test_command_line_needs_only_the_proxy(
     (tmp_path / "in.json").write_text(json.dumps(entries))
     site.kvp2p("import", space, tmp_path / "in.json")
     exported = json.loads(site.kvp2p("export", space))
-    assert [{"key": one["key"], "value": one["value"]} for one in exported] == entries
+    assert [{"key": pair["key"], "value": pair["value"]} for pair in exported] == entries
     assert site.kvp2p("token", "url", space, "--watch").startswith(f"{site.url}/v1/{space}?watch")
     until_nodes_agree(cluster)
     members = json.loads(site.kvp2p("status", "--json"))["members"]
-    assert [one["status"]["name"] for one in members] == ["n1", "n2"]
-    follower = next(one["name"] for one in members if not one["status"]["leader"])
+    assert [member["status"]["name"] for member in members] == ["n1", "n2"]
+    follower = next(member["name"] for member in members if not member["status"]["leader"])
     site.kvp2p("leader", "move", follower)
     assert cluster.status_of(follower)["leader"]
     site.kvp2p("leader", "journal", follower)
@@ -440,7 +445,7 @@ def test_javascript_client_wrangler_and_sdk_take_a_base_url(
     wrangler = installed(NPM) / "node_modules/wrangler/bin/wrangler.js"
     put = ("kv", "key", "put", "by wrangler/../a", "v", "--namespace-id", space, "--remote")
     site.run("node", wrangler, *put, **variables)
-    assert {one.name for one in kv.list(space)} == {*KEYS, "by sdk//a", "by wrangler/../a"}
+    assert {key.name for key in kv.list(space)} == {*KEYS, "by sdk//a", "by wrangler/../a"}
 
 
 WORKER = """export default {

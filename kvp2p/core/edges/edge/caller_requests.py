@@ -13,6 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import structs
+
 from kvp2p.core.data.operations import (
     Ending,
     Outcome,
@@ -111,7 +113,8 @@ class CallerRequests:
 
     def on_await(self, event: Await) -> None:
         if self._has_room(event.request):
-            pull_at_ns, outcome = self.state.now_ns + _PULL_NS, Outcome(Ending.ACKED)
+            pull_at_ns = self.state.now_ns + _PULL_NS
+            outcome = Outcome(Ending.ACKED)
             self._waiting[event.request] = _HeldAnswer(
                 event.version, event.deadline_ns, pull_at_ns, outcome, _NOT_CAUGHT_UP
             )
@@ -138,7 +141,9 @@ class CallerRequests:
             return
         del self._passed[response.request]
         if outcome.code == "no_leader":
-            outcome = outcome._replace(message=f"the member {link.name} says: {outcome.message}")
+            outcome = structs.replace(
+                outcome, message=f"the member {link.name} says: {outcome.message}"
+            )
             if state.now_ns > link.began_ns + _LEADERLESS_NS:
                 self._leaderless = link
         event, version = passed.event, outcome.version
@@ -149,7 +154,10 @@ class CallerRequests:
         if event.operations:
             large_ms = chunked_value_bytes(event.operations) * WRITE_LARGE_MS_PER_MIB >> 20
             until_ns = min(passed.deadline_ns, state.now_ns + (HELD_REPLY_MS + large_ms) * MS)
-            seen, late = outcome._replace(visible=True), outcome._replace(visible=False)
+            seen, late = (
+                structs.replace(outcome, visible=True),
+                structs.replace(outcome, visible=False),
+            )
             waiting = _HeldAnswer(version, until_ns, state.now_ns + _PULL_NS, seen, late)
         self._waiting[event.request] = waiting
 
@@ -157,7 +165,7 @@ class CallerRequests:
 
     def advance(self) -> None:
         link = self._leaderless
-        if link is not None and all(one.link is not link for one in self._passed.values()):
+        if link is not None and all(passed.link is not link for passed in self._passed.values()):
             self._leaderless = None
             if link.number in self.state.links:
                 self.links.leave_member(link, "it reaches no leader")
@@ -189,7 +197,7 @@ class CallerRequests:
                 self._end(request, not_applied("no_leader", f"this edge reaches no member ({why})"))
 
     def _is_alive(self, link: EdgeLink | None) -> bool:
-        """Return False also if heartbeats are missing. A write on such a link would end unknown."""
+        """Return whether a link can take a write. Without heartbeats, it would end as unknown."""
         if link is None or link is self._leaderless or link.number not in self.state.links:
             return False
         since_ns = max(link.heard_ns, link.grafted_ns)
@@ -242,7 +250,7 @@ class CallerRequests:
                 self._reply(request, self._waiting.pop(request).late)
             elif waiting.version > state.head and state.is_due(waiting.pull_at_ns):
                 needs_pull = True
-        # The version may be that of another namespace, which only the next heartbeat would pass.
+        # Ask a member: for a version of another stream, the head only moves with a heartbeat.
         if needs_pull and state.is_following and (link := state.member_link()) is not None:
             self.links.keep_member()
             if state.is_due(self._pulled_ns + _PULL_NS):

@@ -23,23 +23,12 @@ from kvp2p.core.data.edges import REVOKED_PREFIX, EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey, Tail
 from kvp2p.core.data.messages import Run
-from kvp2p.core.data.row import (
-    ChunkId,
-    is_tombstone,
-    row_chunks,
-    row_version,
-)
+from kvp2p.core.data.row import ChunkId, is_tombstone, row_chunks, row_version
 from kvp2p.core.data.system_rows import namespace_of_key
 from kvp2p.core.edges.edge.cached_namespaces import chunks_to_pull, convert_rows, follow_patterns
 from kvp2p.core.edges.messages import Delta, RangeDelta
 from kvp2p.core.edges.publisher.streams import rows_after, state_digest
-from kvp2p.core.ids import (
-    SYSTEM_NAMESPACE,
-    VERSION_ZERO,
-    Stamp,
-    Version,
-    version_ms,
-)
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, version_ms
 from kvp2p.core.limits import (
     LOG_TRIM_MAX,
     PENDING_VERSIONS_MAX,
@@ -73,7 +62,10 @@ class DeltaBatch:
     @property
     def may_use_reserve(self) -> bool:
         """Return whether the delta has only deletes and system rows."""
-        return all(one[0] == SYSTEM_NAMESPACE or is_tombstone(one[2]) for one in self.delta.writes)
+        return all(
+            keyed_row[0] == SYSTEM_NAMESPACE or is_tombstone(keyed_row[2])
+            for keyed_row in self.delta.writes
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +83,12 @@ class PartBatch:
     @property
     def may_use_reserve(self) -> bool:
         """Return whether the part can only remove rows, or change system rows."""
-        return all(one[0] == SYSTEM_NAMESPACE for one in self.part.rows)
+        return all(keyed_row[0] == SYSTEM_NAMESPACE for keyed_row in self.part.rows)
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotEnd:
-    """Show the head, because all parts are stored. `head` was the last position at `current_ms`."""
+    """End a snapshot, and show the head. `head` was the last position at `current_ms`."""
 
     head: Version
     current_ms: int
@@ -175,7 +167,7 @@ class EdgeResult(NamedTuple):
     """The state after a batch, the runs of a HashBatch, and the batch that continues this one.
 
     `damaged` has the chunks that a RecountBatch has found damaged, each with a row that lists it.
-    `changed_rows` counts those that a PartBatch has replaced, added or removed.
+    `changed_rows` counts the rows that a PartBatch has replaced, added or removed.
     """
 
     state: EdgeStoreState
@@ -186,7 +178,7 @@ class EdgeResult(NamedTuple):
 
 
 class EdgeSummary(NamedTuple):
-    """The store when a machine starts. `revocations` has their rows."""
+    """The store when a machine starts. `revocations` has the rows under `revoked/`."""
 
     identity: Identity
     enrolment: Enrolment
@@ -199,9 +191,15 @@ class EdgeSummary(NamedTuple):
 def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
     """Return what a starting machine needs."""
     assert txn.enrolment is not None, "this is the store of an edge"
-    revoked = [(SYSTEM_NAMESPACE, *one) for one in system_rows_under(txn, REVOKED_PREFIX)]
-    facts = (txn.identity, txn.enrolment, _state(txn.ignoring_losses()), txn.clock_offset_ms)
-    return EdgeSummary(*facts, (*revoked,), txn.recount is not None)
+    revoked = [(SYSTEM_NAMESPACE, *stored) for stored in system_rows_under(txn, REVOKED_PREFIX)]
+    return EdgeSummary(
+        identity=txn.identity,
+        enrolment=txn.enrolment,
+        state=_state(txn.ignoring_losses()),
+        clock_offset_ms=txn.clock_offset_ms,
+        revocations=(*revoked,),
+        is_recounting=txn.recount is not None,
+    )
 
 
 def apply_edge_batch(
@@ -216,10 +214,12 @@ def apply_edge_batch(
     match batch:
         case DeltaBatch():
             _apply_delta(txn, rows, batch.delta)
-            if any(one[0] == SYSTEM_NAMESPACE for one in batch.delta.writes):
+            if any(keyed_row[0] == SYSTEM_NAMESPACE for keyed_row in batch.delta.writes):
                 follow_patterns(txn, txn.edge_progress.caching.patterns)
         case HashBatch():
-            runs = hash_runs(rows_after(txn, (one for one, _ in txn.all_totals()), batch.after))
+            runs = hash_runs(
+                rows_after(txn, (namespace for namespace, _ in txn.all_totals()), batch.after)
+            )
         case PartBatch():
             rest, changed_rows = _apply_part(txn, rows, batch)
             if batch.part.after is None or batch.part.after[0] == SYSTEM_NAMESPACE:
@@ -285,24 +285,28 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
     missing = set(pending.wanted)
     wanted: list[tuple[RowKey, ChunkId]] = []
     for row_key, _ in takewhile(lambda _: missing, pending.since):
-        listed = [one for one in row_chunks(txn.row(*row_key) or b"-") if one in missing]
-        wanted += [(row_key, one) for one in listed]
+        listed = [chunk for chunk in row_chunks(txn.row(*row_key) or b"-") if chunk in missing]
+        wanted += [(row_key, chunk) for chunk in listed]
         missing.difference_update(listed)
-    facts = (txn.epoch, txn.position, _head(txn), txn.edge_progress, txn.bootstrapped)
-    held = [one for one, _ in txn.all_totals() if one != SYSTEM_NAMESPACE]
-    to_pull, digest = chunks_to_pull(txn), state_digest(txn, held)
+    held = [namespace for namespace, _ in txn.all_totals() if namespace != SYSTEM_NAMESPACE]
+    to_pull = chunks_to_pull(txn)
+    digest = state_digest(txn, held)
     return EdgeStoreState(
-        *facts,
-        pending,
-        (*wanted, *to_pull),
-        digest,
+        epoch=txn.epoch,
+        position=txn.position,
+        head=_head(txn),
+        progress=txn.edge_progress,
+        bootstrapped=txn.bootstrapped,
+        pending=pending,
+        wanted=(*wanted, *to_pull),
+        digest=digest,
         awaits_chunks=bool(to_pull),
         has_lost_rows=bool(txn.lost_ranges),
     )
 
 
 def _with_purge(waiting: tuple[Purge, ...], new: Purge) -> tuple[Purge, ...]:
-    """Add a Purge to the waiting ones. It absorbs those that name no later expiry.
+    """Add a Purge to the waiting ones. It replaces those with the same or an earlier expiry.
 
     The others may be from a clock that was ahead. With a newer horizon, they would remove values
     that were written after its correction. So each correction adds at most one Purge [I9].
@@ -313,7 +317,8 @@ def _with_purge(waiting: tuple[Purge, ...], new: Purge) -> tuple[Purge, ...]:
 
 
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
-    head, progress = _head(txn), txn.edge_progress
+    head = _head(txn)
+    progress = txn.edge_progress
     if delta.holding != progress.holding or not delta.after <= head <= delta.upto:
         return  # the disk was too full for an earlier batch
     written: list[tuple[Version, KeyedRow]] = []
@@ -334,12 +339,12 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
         # wait, too: a tombstone keeps an older part from bringing its key back.
         txn.set_uncovered(delta.upto)
         if delta.purge is not None:
-            purges = _with_purge(progress.purges, Purge(*delta.purge))
+            purges = _with_purge(progress.purges, delta.purge)
             txn.set_edge_progress(structs.replace(progress, purges=purges))
         return
     txn.put_positions([(position, keyed_row[:2]) for position, keyed_row in written])
     if delta.purge is not None and head < delta.upto:
-        apply_purge(txn, rows, Purge(*delta.purge), delta.upto)
+        apply_purge(txn, rows, delta.purge, delta.upto)
     txn.set_tail(Tail(delta.upto))
     _note_current(txn, delta.clock_ms - delta.lag_ms)
 
@@ -349,7 +354,8 @@ def _note_current(txn: WriteTransaction, current_ms: int) -> None:
 
     An edge that has never had all chunks counts from the first write that it cannot show.
     """
-    progress, pending = txn.edge_progress, next(txn.pending_rows(), None)
+    progress = txn.edge_progress
+    pending = next(txn.pending_rows(), None)
     if pending is not None:
         written_ms = version_ms(pending.version)
         current_ms = progress.current_ms or min(current_ms, written_ms)
@@ -369,14 +375,17 @@ def _apply_part(
     if part.position > _head(txn):
         return None, 0  # the disk was too full for a delta, and the machine starts over [E2]
     in_range = takewhile(
-        lambda one: part.upto is None or one[:2] <= part.upto,
+        lambda keyed_row: part.upto is None or keyed_row[:2] <= part.upto,
         txn.all_rows(after=batch.compared_upto or part.after),
     )
     stored = list(islice(in_range, SNAPSHOT_ROWS_COMPARED_MAX))
     sent = {keyed_row[:2]: keyed_row[2] for keyed_row in part.rows}
-    ends, head = [run.upto for run in batch.runs], _head(txn)
+    ends = [run.upto for run in batch.runs]
+    head = _head(txn)
     equal = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}
-    changed = sum(txn.row(*one) != row for one, row in sent.items()) if is_first_slice else 0
+    changed = (
+        sum(txn.row(*row_key) != row for row_key, row in sent.items()) if is_first_slice else 0
+    )
     for namespace, key, row in stored:
         new = sent.get((namespace, key))
         is_equal = new == row if new else bisect_left(ends, (namespace, key)) in equal
@@ -387,8 +396,16 @@ def _apply_part(
         elif new and not (is_equal or is_from_later_delta):
             rows.join(namespace, key, new, wins=row_version(row) >= row_version(new))
     if is_first_slice:
-        named = (namespace_of_key(one[1]) for one in part.rows if one[0] == SYSTEM_NAMESPACE)
-        new_ones = [one for one in named if one is not None and is_namespace_deleted(txn, one)]
+        named = (
+            namespace_of_key(keyed_row[1])
+            for keyed_row in part.rows
+            if keyed_row[0] == SYSTEM_NAMESPACE
+        )
+        new_ones = [
+            namespace
+            for namespace in named
+            if namespace is not None and is_namespace_deleted(txn, namespace)
+        ]
         loading = tuple(sorted({*progress.loading, *new_ones}))
         txn.set_edge_progress(structs.replace(progress, loading=loading))
         rows.join_all(part.rows)
@@ -398,7 +415,8 @@ def _apply_part(
 
 
 def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, end: SnapshotEnd) -> None:
-    head, progress = _head(txn), txn.edge_progress
+    head = _head(txn)
+    progress = txn.edge_progress
     for purge in progress.purges:
         apply_purge(txn, rows, purge, head)
     txn.set_log_start(head)  # a snapshot brings rows, but not their positions
@@ -417,7 +435,7 @@ def _end_loading(txn: WriteTransaction) -> None:
     progress = txn.edge_progress
     if progress.loading and progress.is_complete:
         pending = islice(txn.pending_rows(), PENDING_VERSIONS_MAX)
-        if all(one.since >= txn.log_start for one in pending):
+        if all(pending_row.since >= txn.log_start for pending_row in pending):
             txn.set_edge_progress(structs.replace(progress, loading=()))
 
 

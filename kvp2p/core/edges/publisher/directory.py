@@ -22,6 +22,7 @@ from kvp2p.core.data.edges import (
     decode_row_value,
     stream_of,
 )
+from kvp2p.core.data.log_entry import PURGE_MARK
 from kvp2p.core.data.row import ROW_HEAD_BYTES, row_version
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
@@ -34,7 +35,6 @@ from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.limits import DELTA_POSITIONS_MAX, EDGE_NEIGHBOURS_MAX
 from kvp2p.core.member.shared_state import Random
-from kvp2p.core.state.garbage_collection import PURGE_MARK
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 
 _IN_STREAMS: Final = (NAMESPACE_PREFIX, TOKEN_PREFIX, REVOKED_PREFIX, PURGE_MARK)
@@ -50,7 +50,7 @@ class KnownEdge(NamedTuple):
 
 
 class Directory:
-    """`generation` rises whenever the system rows of a stream may have changed."""
+    """A cache of the system rows. `generation` rises when those of a stream may have changed."""
 
     def __init__(self) -> None:
         self.edges: dict[str, KnownEdge] = {}
@@ -120,11 +120,12 @@ class Directory:
         """Return the next edges of the same site and stream by name, and some random ones."""
         known = self.edges[name]
         names = self._sites.get((known.row.site, known.stream), []) if known.row.site else []
-        start, count = bisect_right(names, name), len(names)
+        start = bisect_right(names, name)
+        count = len(names)
         steps = list(range(min(count, EDGE_NEIGHBOURS_MAX)))
         if count > EDGE_NEIGHBOURS_MAX:
             half = EDGE_NEIGHBOURS_MAX // 2
             steps[half:] = [int(random.random() * count) for _ in range(half)]
         chosen = dict.fromkeys(names[(start + step) % count] for step in steps)
-        others = (one for one in chosen if one != name and not self.awaits_adoption(one))
-        return tuple(Address(one, self.edges[one].row.url) for one in others)
+        others = (other for other in chosen if other != name and not self.awaits_adoption(other))
+        return tuple(Address(neighbour, self.edges[neighbour].row.url) for neighbour in others)

@@ -59,14 +59,7 @@ from kvp2p.core.edges.publisher.streams import (
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import RemoteProtocolError, RowsLost
-from kvp2p.core.ids import (
-    SYSTEM_NAMESPACE,
-    VERSION_ZERO,
-    NodeId,
-    Now,
-    Version,
-    version_ms,
-)
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, Now, Version, version_ms
 from kvp2p.core.limits import (
     EXPLANATION_CHARS_MAX,
     PUBLISHER_LINKS_MAX,
@@ -76,7 +69,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.member.events import Notice, Reply
 from kvp2p.core.member.shared_state import Random
 from kvp2p.core.places import Places
-from kvp2p.core.state.serving.snapshots import is_in_log
+from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import removed_members_of
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
@@ -193,8 +186,9 @@ class PublisherMachine:
         self._emit(Transmit((session.number,), message))
 
     def _set_clock(self, clock: MemberClock) -> None:
-        """Move the contacts if the clock is set back. They would make all new reports look old."""
-        back_ms, self._clock = self._clock.clock_ahead_ms - clock.clock_ahead_ms, clock
+        """If the clock goes back, shift the times of the contacts, or new reports look old."""
+        back_ms = self._clock.clock_ahead_ms - clock.clock_ahead_ms
+        self._clock = clock
         if clock.clock_ahead_ms and back_ms > REPORT_NS // MS:
             for name, contact in self.contacts.items():
                 report = structs.replace(contact.report, clock_ms=contact.report.clock_ms - back_ms)
@@ -230,12 +224,14 @@ class PublisherMachine:
             self._review_at_ns = self._now_ns + _REVIEW_NS
             self._close_silent()
         if txn.position != self._position or self._now_ns >= self._publish_at_ns:
-            self._position, self._publish_at_ns = txn.position, NEVER
+            self._position = txn.position
+            self._publish_at_ns = NEVER
             for stream in self.streams.values():
                 self._publish(stream)
 
     def _on_system_rows(self) -> None:
-        directory, self._removed = self.directory, removed_members_of(self._txn)
+        directory = self.directory
+        self._removed = removed_members_of(self._txn)
         if directory.signing != self._signing:
             self._signing = directory.signing
             self._key = PrivateKey(self._cluster_key, self._signing.salt if self._signing else b"")
@@ -256,21 +252,24 @@ class PublisherMachine:
 
     def _publish(self, stream: _Stream) -> None:
         """Send the next delta of a stream, or a heartbeat if one is due."""
-        txn, changes = self._txn, StreamChanges(stream.scanned)
+        txn = self._txn
+        changes = StreamChanges(stream.scanned)
         is_due = self._now_ns >= stream.heartbeat_at_ns
         if self._is_covered:
             found = (
                 read_changes(txn, stream.holding, stream.scanned) if self._is_same(stream) else None
             )
             if found is None:  # the gap or the new holding makes the edges take a snapshot
-                stream.published, is_due = txn.position, True
+                stream.published = txn.position
+                is_due = True
             changes = found or StreamChanges(txn.position)
         stream.scanned = changes.upto
         if is_due or changes.writes or changes.purge:
             if stream.subscribers:
                 push = self._sign_delta(stream, stream.published, changes, self._due_digest(stream))
                 self._emit(Transmit(tuple(stream.subscribers), push))
-            stream.published, stream.heartbeat_at_ns = changes.upto, self._now_ns + HEARTBEAT_NS
+            stream.published = changes.upto
+            stream.heartbeat_at_ns = self._now_ns + HEARTBEAT_NS
         has_more = self._is_covered and stream.scanned < txn.position
         self._publish_at_ns = min(self._publish_at_ns, 0 if has_more else stream.heartbeat_at_ns)
 
@@ -285,7 +284,8 @@ class PublisherMachine:
         """Update the holding of a stream. Return whether it has the same namespaces as before."""
         before, directory = stream.holding, self.directory
         if stream.generation != directory.generation:
-            stream.generation, stream.system_rows = directory.generation, None
+            stream.generation = directory.generation
+            stream.system_rows = None
             stream.holding = self._holding(stream.patterns)
         return stream.holding == before
 
@@ -295,7 +295,10 @@ class PublisherMachine:
     def _sign_delta(
         self, stream: _Stream, after: Version, changes: StreamChanges, digest: int | None = None
     ) -> messages.Push:
-        txn, upto, clock_ms, lag_ms = self._txn, changes.upto, self._clock_ms(), self._lag_ms()
+        txn = self._txn
+        upto = changes.upto
+        clock_ms = self._clock_ms()
+        lag_ms = self._lag_ms()
         is_at_end = upto == txn.position or (upto, stream.scanned) == (
             stream.published,
             txn.position,
@@ -305,8 +308,19 @@ class PublisherMachine:
             written_ms = version_ms(upto)
             lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
         start = None if after == upto else after
-        head = (txn.epoch.id, stream.holding.digest, start, upto, clock_ms, lag_ms)
-        body = encode(messages.Delta(*head, changes.writes, changes.purge, digest))
+        body = encode(
+            messages.Delta(
+                epoch=txn.epoch.id,
+                holding=stream.holding.digest,
+                start=start,
+                upto=upto,
+                clock_ms=clock_ms,
+                lag_ms=lag_ms,
+                writes=changes.writes,
+                purge=changes.purge,
+                digest=digest,
+            )
+        )
         self.deltas_signed += 1
         return messages.Push(self._key.sign(context(Purpose.DELTA, self._cluster, stream.id), body))
 
@@ -314,7 +328,8 @@ class PublisherMachine:
 
     def _on_opened(self, event: LinkOpened) -> None:
         nonce = self._random.randbytes(messages.NONCE_BYTES)
-        allowance, writer = Allowance(self._now_ns), LinkWrites(event.link, event.address)
+        allowance = Allowance(self._now_ns)
+        writer = LinkWrites(event.link, event.address)
         session = _Session(event.link, event.tls_key, nonce, self._now_ns, allowance, writer)
         self.sessions[event.link] = session
         if (loser := self._unproven.take(event.link, event.address)) is not None:
@@ -326,9 +341,20 @@ class PublisherMachine:
             self._close(session, reason)
             return
         proof = self._key.sign(listener_context(self._cluster, event.tls_key))
-        head = (WIRE_VERSION, self._cluster, self._txn.identity.name, nonce, proof)
-        keys, withholds = self._signing.shown_keys, self._signing.withheld > 0
-        self._send(session, messages.Challenge(*head, keys, withholds_keys=withholds))
+        keys = self._signing.shown_keys
+        withholds = self._signing.withheld > 0
+        self._send(
+            session,
+            messages.Challenge(
+                wire_version=WIRE_VERSION,
+                cluster=self._cluster,
+                name=self._txn.identity.name,
+                nonce=nonce,
+                proof=proof,
+                keys=keys,
+                withholds_keys=withholds,
+            ),
+        )
 
     def _close(self, session: _Session, reason: str, code: str = "") -> None:
         self._send(session, messages.Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))
@@ -363,7 +389,8 @@ class PublisherMachine:
                 del self.streams[stream.id]
 
     def _on_message(self, event: Arrived) -> None:
-        session, message = self.sessions.get(event.link), event.message
+        session = self.sessions.get(event.link)
+        message = event.message
         if session is None:
             return
         try:
@@ -403,12 +430,15 @@ class PublisherMachine:
             self._close(session, "this member is catching up")
             return
         if self.directory.awaits_adoption(proof.name):
-            # It has ignored a proof that it cannot verify. The original may have removed it [E8].
+            # An honest edge would have rejected this member's proof. The original cluster may have
+            # removed this edge [E8].
             self._close(session, "this edge waits for `kvp2p edge adopt`")
             return
         self._unproven.release(session.number)
-        others = [one for one in self.sessions.values() if one.name == proof.name]
-        session.name, session.edge, session.heard_ns = proof.name, known, self._now_ns
+        others = [other for other in self.sessions.values() if other.name == proof.name]
+        session.name = proof.name
+        session.edge = known
+        session.heard_ns = self._now_ns
         session.writer.name = proof.name
         session.stream = self.streams.get(known.stream) or self._open_stream(known)
         session.stream.links += 1
@@ -421,8 +451,15 @@ class PublisherMachine:
 
     def _open_stream(self, known: KnownEdge) -> _Stream:
         patterns, position = known.row.namespaces, self._txn.position
-        facts = (self._holding(patterns), self.directory.generation, position, position)
-        stream = _Stream(known.stream, patterns, *facts, self._now_ns + HEARTBEAT_NS)
+        stream = _Stream(
+            id=known.stream,
+            patterns=patterns,
+            holding=self._holding(patterns),
+            generation=self.directory.generation,
+            scanned=position,
+            published=position,
+            heartbeat_at_ns=self._now_ns + HEARTBEAT_NS,
+        )
         self.streams[known.stream] = stream
         self._publish_at_ns = min(self._publish_at_ns, stream.heartbeat_at_ns)
         return stream
@@ -434,21 +471,42 @@ class PublisherMachine:
             self._writes.submit_own(put, self._now_ns)
 
     def _renew(self, session: _Session, known: KnownEdge) -> None:
-        txn, row, clock_ms = self._txn, known.row, self._clock_ms()
+        txn = self._txn
+        row = known.row
+        clock_ms = self._clock_ms()
         self._store_address(session, known)
-        rights = (session.name, row.public_key, row.site, row.namespaces, row.is_writable)
-        issued = (self.directory.position, max(0, clock_ms - self._lag_ms()))
-        body = encode(messages.EdgeCertificate(*rights, *issued))
+        body = encode(
+            messages.EdgeCertificate(
+                name=session.name,
+                public_key=row.public_key,
+                site=row.site,
+                namespaces=row.namespaces,
+                is_writable=row.is_writable,
+                position=self.directory.position,
+                issued_ms=max(0, clock_ms - self._lag_ms()),
+            )
+        )
         certificate = self._key.sign(context(Purpose.CERTIFICATE, self._cluster), body)
         members = tuple(
-            Address(one.name, one.mesh_url) for one in txn.members if one.node not in self._removed
+            Address(member.name, member.mesh_url)
+            for member in txn.members
+            if member.node not in self._removed
         )
         neighbours = self.directory.neighbours_of(session.name, self._random)
         rewind = txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b""
         is_for_this_epoch = rewind[ROW_HEAD_BYTES:] == txn.epoch.id.hex().encode()
-        epoch = (*txn.epoch, row_version(rewind) if is_for_this_epoch else None)
-        times = (clock_ms, self._now_ns, row.forget_after_s)
-        self._send(session, messages.Renewal(certificate, members, neighbours, *epoch, *times))
+        renewal = messages.Renewal(
+            certificate=certificate,
+            members=members,
+            neighbours=neighbours,
+            epoch=txn.epoch.id,
+            forks=txn.epoch.forks,
+            rewind=row_version(rewind) if is_for_this_epoch else None,
+            clock_ms=clock_ms,
+            mono_ns=self._now_ns,
+            forget_after_s=row.forget_after_s,
+        )
+        self._send(session, renewal)
 
     # --- requests
 
@@ -494,7 +552,8 @@ class PublisherMachine:
             report = messages.decode_signed(signed, EdgeReport)
         except RemoteProtocolError:
             return
-        known, last = self.directory.edges.get(report.name), self.contacts.get(report.name)
+        known = self.directory.edges.get(report.name)
+        last = self.contacts.get(report.name)
         latest_ms = self._clock_ms() + _CLOCK_AHEAD_MS_MAX
         is_first = last is None or last.report.clock_ms > latest_ms  # the clock was set back
         earliest_ms = 0 if last is None or is_first else last.report.clock_ms + 1
@@ -516,7 +575,8 @@ class PublisherMachine:
         if not self._queued:
             return
         key = next(iter(self._queued))
-        request, session = self._queued.pop(key), self.sessions[key[0]]
+        request = self._queued.pop(key)
+        session = self.sessions[key[0]]
         assert session.stream is not None, "only an admitted edge can ask"
         if isinstance(request, Graft):
             self._serve_graft(session, session.stream, request)
@@ -545,7 +605,8 @@ class PublisherMachine:
             stream.subscribers[session.number] = None
 
     def _serve_part(self, session: _Session, stream: _Stream, request: PartRequest) -> None:
-        txn, signed = self._txn, b""
+        txn = self._txn
+        signed = b""
         # The stream has had no writes since its last delta. If the part names the position of that
         # delta, edges can use it at once.
         is_current = stream.scanned == txn.position and request.least <= stream.published
@@ -560,7 +621,16 @@ class PublisherMachine:
                 self._emit(Notice("row_damaged", "error", {"reason": reason}))
             else:
                 current_ms = max(0, self._clock_ms() - self._lag_ms())
-                head = (txn.epoch.id, stream.holding.digest, position, current_ms)
-                body = encode(messages.RangeDelta(*head, request.after, *found))
+                part = messages.RangeDelta(
+                    epoch=txn.epoch.id,
+                    holding=stream.holding.digest,
+                    position=position,
+                    clock_ms=current_ms,
+                    after=request.after,
+                    upto=found.upto,
+                    rows=found.rows,
+                    equal=found.equal,
+                )
+                body = encode(part)
                 signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
         self._send(session, messages.Part(signed))

@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Final, NamedTuple
+
+from msgspec import structs
 
 from kvp2p.core.data.edges import REVOKED_PREFIX, matches
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey
@@ -49,9 +50,9 @@ from kvp2p.core.limits import (
     RUNS_MAX,
 )
 from kvp2p.core.state.garbage_collection import purge_at
+from kvp2p.core.state.log_positions import written_row
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.row_runs import run_digest
-from kvp2p.core.state.serving.snapshots import written_row
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
 
 _ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack
@@ -72,12 +73,12 @@ def holding_of(
     patterns: Sequence[str], namespaces: Iterable[StoredNamespace], first: AccountId
 ) -> Holding:
     """Return the namespaces that some patterns match. `first` is the first account."""
-    held = [one for one in namespaces if matches(patterns, one, first)]
-    ids = frozenset(one.namespace for one in held)
+    held = [record for record in namespaces if matches(patterns, record, first)]
+    ids = frozenset(record.namespace for record in held)
     digest = blake2b(b"".join(sorted(ids)), digest_size=HOLDING_BYTES).digest()
-    accounts = {one.account for one in held}
-    # A title concerns the first account even while nothing matches it. Without any token, such an
-    # edge could show neither its status nor its metrics.
+    accounts = {record.account for record in held}
+    # A pattern for titles gets the tokens of the first account, even while nothing matches it.
+    # Without tokens, the edge could show neither its status nor its metrics.
     if not all(_NAMESPACE_ID.fullmatch(pattern) for pattern in patterns):
         accounts.add(first)
     return Holding(ids, frozenset(accounts), digest)
@@ -85,7 +86,7 @@ def holding_of(
 
 def state_digest(txn: ReadTransaction, namespaces: Iterable[NamespaceId]) -> int:
     """Return 63 bits of the state hash of some namespaces. It finds damage, not forgery."""
-    return sum((txn.totals(one) or NO_TOTALS).state_hash for one in namespaces) % 2**63
+    return sum((txn.totals(namespace) or NO_TOTALS).state_hash for namespace in namespaces) % 2**63
 
 
 def _system_row(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
@@ -104,7 +105,7 @@ def _system_row(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
     held = None if token.namespaces is None else token.namespaces & holding.namespaces
     if token.account not in holding.accounts or held == frozenset():
         return None
-    _, value = encode_token(replace(token, namespaces=held))
+    _, value = encode_token(structs.replace(token, namespaces=held))
     reduced = encode_row(Kind.VALUE, value, None, row_expires_at(row), row_version(row))
     return SYSTEM_NAMESPACE, key, reduced
 
@@ -127,7 +128,10 @@ def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> Stre
     if after < txn.log_start:
         return None
     writes: list[_Write] = []
-    upto, whole, newest, size = after, 0, after, 0
+    upto = after
+    whole = 0
+    newest = after
+    size = 0
     for count, (position, row_key) in enumerate(txn.positions(after)):
         if (purge := purge_at(row_key)) is not None:
             if newest > upto:
@@ -145,7 +149,8 @@ def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> Stre
         if size > DELTA_BYTES_MAX or count > DELTA_POSITIONS_MAX + ATOMIC_OPERATIONS_MAX:
             break
         if newest <= position:
-            upto, whole = position, len(writes)
+            upto = position
+            whole = len(writes)
             if size >= DELTA_BYTES or count >= DELTA_POSITIONS_MAX:
                 break
     return (
@@ -161,7 +166,8 @@ def _write_at(holding: Holding, position: Version, row_key: RowKey, row: bytes) 
         return (*row_key, row, other_position)
     if other_position is not None and row_key[1].startswith(TOKEN_PREFIX) and is_tombstone(row):
         # The token was revoked later, or in an atomic write. Revoking it early does no harm.
-        row, other_position = encode_row(Kind.TOMBSTONE, b"", None, 0, position), None
+        row = encode_row(Kind.TOMBSTONE, b"", None, 0, position)
+        other_position = None
     sent = _system_row(holding, row_key[1], row)
     return None if sent is None else (*sent, other_position)
 
@@ -191,12 +197,17 @@ def read_range(
 
     Raises RowsLost. A part must not skip a lost row, because the edge would remove its own.
     """
-    system = (one for one in system_rows if request.after is None or one[:2] > request.after)
+    system = (
+        keyed_row
+        for keyed_row in system_rows
+        if request.after is None or keyed_row[:2] > request.after
+    )
     rows = chain(system, rows_after(txn, holding.namespaces, request.after))
     ahead = list(islice(rows, 1))
     sent: list[KeyedRow] = []
     equal: list[bytes] = []
-    reached, size = request.after, 0
+    reached = request.after
+    size = 0
     # After its last run the edge has no rows, unless the request had no room for more runs.
     rest = [] if len(request.runs) == RUNS_MAX else [(None, b"")]
     for end, digest in (*request.runs, *rest):
@@ -242,6 +253,6 @@ def rows_after(
 ) -> Iterator[KeyedRow]:
     """Iterate over the rows of some namespaces after a key, in the order of their keys."""
     first, first_key = after or (SYSTEM_NAMESPACE, b"")
-    for namespace in sorted(one for one in namespaces if one >= first):
+    for namespace in sorted(namespace for namespace in namespaces if namespace >= first):
         for key, row in txn.rows(namespace, after=first_key if namespace == first else None):
             yield namespace, key, row

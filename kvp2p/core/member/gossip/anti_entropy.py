@@ -48,7 +48,7 @@ class AntiEntropy:
         self.shared = shared
         self.log = log
         self.snapshot = SnapshotTransfer(shared, members, log)
-        # called with the last shared position if a peer's log went another way
+        # called with the last shared position if a peer's log has diverged
         self.on_forked: Callable[[Version], None] = lambda _: None
         self._pull: _OpenPull | None = None
         self._awaited = VERSION_ZERO  # a committed position that may be on its way here
@@ -56,7 +56,8 @@ class AntiEntropy:
 
     def on_entry(self, peer: NodeId, entry: LogEntry) -> None:
         """Apply a committed entry. If there is a gap before it, pull the missing ones instead."""
-        state, pull = self.shared.peers[peer], self._pull
+        state = self.shared.peers[peer]
+        pull = self._pull
         state.committed = max(state.committed, entry.position)
         before = self.log.applying
         self.log.receive(entry)
@@ -87,7 +88,9 @@ class AntiEntropy:
 
         The peer `prefer` is asked if it can serve the log. `avoid` is asked only if no other can.
         """
-        shared, log, after = self.shared, self.log, self.log.applying
+        shared = self.shared
+        log = self.log
+        after = self.log.applying
         if self._pull or self._is_resting or log.is_copying or log.is_paused or shared.leads:
             return
         sources = [
@@ -120,7 +123,8 @@ class AntiEntropy:
             self.shared.peers[peer].trimmed_at = end.upto
         elif self.log.applying <= pull.after:
             # The peer has not applied the entries yet, or this node's disk does not keep up.
-            self._is_resting, self._awaited = True, self.log.committed
+            self._is_resting = True
+            self._awaited = self.log.committed
             self.shared.set_timer(Timer.GRACE, self.shared.settings.pull_grace_ms)
         self.pull()
 
@@ -178,7 +182,9 @@ class DigestSender:
 
     def send(self, peers: Iterable[NodeId]) -> None:
         """Send a digest to connected peers."""
-        shared, store, leader = self.shared, self.shared.store, self.election.leader
+        shared = self.shared
+        store = self.shared.store
+        leader = self.election.leader
         digest = Digest(
             epoch=store.epoch,
             position=shared.position,
@@ -197,9 +203,9 @@ class DigestSender:
             clock_ms=shared.clock_ms() if shared.leads or shared.clock.is_known else 0,
             clock_term=shared.clock.term,
             has_room=shared.leader_has_room() if leader is None else leader.has_room,
-            relays=shared.relays,
+            route=shared.route,
             lag_ms=min(self.readiness.lag_ms(), WALL_MS_MAX),
-            ackable=VERSION_ZERO if shared.disk_full_reason else shared.ackable,
+            ackable=VERSION_ZERO if shared.disk_full_reason else self.election.log.ackable,
         )
         for peer in peers:
             shared.send(peer, digest)
@@ -219,13 +225,13 @@ class DigestSender:
         shared, digest = self.shared, peer.digest
         return (
             shared.leads
-            or node == (shared.relay or shared.leader)
+            or node == (shared.transit_peer or shared.leader)
             or (shared.is_voter and node in shared.other_voters)
             # Without a leader, nodes need each other's state: to catch up, or to start an epoch.
-            or shared.relays is None
+            or shared.route is None
             or digest is None
-            or digest.relays is None
-            or digest.relay == shared.me.node
+            or digest.route is None
+            or digest.transit_peer == shared.me.node
             or not digest.is_covered  # it needs peers that are far enough for a snapshot
             or peer.diverged
         )

@@ -63,7 +63,8 @@ class Readiness:
 
     def on_new_epoch(self) -> None:
         """Forget the positions of the epoch that this node has left."""
-        self._target, self._leader_position = VERSION_ZERO, None
+        self._target = VERSION_ZERO
+        self._leader_position = None
         self._counted_peers.clear()
         self.is_ready = self.is_ready and self.shared.store.bootstrapped
         self._has_heard = True
@@ -82,7 +83,7 @@ class Readiness:
             self.on_disk_full()
         if shared.leader == peer:
             self._add_skew(digest)
-        if peer == (shared.relay or shared.leader):
+        if peer == (shared.transit_peer or shared.leader):
             self._leader_heard_ns = shared.now.mono_ns
             self._leader_position = digest.position
         self.on_store_changed()
@@ -103,7 +104,8 @@ class Readiness:
         """Update the lag. Become ready if everything that peers had at first contact is stored."""
         shared = self.shared
         if shared.leads:
-            self._leader_heard_ns, self._behind_since_ns = shared.confirmed_ns, None
+            self._leader_heard_ns = shared.confirmed_ns
+            self._behind_since_ns = None
         elif self._leader_position is None:
             pass  # until the leader's first digest, the lag counts from the stored time
         elif shared.position >= self._leader_position:
@@ -139,7 +141,7 @@ class Readiness:
         return self._measured_leader == self.shared.leader
 
     def store_current_time(self) -> None:
-        """Let the next start know its lag, and a time that the cluster's clock has shown."""
+        """Store when this member was last current. The next start needs it for lag and clock."""
         shared = self.shared
         if not (shared.clock.is_known and shared.store.bootstrapped):
             return
@@ -168,18 +170,24 @@ class Readiness:
             oldest_ns = min(oldest_ns, self._leader_heard_ns)
         if upstream is None:
             return oldest_ns
-        # A node that has all that its relay has is as far behind as the relay.
-        # This machine may have run for less time than that, and the host takes 0 for no lag.
+        # A member inherits the lag of its transit peer. That lag may exceed this machine's uptime,
+        # but the result must not be 0, which means no lag.
         return min(oldest_ns, max(MS, now_ns - upstream.lag_ms * MS))
 
     def _report_stamps_ahead(self, peer: NodeId, digest: Digest) -> None:
-        """Log stamps that are far in the future. They count all the same: they are committed."""
-        shared, state = self.shared, self.shared.peers[peer]
+        """Log stamps that are far in the future. They are still accepted, being committed."""
+        shared = self.shared
+        state = self.shared.peers[peer]
         ahead_ms = version_ms(digest.position) - shared.now.wall_ms
         if ahead_ms > STAMP_AHEAD_WARNING_MS and not state.is_ahead_reported:
             state.is_ahead_reported = True
-            fields = {"ahead_ms": ahead_ms, "limit_ms": STAMP_AHEAD_WARNING_MS}
-            shared.notice("stamps_ahead", "warning", peer=self.members.name_of(peer), **fields)
+            shared.notice(
+                "stamps_ahead",
+                "warning",
+                peer=self.members.name_of(peer),
+                ahead_ms=ahead_ms,
+                limit_ms=STAMP_AHEAD_WARNING_MS,
+            )
 
     def _add_skew(self, digest: Digest) -> None:
         shared = self.shared

@@ -15,10 +15,10 @@ Keeps true
 * Chunks that are no longer needed are not pulled, and their late parts are dropped.
 In and out: missing chunks and parts in; ChunkPull, and chunks for the disk queue, out.
 
-For rows, this node asks the leader first, which has every chunk of its own writes, or its relay. If
-that is not possible, it asks any bootstrapped peer. A relay pushes a row before it has the chunks,
-so it is soon asked again. For a write, the leader asks only the node that forwarded it, because
-that node has staged the chunks.
+For rows, this node first asks its next hop. The leader has every chunk of its own writes. If that
+is not possible, it asks any bootstrapped peer. A transit peer pushes a row before it has the
+chunks, so it is soon asked again. For a write, the leader asks only the node that forwarded it,
+because that node has staged the chunks.
 
 Chunks for rows give way to other work. If other entries arrived while a chunk was on its way, fewer
 chunks are pulled at a time, and each pull is followed by a pause of the same length. So chunks use
@@ -134,7 +134,8 @@ class ChunkPulls:
 
     def replace_damaged(self, chunks: Iterable[ChunkId], on_replaced: Callable[[], None]) -> None:
         """Pull these chunks in place of the earlier ones. Call `on_replaced` after each."""
-        self.damaged, self._on_replaced = dict.fromkeys(chunks), on_replaced
+        self.damaged = dict.fromkeys(chunks)
+        self._on_replaced = on_replaced
         self.on_pending()
 
     def _for_rows(self) -> tuple[ChunkId, ...]:
@@ -183,12 +184,12 @@ class ChunkPulls:
             self._request(chunk, peer)
         elif not self._is_waiting:
             self._is_waiting = True
-            self.shared.set_timer(Timer.CHUNK_RETRY, self._retry_ms(self.shared.relay))
+            self.shared.set_timer(Timer.CHUNK_RETRY, self._retry_ms(self.shared.transit_peer))
 
     def _retry_ms(self, peer: NodeId | None) -> int:
         settings = self.shared.settings
-        is_relay = peer is not None and peer == self.shared.relay
-        return settings.pull_grace_ms if is_relay else settings.pull_timeout_ms
+        is_transit = peer is not None and peer == self.shared.transit_peer
+        return settings.pull_grace_ms if is_transit else settings.pull_timeout_ms
 
     # --- sources
 
@@ -204,7 +205,7 @@ class ChunkPulls:
             for peer, digest in self.shared.digests()
             if digest.bootstrapped and self._may_ask(chunk, peer)
         ]
-        if (upstream := self.shared.relay or self.shared.leader) in sources:
+        if (upstream := self.shared.transit_peer or self.shared.leader) in sources:
             return upstream
         return self.shared.choose(sources) if sources else None
 
@@ -275,7 +276,8 @@ class ChunkPulls:
 
     def on_missing(self, peer: NodeId, missing: ChunkMissing) -> None:
         """Refuse the writes that needed this chunk from the peer, and ask another peer for it."""
-        chunk, requests = missing.chunk, self._requests.get(peer, {})
+        chunk = missing.chunk
+        requests = self._requests.get(peer, {})
         if chunk not in requests:
             return
         del requests[chunk]
@@ -510,6 +512,6 @@ class ChunkDiskQueue:
         assert 0 <= self._bytes_to_disk <= CHUNK_BYTES_UNSYNCED_MAX, (
             "the limit of bytes in flight holds"
         )
-        assert self.waiting_bytes == sum(len(one.content) for one in self._waiting), (
+        assert self.waiting_bytes == sum(len(chunk.content) for chunk in self._waiting), (
             "`waiting_bytes` is the sum of the queue"
         )

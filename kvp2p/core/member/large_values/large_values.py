@@ -233,9 +233,9 @@ class LargeWrites:
 
     def _able_to_append(self, write: _LargeWrite) -> set[VoterId]:
         """Return the voters that have the chunks of a write, and of all writes before it."""
-        replication = write.queue.replication
-        holders = write.holders.intersection(*(one.holders for one in self._queued.values()))
-        return {one for one in holders if replication.position_of(one.node) >= replication.commit}
+        commit = write.queue.replication.commit
+        holders = write.holders.intersection(*(queued.holders for queued in self._queued.values()))
+        return {voter for voter in holders if commit.position_of(voter.node) >= commit.position}
 
     def _ask_voters(self, write: _LargeWrite) -> None:
         for node in self.shared.other_voters:

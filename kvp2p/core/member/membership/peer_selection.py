@@ -15,7 +15,8 @@ member, which sends it the whole roster.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+
+from msgspec import structs
 
 from kvp2p.core.data.messages import Member, Roster
 from kvp2p.core.ids import NodeId
@@ -176,8 +177,13 @@ class Membership:
             if known is None or known.mesh_url != member.mesh_url:
                 self.shared.emit(Connect(member.node, member.mesh_url))
         if refused is not None:
-            limits = {"members_max": ROSTER_ROWS_MAX, "bytes_max": ROSTER_BYTES_MAX}
-            self.shared.notice("roster_full", "error", **limits, refused=refused.name)
+            self.shared.notice(
+                "roster_full",
+                "error",
+                members_max=ROSTER_ROWS_MAX,
+                bytes_max=ROSTER_BYTES_MAX,
+                refused=refused.name,
+            )
         if news:
             self._warn_of_namesake(news)
             self.store()
@@ -190,7 +196,7 @@ class Membership:
 
     def renew(self) -> None:
         """Raise this node's incarnation, so that its current row wins everywhere."""
-        self.shared.me = replace(self.shared.me, incarnation=self._foreign_incarnation + 1)
+        self.shared.me = structs.replace(self.shared.me, incarnation=self._foreign_incarnation + 1)
         self._put(self.shared.me)
         self.store()
         for peer in self.shared.peers:
@@ -213,7 +219,7 @@ class Membership:
         names: dict[str, NodeId] = {}
         for member in self._rows.values():
             if names.setdefault(member.name, member.node) != member.node and any(
-                one.name == member.name for one in news
+                other.name == member.name for other in news
             ):
                 self.shared.notice("two_members_with_one_name", "warning", name=member.name)
                 return

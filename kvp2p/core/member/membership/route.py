@@ -1,15 +1,16 @@
-"""The route to the leader: a link to it, or a chain of peers that relay.
+"""The route to the leader: a link to it, or a chain of transit members.
 
-A node without a link to the leader chooses one peer as its *relay*. The relay pushes new entries to
-it, and passes its writes on (`writes/transit.py`). Each digest lists the relays between its sender
-and the leader. That offers the route to all peers, and asks the first relay to push.
+A node without a link to the leader chooses one peer as its *transit peer*. The transit peer pushes
+new entries to it, and passes its writes on (`writes/transit.py`). Each digest lists the transit
+members between its sender and the leader. That offers the route to all peers, and asks the first of
+them to push.
 
-Decides: which peer is this node's relay, and which peers get the entries that this node applies.
+Decides: this node's transit peer, and which peers get the entries that this node applies.
 Keeps true
 * A route has no loop, because a node takes no route that contains itself.
-* A node has one relay at a time, so each entry is pushed to it once.
-* I9. A route has at most TRANSIT_HOPS_MAX relays.
-In and out: digests and applied entries in; `shared.relay`, `shared.relays` and entries out.
+* A node has one transit peer at a time, so each entry is pushed to it once.
+* I9. A route has at most TRANSIT_HOPS_MAX transit members.
+In and out: digests and applied entries in; `shared.transit_peer`, `shared.route` and entries out.
 Source: path vectors, as in BGP (RFC 4271). When a leader dies, nodes that tried each other's old
 routes would send very many digests (Labovitz et al. 2000). So a node that loses its route forgets
 all offers. Its digest says so, and the peers that still have a route answer at once. If the
@@ -31,26 +32,26 @@ from kvp2p.core.member.shared_state import MS, Peer, SharedState, Timer
 
 
 class LeaderRoute:
-    """Chooses this node's relay, and pushes entries to the peers that have chosen this node."""
+    """Chooses the transit peer, and pushes entries to the peers that have chosen this node."""
 
     def __init__(self, shared: SharedState, election: Election) -> None:
         self.shared = shared
         self.election = election
         self._outdated: set[NodeId] = set()  # peers without a digest since the route was lost
-        self._last_relay: NodeId | None = None  # the relay of the latest route
-        self._found_ns = 0  # when this node has last got a route after it had none
+        self._last_transit_peer: NodeId | None = None  # the transit peer of the latest route
+        self._found_ns = 0  # when the last period without a route ended
         self._expected_until_ns = 0
 
     @property
     def is_expected(self) -> bool:
-        """Return whether this node has a relay, or will probably have one again soon."""
+        """Return whether this node has a transit peer, or will probably have one again soon."""
         shared = self.shared
-        if shared.relays is not None:
-            return shared.relay is not None
-        # The last relay may wait for an election. Another peer may be about to repeat its offer.
+        if shared.route is not None:
+            return shared.transit_peer is not None
+        # The last transit peer may wait for an election, or another peer may soon repeat its offer.
         return shared.now.uptime_ns < self._expected_until_ns and (
-            self._last_relay in shared.peers
-            or any(digest.relays is not None for _, digest in shared.digests())
+            self._last_transit_peer in shared.peers
+            or any(digest.route is not None for _, digest in shared.digests())
         )
 
     def on_digest(self, peer: NodeId) -> None:
@@ -60,38 +61,39 @@ class LeaderRoute:
 
     def update(self) -> None:
         """Choose the route anew. If it changes, all peers get a digest."""
-        shared, before = self.shared, self.shared.relay
-        relay, relays, leader = self._choose()
-        shared.relay = relay
+        shared, before = self.shared, self.shared.transit_peer
+        transit_peer, route, leader = self._choose()
+        shared.transit_peer = transit_peer
         is_direct = shared.leads or self._is_linked(shared.leader)
-        if not is_direct and (relay or before):
-            self.election.on_relayed_leader(leader)
-        if relays == shared.relays:
+        if not is_direct and (transit_peer or before):
+            self.election.on_indirect_leader(leader)
+        if route == shared.route:
             return
-        if shared.relays is None:
+        if shared.route is None:
             self._found_ns = shared.now.uptime_ns
-        shared.relays, shared.is_digest_due = relays, True
-        if relays is None:
+        shared.route = route
+        shared.is_digest_due = True
+        if route is None:
             self._outdated = set(shared.peers)
             if before is not None:
-                self._on_relay_lost()
+                self._on_transit_peer_lost()
             return
-        if relay is None:
+        if transit_peer is None:
             self._expected_until_ns = 0
-        elif relay != self._last_relay:
-            shared.notice("relay_chosen", relay=self.election.members.name_of(relay))
-        self._last_relay = relay
+        elif transit_peer != self._last_transit_peer:
+            shared.notice("transit_peer_chosen", peer=self.election.members.name_of(transit_peer))
+        self._last_transit_peer = transit_peer
 
-    def _on_relay_lost(self) -> None:
+    def _on_transit_peer_lost(self) -> None:
         shared, now_ns = self.shared, self.shared.now.uptime_ns
         if now_ns - self._found_ns > shared.settings.check_quorum_ms * MS:
             self._expected_until_ns = now_ns + LEADERLESS_MS_MAX * MS
         else:
-            # The relay had only not noticed the leader's end yet. Wait until such offers are gone.
+            # The offer was stale: its leader is gone. Wait until all such offers have ended.
             shared.set_timer(Timer.ROUTE, 2 * shared.settings.heartbeat_ms)
 
     def _choose(self) -> tuple[NodeId | None, tuple[NodeId, ...] | None, NodeId | None]:
-        """Return the relay, the whole route, and the leader to which a relay leads."""
+        """Return the transit peer, the whole route, and the leader that this peer names."""
         shared = self.shared
         if shared.leads:
             return None, () if self.election.serves else None, None
@@ -99,27 +101,32 @@ class LeaderRoute:
             peer = shared.peers[shared.leader]
             is_open = peer.digest is not None and peer.digest.serves and not self._is_silent(peer)
             return None, () if is_open else None, None
-        offers = [
-            (digest.lag_ms > shared.settings.digest_idle_ms, len(digest.relays), node, digest)
+        offers = {
+            node: digest
             for node, digest in shared.digests()
-            if digest.relays is not None and self._is_offer(node, digest, digest.relays)
-        ]
-        is_lost = shared.relays is not None and all(one[2] != shared.relay for one in offers)
+            if digest.route is not None and self._is_offer(node, digest, digest.route)
+        }
+        is_lost = shared.route is not None and shared.transit_peer not in offers
         if is_lost or not offers or shared.has_timer(Timer.ROUTE):
             return None, None, None
-        # Avoid a peer that is behind, then a long route, then a change.
-        *_, relay, digest = min(offers, key=lambda one: (*one[:2], one[2] != shared.relay))
-        return relay, (relay, *(digest.relays or ())), digest.leader
+        chosen = min(offers, key=lambda node: self._cost(node, offers[node]))
+        return chosen, (chosen, *(offers[chosen].route or ())), offers[chosen].leader
 
-    def _is_offer(self, node: NodeId, digest: Digest, relays: tuple[NodeId, ...]) -> bool:
-        shared, peer = self.shared, self.shared.peers[node]
+    def _cost(self, node: NodeId, digest: Digest) -> tuple[bool, int, bool]:
+        """Rank an offer: first avoid a peer that is behind, then a long route, then a change."""
+        is_behind = digest.lag_ms > self.shared.settings.digest_idle_ms
+        return is_behind, len(digest.route or ()), node != self.shared.transit_peer
+
+    def _is_offer(self, node: NodeId, digest: Digest, route: tuple[NodeId, ...]) -> bool:
+        shared = self.shared
+        peer = self.shared.peers[node]
         return (
             digest.term == shared.term
             and digest.bootstrapped
             and digest.leader not in (None, shared.me.node)
             and not self._is_linked(digest.leader)
-            and shared.me.node not in relays
-            and len(relays) < TRANSIT_HOPS_MAX
+            and shared.me.node not in route
+            and len(route) < TRANSIT_HOPS_MAX
             and not (node in self._outdated or peer.is_refused or self._is_silent(peer))
         )
 
@@ -134,12 +141,12 @@ class LeaderRoute:
         return silent_ms >= settings.digest_idle_ms + settings.check_quorum_ms
 
     def push(self, entries: Sequence[LogEntry]) -> None:
-        """Send committed entries to the peers whose relay this node is."""
+        """Send committed entries to the peers whose transit peer this node is."""
         shared = self.shared
         if shared.leads:
             return  # the only voter commits by applying, and sends its entries afterwards [I5]
         for node, digest in shared.digests():
-            if digest.relay == shared.me.node and digest.bootstrapped:
+            if digest.transit_peer == shared.me.node and digest.bootstrapped:
                 for entry in entries:
                     if entry.position > digest.position and not _has_key_of_cluster(entry):
                         shared.send(node, entry)

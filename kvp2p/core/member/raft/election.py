@@ -14,9 +14,10 @@ Keeps true
 * I2. Votes are counted by voter id. So a node with another disk does not count.
 * A node starts an election only if its store is exactly the state of its log, with all chunks.
 * A leader that a majority hears is not replaced: nodes that hear it grant no pre-vote.
-In and out: RequestVote, Vote, TimeoutNow, digests and admin commands in; a `Leader` out.
-Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014): elections (3.4, 3.6), transfer
-(3.10), voters that are being removed (4.2), and pre-vote (9.6).
+In and out: RequestVote, Vote, TimeoutNow and digests in; a `Leader` out. Append, Heartbeat and Ack
+pass through here, because their term is checked first.
+Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014): elections (3.4, 3.6.1),
+voters that are being removed (4.2), and pre-vote (9.6).
 """
 
 from __future__ import annotations
@@ -25,14 +26,13 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import Final
 
-from kvp2p.core.data.messages import Digest, RequestVote, TimeoutNow, Vote
-from kvp2p.core.data.operations import Ending, Outcome, refused, unknown
+from kvp2p.core.data.messages import Ack, Append, Digest, Heartbeat, RequestVote, TimeoutNow, Vote
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import NONCE_BYTES, NodeId
-from kvp2p.core.limits import HANDOVER_MS_MAX, TERM_MAX
-from kvp2p.core.member.events import MoveLeader, Reply
+from kvp2p.core.limits import TERM_MAX
 from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.raft.follower import Follower
+from kvp2p.core.member.raft.handover import Handover
 from kvp2p.core.member.raft.leader import Leader
 from kvp2p.core.member.raft.log import Log
 from kvp2p.core.member.raft.voters import may_undo_change
@@ -63,6 +63,7 @@ class Election:
         self.members = members
         self.log = log
         self.follower = follower
+        self.handover = Handover(shared, members)
         self.role = Role.FOLLOWER
         self.leader: Leader | None = None  # set while this node leads
         self.terms_led = 0  # for metrics
@@ -76,8 +77,6 @@ class Election:
         self._skips_pre_vote = False
         self._votes: dict[VoterId, int] = {}  # votes or pre-votes, with the time of their arrival
         self._failures = 0
-        self._successor: NodeId | None = None  # set during a handover, until another node leads
-        self._move: MoveLeader | None = None  # the admin command for this handover
 
     def start(self) -> None:
         """Wait for a leader. A node that may have led before its restart waits only a moment."""
@@ -95,11 +94,6 @@ class Election:
         """Return whether this node leads and takes new writes."""
         return self.leader is not None and self.leader.serves
 
-    @property
-    def is_handing_over(self) -> bool:
-        """Return whether a handover is in progress. The process must not end before it is over."""
-        return self._successor is not None
-
     def silent_ms(self) -> int:
         """Return for how long this node has heard no healthy leader."""
         return (self.shared.now.uptime_ns - self._heard_ns) // MS
@@ -107,9 +101,26 @@ class Election:
     def has_leader(self) -> bool:
         """Return whether this node is a healthy leader, or has heard one lately."""
         if self.leader is not None:
-            return self.leader.replication.is_healthy
+            return self.leader.quorum.is_healthy
         shared = self.shared
         return shared.leader is not None and self.silent_ms() < shared.settings.check_quorum_ms
+
+    # --- messages of replication count only in the current term
+
+    def on_append(self, peer: NodeId, append: Append) -> bool:
+        """Pass an Append to the follower. Return whether committed entries must be pulled."""
+        is_current = self._follows(peer, append.term, is_healthy=False)
+        return is_current and self.follower.on_append(peer, append)
+
+    def on_heartbeat(self, peer: NodeId, heartbeat: Heartbeat) -> None:
+        """Pass a Heartbeat to the follower."""
+        if self._follows(peer, heartbeat.term, is_healthy=heartbeat.is_healthy):
+            self.follower.on_heartbeat(peer, heartbeat)
+
+    def on_ack(self, peer: NodeId, ack: Ack) -> None:
+        """Pass an Ack to the leader."""
+        if self.accepts_term(ack.term) and self.leader is not None:
+            self.leader.replication.on_ack(peer, ack)
 
     # --- to FOLLOWER
 
@@ -122,15 +133,19 @@ class Election:
             self._set_timeout(shared.settings.election_timeout_ms / 2)  # an election is under way
         return term == shared.term
 
-    def follows(self, peer: NodeId, term: int, *, is_healthy: bool) -> bool:
+    def _follows(self, peer: NodeId, term: int, *, is_healthy: bool) -> bool:
         """Handle a message of the leader of `term`. Return False if this term is over."""
         shared = self.shared
         if not self.accepts_term(term) or self.role is Role.LEADER:
             return False
         if shared.leader != peer:
-            self.role, shared.leader, shared.is_digest_due = Role.FOLLOWER, peer, True
+            self.role = Role.FOLLOWER
+            shared.leader = peer
+            shared.is_digest_due = True
         if is_healthy:
-            self.role, self._heard_ns, self._failures = Role.FOLLOWER, shared.now.uptime_ns, 0
+            self.role = Role.FOLLOWER
+            self._heard_ns = shared.now.uptime_ns
+            self._failures = 0
             self._set_timeout(shared.settings.election_timeout_ms)
         return True
 
@@ -147,14 +162,14 @@ class Election:
             self.distrust_disk()
             self._set_term(max(shared.term, digest.term), me)
         if digest.leader == peer:
-            if self.follows(peer, digest.term, is_healthy=digest.serves) and digest.serves:
-                self._end_handover(peer)
+            if self._follows(peer, digest.term, is_healthy=digest.serves) and digest.serves:
+                self.handover.on_new_leader(peer)
         elif self.accepts_term(digest.term) and shared.leader == peer:
             shared.leader = None  # it has stepped down, or was restarted
             self._set_short_timeout()
 
-    def on_relayed_leader(self, leader: NodeId | None) -> None:
-        """Learn the leader of this term from a relay, or forget it with the relay.
+    def on_indirect_leader(self, leader: NodeId | None) -> None:
+        """Learn the leader of this term from a transit peer, or None when the route is lost.
 
         The election timeout goes on: a voter supports only a leader that it hears itself.
         """
@@ -169,9 +184,13 @@ class Election:
     def resign(self, reason: str) -> None:
         """Become a follower."""
         shared, leader = self.shared, self.leader
-        self.role, self.leader, self._skips_pre_vote = Role.FOLLOWER, None, False
+        self.role = Role.FOLLOWER
+        self.leader = None
+        self._skips_pre_vote = False
         if leader is not None:
-            shared.leader, shared.leads, shared.is_digest_due = None, False, True
+            shared.leader = None
+            shared.leads = False
+            shared.is_digest_due = True
             shared.drop_timer(Timer.HEARTBEAT)
             shared.notice("stepped_down", term=shared.term, reason=reason)
             leader.writes.end_all(reason)
@@ -180,9 +199,11 @@ class Election:
     def on_new_epoch(self, term_vote: TermVote) -> None:
         """Continue with the term that was stored with another epoch."""
         shared = self.shared
-        (shared.term, shared.voted_for), shared.leader = term_vote, None
+        (shared.term, shared.voted_for) = term_vote
+        shared.leader = None
         self.follower.reset()
-        self._heard_ns, self.has_had_contact = shared.now.uptime_ns, True
+        self._heard_ns = shared.now.uptime_ns
+        self.has_had_contact = True
         self.start()
 
     def _set_term(
@@ -191,9 +212,11 @@ class Election:
         """Store a term and a vote. Call `then` when they are durable, unless the term is over."""
         shared = self.shared
         if term != shared.term:
-            shared.leader, shared.is_digest_due = None, True
+            shared.leader = None
+            shared.is_digest_due = True
             self.follower.reset()
-        shared.term, shared.voted_for = term, voted_for
+        shared.term = term
+        shared.voted_for = voted_for
 
         def done(_: BatchResult) -> None:
             if shared.term == term:
@@ -205,15 +228,19 @@ class Election:
     # --- voting
 
     def on_request_vote(self, peer: NodeId, request: RequestVote) -> None:
-        """Vote for a candidate if it may lead. A node that refuses does not answer."""
+        """Grant a vote or a pre-vote. A node that refuses does not answer.
+
+        Both need a candidate whose log is up to date. A vote also needs that this node has voted
+        for no other in this term. A pre-vote needs that this node hears no healthy leader.
+        """
         shared = self.shared
         # A node answers even if it is no voter as far as it knows: the candidate may know more.
         vote = Vote(request.term, shared.disk, request.is_pre_vote)
-        is_current = request.last >= self.log.last
+        is_up_to_date = request.last >= self.log.last  # positions compare by their term first
         if request.is_pre_vote:
-            if is_current and request.term > shared.term and not self.has_leader():
+            if is_up_to_date and request.term > shared.term and not self.has_leader():
                 shared.send(peer, vote)
-        elif self.accepts_term(request.term) and is_current and shared.voted_for in (None, peer):
+        elif self.accepts_term(request.term) and is_up_to_date and shared.voted_for in (None, peer):
             link = shared.peers[peer]
 
             def answer() -> None:
@@ -228,7 +255,7 @@ class Election:
             self._set_timeout(2 * min(self._campaign_ms(), shared.settings.election_timeout_ms))
 
     def _is_better_rival(self, peer: NodeId, request: RequestVote) -> bool:
-        """Return whether a candidate of this term has a longer log, or else a greater id."""
+        """Return whether a candidate of this term has a longer log. The greater id breaks a tie."""
         shared = self.shared
         return (request.term, request.last, peer) > (shared.term, self.log.last, shared.me.node)
 
@@ -255,7 +282,8 @@ class Election:
         # Most calls only move the time forward. The timer then fires early, and is set again.
         if not shared.has_timer(Timer.ELECTION) or at_ns < self._timeout_at_ns - least_ms * MS:
             shared.set_timer(Timer.ELECTION, least_ms)
-        self._timeout_at_ns, self._is_due = at_ns, self._skips_pre_vote
+        self._timeout_at_ns = at_ns
+        self._is_due = self._skips_pre_vote
 
     def _set_short_timeout(self) -> None:
         self._set_timeout(self.shared.settings.heartbeat_ms)
@@ -316,10 +344,11 @@ class Election:
 
     def _become_pre_candidate(self) -> None:
         shared, now_ns = self.shared, self.shared.now.mono_ns
-        # The question is repeated often. So recent answers to an earlier one count, too.
+        # The request is repeated often. So recent answers to an earlier one count, too.
         since_ns = now_ns - shared.settings.election_timeout_ms * MS
         earlier = self._votes.items() if self.role is Role.PRE_CANDIDATE else ()
-        self._votes = {one: at for one, at in earlier if at > since_ns} | {shared.voter_id: now_ns}
+        self._votes = {voter_id: at_ns for voter_id, at_ns in earlier if at_ns > since_ns}
+        self._votes[shared.voter_id] = now_ns
         if self.role is Role.CANDIDATE:
             self._failures = min(self._failures + 1, _FAILURES_MAX)
         self.role = Role.PRE_CANDIDATE
@@ -328,7 +357,9 @@ class Election:
 
     def _become_candidate(self) -> None:
         shared = self.shared
-        self.role, self._votes, self._skips_pre_vote = Role.CANDIDATE, {}, False
+        self.role = Role.CANDIDATE
+        self._votes = {}
+        self._skips_pre_vote = False
 
         def ask() -> None:
             if self.role is Role.CANDIDATE:
@@ -348,10 +379,14 @@ class Election:
 
     def _lead(self, *, undoes_change: bool) -> None:
         shared = self.shared
-        self.role, shared.leader, shared.leads = Role.LEADER, shared.me.node, True
-        self._is_due, self._failures, shared.is_digest_due = False, 0, True
+        self.role = Role.LEADER
+        shared.leader = shared.me.node
+        shared.leads = True
+        self._is_due = False
+        self._failures = 0
+        shared.is_digest_due = True
         self.terms_led += 1
-        self._end_handover(shared.me.node)
+        self.handover.on_elected()
         shared.notice("leading", term=shared.term, epoch=shared.store.epoch.id.hex())
         # Only the votes of others make sure that this node has not led in this term before [I2].
         nonce = shared.random.randbytes(NONCE_BYTES) if self._needs_no_votes() else b""
@@ -366,99 +401,22 @@ class Election:
             self.resign("the leader's disk is full")
             return
         leader.advance()
-        if leader.is_successor_ready:
-            assert leader.successor is not None, "a handover is in progress"
-            self.shared.send(leader.successor, TimeoutNow(self.shared.term))
+        if self.handover.try_finish(leader):
             self.resign("the leader has handed over")
 
-    def on_heartbeat(self) -> None:
+    def on_heartbeat_timer(self) -> None:
         """Send heartbeats, and hand over if another voter should lead."""
         leader = self.leader
         assert leader is not None, "the timer ends with the leadership"
-        leader.on_heartbeat()
-        if leader.replication.is_healthy:
+        leader.on_heartbeat_timer()
+        if leader.quorum.is_healthy:
             self._heard_ns = self.shared.now.uptime_ns
-        successor = None if self.is_handing_over else leader.best_successor()
-        if successor is not None and leader.should_hand_over(successor):
-            self._hand_over(leader, successor)
+        self.handover.begin_if_unfit(leader)
 
     def stop(self) -> None:
         """Refuse the queued writes, and hand over to another voter if there is one."""
-        leader = self.leader
-        if leader is None:
-            self.resign("this node is stopping")
-            return
-        leader.writes.close("the leader is stopping")
-        successor = None if self.is_handing_over else leader.best_successor()
-        if successor is not None:
-            self._hand_over(leader, successor)
-
-    def move(self, command: MoveLeader) -> None:
-        """Hand over to the node that an operator has named, or reject the command."""
-        outcome = self._move_refusal(command.successor)
-        if outcome is not None:
-            self.shared.emit(Reply(command.request, outcome))
-        else:
-            assert self.leader is not None, "only the leader hands over"
-            self._move = command
-            self._hand_over(self.leader, command.successor)
-
-    def _move_refusal(self, successor: NodeId) -> Outcome | None:
-        shared, name_of = self.shared, self.members.name_of
-        name, digest = name_of(successor), dict(shared.digests()).get(successor)
         if self.leader is None:
-            return refused("no_leader", "this node does not lead; only the leader can hand over")
-        if successor == shared.me.node:
-            return Outcome(Ending.ACKED)
-        if self._successor is not None:
-            return refused(
-                "bad_request", f"the leadership already moves to {name_of(self._successor)}"
-            )
-        if shared.is_stopping:
-            return refused("bad_request", "this node is stopping")
-        if successor not in {member.node for member in self.members.all()}:
-            return refused("bad_request", f"{name} is not a member of this cluster")
-        if successor in shared.no_vote:
-            return refused(
-                "bad_request", f"{name} has joined with --no-vote, so it cannot lead. Name a voter"
-            )
-        if digest is None:
-            return refused("unavailable", f"the leader cannot reach {name}")
-        if not digest.bootstrapped:
-            return refused("unavailable", f"{name} has not received the cluster's data yet")
-        if VoterId(successor, digest.disk) in shared.voters.sets[-1] or shared.decides_alone:
-            return None
-        names = ", ".join(sorted(map(name_of, shared.voters.nodes())))
-        advice = "To change them, use `kvp2p leader voters`"
-        return refused("bad_request", f"{name} is not a voter; the voters are {names}. {advice}")
-
-    def _hand_over(self, leader: Leader, successor: NodeId) -> None:
-        self._successor = leader.successor = successor
-        leader.changes.is_due = True
-        self.shared.notice("handing_over", successor=self.members.name_of(successor))
-        self.shared.set_timer(Timer.HANDOVER, HANDOVER_MS_MAX)
-
-    def on_handover_timeout(self) -> None:
-        """Give up a handover. The leader goes on, unless it has already made way."""
-        assert self._successor is not None, "the timer ends with the handover"
-        late = f"{self.members.name_of(self._successor)} did not take over in time"
-        if self.leader is not None and self.shared.is_voter:
-            self._answer_move(refused("unavailable", late))
+            self.resign("this node is stopping")
         else:
-            self._answer_move(unknown(f"{late}, but may still do so. See `kvp2p status`"))
-
-    def _end_handover(self, leader: NodeId) -> None:
-        """Answer the operator, because a node of a later term leads."""
-        if leader == self._successor:
-            self._answer_move(Outcome(Ending.ACKED))
-        elif self._successor is not None:
-            name = self.members.name_of(leader)
-            self._answer_move(unknown(f"{name} has become the leader instead. See `kvp2p status`"))
-
-    def _answer_move(self, outcome: Outcome) -> None:
-        move, self._move, self._successor = self._move, None, None
-        self.shared.drop_timer(Timer.HANDOVER)
-        if self.leader is not None:
-            self.leader.successor = None
-        if move is not None:
-            self.shared.emit(Reply(move.request, outcome))
+            self.leader.writes.close("the leader is stopping")
+            self.handover.begin_if_possible(self.leader)

@@ -2,10 +2,11 @@
 
 Decides: when an entry is appended, and what an ack says.
 Keeps true
-* I5. An entry is appended only behind the position that it names, and acked when it is durable.
+* I5. An entry is appended only after the position that it names, and acked when it is durable.
 * I3. An entry is appended only when its chunks are stored here. So a committed value is on a
   majority with all its chunks, and no entry of a tail can keep its node from being elected.
-* A node with uncovered rows acks no position, and one with pending rows none beyond them.
+* I6. A node acks nothing while it has rows beyond its position (*uncovered* rows), and nothing
+  beyond a row that lacks its chunks (a *pending* row).
 * I9. The tail and the entries that wait for it have limits.
 In and out: Append and Heartbeat of the current term in; `AppendBatch` and Ack out.
 Source: Ongaro and Ousterhout, *Raft* (2014), section 5.3. There, the leader looks for the position
@@ -30,7 +31,7 @@ _ENTRIES_MAX = FOLLOWER_TAIL_FACTOR * TAIL_ENTRIES_MAX
 
 
 class Follower:
-    """Takes the entries of the current leader."""
+    """Appends and acks the entries of the current leader."""
 
     def __init__(self, shared: SharedState, log: Log, stagings: Stagings) -> None:
         self.shared = shared
@@ -55,7 +56,10 @@ class Follower:
         """Forget the leader, because the term or the epoch has changed."""
         while self._early:
             self._pop()
-        self._source, self._round, self._commit, self._acked = None, 0, VERSION_ZERO, None
+        self._source = None
+        self._round = 0
+        self._commit = VERSION_ZERO
+        self._acked = None
         self._repeated = None
 
     def on_heartbeat(self, leader: NodeId, heartbeat: Heartbeat) -> None:
@@ -65,7 +69,7 @@ class Follower:
         self.ack()
 
     def on_append(self, leader: NodeId, append: Append) -> bool:
-        """Take an entry or answer a probe. Return whether committed entries are missing."""
+        """Append an entry or answer a probe. Return whether committed entries are missing."""
         self._hear(leader, append)
         if append.entry.after != append.entry.position:
             position = append.entry.position
@@ -80,7 +84,9 @@ class Follower:
         return False
 
     def _hear(self, leader: NodeId, message: Append | Heartbeat) -> None:
-        self._source, self._round = leader, max(self._round, message.round)
+        """Record the leader's round, and apply the tail up to its commit position."""
+        self._source = leader
+        self._round = max(self._round, message.round)
         self._commit = max(self._commit, message.commit)
         peer = self.shared.peers[leader]
         peer.committed = max(peer.committed, message.commit)
@@ -88,7 +94,8 @@ class Follower:
 
     def receive(self, source: NodeId, entry: LogEntry) -> None:
         """Append an entry now, or as soon as that is possible."""
-        early, self._source = self._early, source
+        early = self._early
+        self._source = source
         if early and entry.after != early[-1].position:
             if early[0].position <= entry.position <= early[-1].position:
                 return  # the leader has sent it again
@@ -120,8 +127,9 @@ class Follower:
             self._pop()
 
     def _append(self, entry: LogEntry) -> bool:
+        """Append an entry, or return False if it must wait. `on_store_changed` will ack it."""
         shared, tail = self.shared, self.log.tail
-        if not (tail.has(entry.after) or entry.continues(tail.position)):
+        if not self.log.matches(entry):
             return False
         if tail.size >= _BYTES_MAX or len(tail.entries) >= _ENTRIES_MAX:
             return False
@@ -164,17 +172,19 @@ class Follower:
     def on_store_changed(self) -> None:
         """Continue with the waiting entries. Ack if the position or `has_room` has changed."""
         self.advance()
-        acked, has_room = self._acked, not self.shared.disk_full_reason
+        acked = self._acked
+        has_room = not self.shared.disk_full_reason
         # Do not ack only for a new round. The ack of its entry will report that round.
-        if acked is None or (acked.position, acked.has_room) != (self.shared.ackable, has_room):
+        if acked is None or (acked.position, acked.has_room) != (self.log.ackable, has_room):
             self.ack()
 
     def ack(self, *, has_gap: bool = False) -> None:
-        """Tell the leader what is on this disk, unless it knows."""
+        """Send the last durable position and the round to the leader, if the ack is new."""
         shared = self.shared
         if not self._round or shared.leader is None or shared.leader not in shared.peers:
             return
-        has_room, position = not shared.disk_full_reason, shared.ackable
+        has_room = not shared.disk_full_reason
+        position = self.log.ackable
         if has_gap and self._repeated is not None and version_term(position) < shared.term:
             # The leader may not know the end of this tail. It would then begin with the same
             # entries each time, and a full link would drop the others.

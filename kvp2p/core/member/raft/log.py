@@ -1,4 +1,13 @@
-"""This node's log on its way to the disk: the tail, and the committed entries that are applied.
+"""The log of a leader or follower: entries are appended to the tail, committed, and applied.
+
+    applied entries: readers see their rows  |  the tail: no reader sees it
+    -----------------------------------------+-----------------------------+
+                                      shared.position                  tail.last
+
+Log matching: one leader issues all positions of a term, and each entry names the position before
+it. So two logs with the same position are equal up to there. Conflicting entries are dropped from
+the tail when another entry is appended in their place, or when one is applied. The store must do
+exactly the same, so both use the value `Tail` of `data/log_entry.py`.
 
 Decides: when entries are appended to the tail, and when they move on to the store.
 Keeps true
@@ -7,6 +16,7 @@ Keeps true
 * I3. The chunks of an entry stay staged while the entry is in the tail, also across restarts.
 * I9. When too many entries are queued for fsync, further ones are dropped, and pulled later.
 In and out: entries and committed positions in; `AppendBatch` and `ApplyBatch` out.
+Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 3.5.
 """
 
 from __future__ import annotations
@@ -15,6 +25,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Digest
 from kvp2p.core.data.row import ChunkId, is_tombstone, row_chunks
 from kvp2p.core.data.system_rows import VOTERS_KEY
 from kvp2p.core.data.voters import Voters
@@ -34,7 +45,7 @@ class Log:
 
     `tail` is the durable tail with the appends that are on their way to the disk. `applying` is the
     position that the store will have when all batches have ended. `committed` is the greatest
-    position that this node knows to be committed. It may not have this position.
+    position that this node knows to be committed. Its log may still lack this position.
     """
 
     def __init__(self, shared: SharedState, references: ChunkReferences) -> None:
@@ -53,7 +64,7 @@ class Log:
         # By position: the entries of the tail that list chunks, and those that change the voters.
         self._chunks: dict[Version, tuple[ChunkId, ...]] = {}
         self._voters: dict[Version, Voters] = {}
-        self._take_note(self.tail.entries)
+        self._track_chunks_and_voters(self.tail.entries)
 
     @property
     def is_idle(self) -> bool:
@@ -65,12 +76,27 @@ class Log:
         """Return the greatest last position that the log has now or will have soon."""
         return max(self.tail.last, self.shared.store.tail.last, self.applying)
 
+    @property
+    def ackable(self) -> Version:
+        """Return the position up to which this disk has the log with all chunks [I3, I6]."""
+        shared = self.shared
+        if not shared.is_covered:
+            return VERSION_ZERO
+        return shared.visible if shared.pending.since else shared.store.tail.last
+
+    def matches(self, entry: LogEntry) -> bool:
+        """Return whether this log has the position before an entry: Raft's consistency check."""
+        return self.tail.has(entry.after) or entry.continues(self.tail.position)
+
     def append(self, entries: Sequence[LogEntry], ended: Ended, *, may_use_reserve: bool) -> None:
-        """Add entries to the tail. The caller has made sure that their chunks are staged."""
+        """Add entries to the tail, and sync it. Truncate it first if they conflict with it.
+
+        The caller has made sure that they match the log, and that their chunks are staged.
+        """
         for entry in entries:
             self.tail = self.tail.appended(entry)
         self._appending.append(entries)
-        self._take_note(entries)
+        self._track_chunks_and_voters(entries)
 
         def end(failure: str) -> None:
             self._appending.popleft()
@@ -80,7 +106,11 @@ class Log:
         self.shared.persist(AppendBatch(tuple(entries), may_use_reserve), lambda _: end(""), end)
 
     def commit(self, position: Version) -> None:
-        """Record that a position is committed, and apply the tail as far as it shows."""
+        """Record that a position is committed, and apply the entries of the tail that lead to it.
+
+        A smaller position alone proves nothing: the entry may be from a deposed leader. So the tail
+        must have the committed position, or an earlier one of the same term.
+        """
         self.committed = max(self.committed, position)
         tail, store = self.tail, self.shared.store
         if not tail.entries or self.applying >= tail.last:
@@ -96,6 +126,13 @@ class Log:
                 self.apply((entry,), self._pause_if_full, may_use_reserve=True)
         elif upto >= store.uncovered:
             self.apply(due, self._pause_if_full, may_use_reserve=True)  # all at once [I6]
+
+    def on_digest(self, digest: Digest) -> None:
+        """Learn a commit position from any peer: a store has only committed entries."""
+        # Rows beyond a peer's position are committed, too. This node's tail may be their only copy.
+        for committed in (digest.position, digest.uncovered):
+            if not self.shared.leads or committed <= self.tail.last:
+                self.commit(committed)
 
     def receive(self, entry: LogEntry) -> None:
         """Apply a committed entry of a peer if it is the next one, and the disk keeps up."""
@@ -156,7 +193,7 @@ class Log:
             self.applying = shared.position
         if self._chunks or self._voters:
             positions = {entry.position for entry in self.tail.entries}
-            self._voters = {at: one for at, one in self._voters.items() if at in positions}
+            self._voters = {at: voters for at, voters in self._voters.items() if at in positions}
             positions.update(entry.position for entry in durable.entries)
             for position in [at for at in self._chunks if at not in positions]:
                 self.references.release(self._chunks.pop(position))
@@ -166,7 +203,7 @@ class Log:
         if self.tail.entries:
             self.commit(self.committed)
 
-    def _take_note(self, entries: Sequence[LogEntry]) -> None:
+    def _track_chunks_and_voters(self, entries: Sequence[LogEntry]) -> None:
         for entry in entries:
             chunks = chunks_of_entry(entry)
             if chunks and entry.position not in self._chunks:

@@ -1,4 +1,4 @@
-"""Changes of the voters: the leader adds new ones, and replaces those that are gone.
+"""Joint consensus: the leader adds new voters, and replaces those that are gone.
 
 Decides: which nodes should be voters, and when the leader changes them.
 Keeps true
@@ -7,7 +7,8 @@ Keeps true
   ones alone. So no old majority can elect another leader without knowing of the change.
 * A change does not stop writes. It adds only nodes whose digests say that they can ack. If one of
   them does not ack the first step in time, the leader takes that step back.
-In and out: digests and the settings of the cluster in; the row `voters` out.
+In and out: digests and the settings of the cluster in; the row `voters` out. The value `Voters` of
+`data/voters.py` is the content of this row, and counts the majorities.
 Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).
 """
 
@@ -23,7 +24,8 @@ from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.shared_state import MS, SharedState
 from kvp2p.core.member.writes.write_queue import WriteQueue
 
-# A failed change delays writes by an election timeout. The next one waits for this many. Guess.
+# A failed change delays writes by an election timeout. So wait this many timeouts before the next
+# change. Guess.
 _RETRY_TIMEOUTS: Final = 4
 
 
@@ -53,6 +55,8 @@ class VoterChanges:
         self.members = members
         self.writes = writes
         self.replication = writes.replication
+        self.commit = writes.replication.commit
+        self.quorum = writes.replication.quorum
         self._retry_at_ns = 0
         self.is_due = False  # `advance` checks whether other nodes should be voters
         # the successor of the only voter, from the first step of their change until its end
@@ -63,7 +67,7 @@ class VoterChanges:
         # when this leader has last heard each voter; at first, when it began to lead
         self._heard_ns = dict.fromkeys(shared.voters.nodes(), shared.now.uptime_ns)
 
-    def on_heartbeat(self) -> None:
+    def on_heartbeat_timer(self) -> None:
         """Record which voters are connected."""
         shared, now_ns = self.shared, self.shared.now.uptime_ns
         connected = {node for node, _ in shared.digests()}
@@ -76,10 +80,10 @@ class VoterChanges:
 
     def advance(self, successor: NodeId | None) -> None:
         """Take the next step of a change, or start one. `successor` is that of a handover."""
-        shared, replication, voters = self.shared, self.replication, self.shared.voters
-        if (not self.is_due and len(voters.sets) == 1) or replication.is_storing:
+        shared, voters = self.shared, self.shared.voters
+        if (not self.is_due and len(voters.sets) == 1) or self.replication.is_storing:
             return
-        is_committed = replication.is_established and voters.version <= shared.position
+        is_committed = self.commit.has_applied_own_term and voters.version <= shared.position
         if len(voters.sets) == 1:
             if is_committed and self._may_begin(successor):
                 self._begin(successor)
@@ -91,35 +95,36 @@ class VoterChanges:
     def _may_begin(self, successor: NodeId | None) -> bool:
         shared = self.shared
         return (
-            self.replication.is_healthy
+            self.quorum.is_healthy
             and shared.is_voter
             and not shared.is_stopping
             and (successor is not None or shared.now.uptime_ns >= self._retry_at_ns)
-            # Only the present voters have its chunks, so it must come before the first step.
+            # A queued large write goes first, because only the present voters have its chunks.
             and not self.writes.has_large_write
         )
 
     def _begin(self, successor: NodeId | None) -> None:
         """Write the first step, if other nodes should be voters and can ack."""
         self.is_due = False
-        near, current = self._near(), self.shared.voters.sets[0]
+        caught_up = self._caught_up()
+        current = self.shared.voters.sets[0]
         if successor is None:
-            wanted = self._wanted(current, near)
-        elif self.shared.decides_alone and successor in near:
-            self._only, wanted = successor, frozenset({VoterId(successor, near[successor])})
+            wanted = self._wanted(current, caught_up)
+        elif self.shared.decides_alone and successor in caught_up:
+            self._only, wanted = successor, frozenset({VoterId(successor, caught_up[successor])})
         else:
             wanted = current
-        is_near = Voters((wanted,)).is_majority(set(starmap(VoterId, near.items())))
-        if wanted != current and is_near:
+        has_majority = Voters((wanted,)).is_majority(set(starmap(VoterId, caught_up.items())))
+        if wanted != current and has_majority:
             self._write(current, wanted)
 
     def _end_own_change(self, successor: NodeId | None, *, is_committed: bool) -> None:
         """Write the second step when all added voters have acked the first, or take that back."""
-        shared, replication, voters = self.shared, self.replication, self.shared.voters
+        shared, voters = self.shared, self.shared.voters
         old, new = voters.sets
-        holders = replication.holders_of(voters.version)
+        holders = self.commit.holders_of(voters.version)
         is_given_up = self._only is not None and successor != self._only
-        is_late = voters.version <= replication.overdue or not replication.is_healthy
+        is_late = voters.version <= self.quorum.overdue or not self.quorum.is_healthy
         if new - old <= holders and voters.is_majority(holders) and not is_given_up:
             if is_committed:
                 self._write(new)
@@ -138,12 +143,10 @@ class VoterChanges:
         """
         return self.shared.removals | self.shared.no_vote
 
-    def _near(self) -> dict[NodeId, DiskId]:
-        """Return the members that may vote, and can ack almost everything that this leader has,
-        with their disks.
-        """
+    def _caught_up(self) -> dict[NodeId, DiskId]:
+        """Return the members that may vote and have almost caught up, with their disks."""
         members = {member.node for member in self.members.all()} - self._barred()
-        near = {
+        caught_up = {
             node: digest.disk
             for node, digest in self.shared.digests()
             if node in members  # operators can see and remove only members
@@ -151,31 +154,32 @@ class VoterChanges:
             and digest.ackable >= self._earlier
         }
         me = self.shared.voter_id
-        return near | ({me.node: me.disk} if me.node in members else {})
+        return caught_up | ({me.node: me.disk} if me.node in members else {})
 
-    def _wanted(self, current: VoterIds, near: dict[NodeId, DiskId]) -> VoterIds:
+    def _wanted(self, current: VoterIds, caught_up: dict[NodeId, DiskId]) -> VoterIds:
         """Return the voters that the cluster should have now."""
-        settings, barred = self.shared.cluster_settings.voters, self._barred()
+        settings = self.shared.cluster_settings.voters
+        barred = self._barred()
         present = {node: disk for node, disk in current if node not in barred}
         if isinstance(settings, tuple):
             named = [node for node in settings if node not in barred]
-            is_known = all(node in near or node in present for node in named)
+            is_known = all(node in caught_up or node in present for node in named)
             nodes = named if is_known else list(present)
         else:
-            nodes = self._chosen(settings, present, near)
-        # A node that is near gets a voter id with the disk that it has now.
-        disks = present | near
+            nodes = self._chosen(settings, present, caught_up)
+        # A node that has caught up gets a voter id with the disk that it has now.
+        disks = present | caught_up
         voter_ids = frozenset(VoterId(node, disks[node]) for node in nodes)
         return voter_ids or current
 
     def _chosen(
-        self, size: int, present: dict[NodeId, DiskId], near: dict[NodeId, DiskId]
+        self, size: int, present: dict[NodeId, DiskId], caught_up: dict[NodeId, DiskId]
     ) -> list[NodeId]:
         """Return an odd number of nodes, `size` at most."""
         me = self.shared.me.node
-        kept = sorted(present, key=lambda node: (node != me, node not in near, node))
-        spare = sorted(set(near) - set(present))
-        gone = [node for node in kept if node not in near and self._is_gone(node)]
+        kept = sorted(present, key=lambda node: (node != me, node not in caught_up, node))
+        spare = sorted(set(caught_up) - set(present))
+        gone = [node for node in kept if node not in caught_up and self._is_gone(node)]
         for node in gone[: len(spare)]:
             kept.remove(node)
         nodes = [*kept, *spare]

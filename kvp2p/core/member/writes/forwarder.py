@@ -1,7 +1,6 @@
 """Forwarding: a follower sends the writes and linearizable reads of its clients to the leader.
 
-Decides: which writes are sent, which wait for a leader, and which are refused. Also how long a
-reply is held until this replica shows the write (`HeldReplies`).
+Decides: which writes are sent, which wait for a leader, and which are refused.
 Keeps true
 * I9. The number of unanswered writes has a limit.
 * I10. A write is sent again only after a refusal that applied nothing. Without an answer, its
@@ -10,7 +9,8 @@ Keeps true
 In and out: `Write` events and outcomes from the leader in; forwards and replies out.
 
 While the leadership moves from one node to another, writes wait here. So their clients notice a
-delay, but no error. A node without a link to the leader sends them to its relay (`transit.py`).
+delay, but no error. A node without a link to the leader sends them to its transit peer
+(`transit.py`).
 
 Writes keep their order, which is that of their request numbers. So they wait while earlier ones
 are on another route, and a refused write is not sent again if a later one was accepted. Only a
@@ -19,15 +19,14 @@ large write, or one whose outcome is unknown, can be overtaken.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Set as AbstractSet
-from typing import Final, NamedTuple
+from typing import NamedTuple
+
+from msgspec import structs
 
 from kvp2p.core.data.messages import Digest, Forward, ForwardOutcome
 from kvp2p.core.data.operations import (
     Ending,
-    Operation,
-    Outcome,
     chunked_value_bytes,
     is_large,
     not_applied,
@@ -36,22 +35,15 @@ from kvp2p.core.data.operations import (
     write_bytes,
 )
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.ids import NodeId, Version, version_term
-from kvp2p.core.limits import (
-    FORWARDS_IN_FLIGHT_MAX,
-    HELD_REPLIES_MAX,
-    HELD_REPLY_MS,
-    LEADERLESS_MS_MAX,
-)
+from kvp2p.core.ids import NodeId, version_term
+from kvp2p.core.limits import FORWARDS_IN_FLIGHT_MAX, HELD_REPLY_MS, LEADERLESS_MS_MAX
 from kvp2p.core.member.epochs import Epochs
 from kvp2p.core.member.events import Reply, Write
 from kvp2p.core.member.membership.route import LeaderRoute
 from kvp2p.core.member.shared_state import MS, Deadlines, SharedState, Timer
+from kvp2p.core.member.writes.held_replies import HeldReplies
 
 _MIB = 1024 * 1024
-_NOT_CAUGHT_UP: Final = refused(
-    "not_caught_up", "this node does not show all writes up to the requested version yet"
-)
 
 
 class _Forwarded(NamedTuple):
@@ -94,10 +86,21 @@ class Forwarder:
                 request, "deadline_passed", "the write's deadline had passed before it was sent"
             )
         elif hop is not None and not self._waiting and not self._would_reorder(request):
-            self._sent[request], self._last_hop = _Forwarded(hop, shared.term, write), hop
+            self._sent[request] = _Forwarded(hop, shared.term, write)
+            self._last_hop = hop
             self._deadlines.add(write.deadline_ns, request)
-            fields = (write.deadline_ns, write.operations, write.acknowledge, write.tokens)
-            shared.send(hop, Forward(request, shared.term, *fields, len(shared.relays or ())))
+            shared.send(
+                hop,
+                Forward(
+                    request=request,
+                    term=shared.term,
+                    deadline_ns=write.deadline_ns,
+                    operations=write.operations,
+                    acknowledge=write.acknowledge,
+                    tokens=write.tokens,
+                    hops=len(shared.route or ()),
+                ),
+            )
         elif hop is None and (reason := self.why_no_leader()):
             message = f"{reason}; nothing was applied. Local reads still work"
             shared.emit(Reply(request, refused("no_leader", message)))
@@ -106,11 +109,12 @@ class Forwarder:
             self._deadlines.add(write.deadline_ns, request)
 
     def next_hop(self) -> NodeId | None:
-        """Return the peer that takes writes: the leader, or else this node's relay."""
-        shared, digest = self.shared, self.shared.upstream_digest()
+        """Return the peer that takes writes: the leader, or else this node's transit peer."""
+        shared = self.shared
+        digest = self.shared.upstream_digest()
         if digest is None or digest.term != shared.term or digest is self._outdated:
             return None
-        return shared.relay or (shared.leader if digest.serves else None)
+        return shared.transit_peer or (shared.leader if digest.serves else None)
 
     def _would_reorder(self, request: int) -> bool:
         """Return whether writes of this term are on another route, or later ones on this route."""
@@ -118,10 +122,10 @@ class Forwarder:
             return False
         return any(
             # Small writes overtake a large one anyway, and it may take long.
-            one.peer is not None
-            and one.term == self.shared.term
-            and not is_large(one.write.operations)
-            for one in self._sent.values()
+            forwarded.peer is not None
+            and forwarded.term == self.shared.term
+            and not is_large(forwarded.write.operations)
+            for forwarded in self._sent.values()
         )
 
     def why_no_leader(self) -> str:
@@ -129,7 +133,9 @@ class Forwarder:
 
         Call this only while neither this node nor a reachable leader takes writes.
         """
-        shared, epochs, voters = self.shared, self.epochs, self.shared.voters
+        shared = self.shared
+        epochs = self.epochs
+        voters = self.shared.voters
         if epochs.waiting:
             return f"this node is {epochs.waiting}"
         if epochs.is_changing or not shared.store.bootstrapped:
@@ -149,7 +155,8 @@ class Forwarder:
         return ""
 
     def _absent(self, node: NodeId) -> str:
-        peer, name = self.shared.peers.get(node), self.epochs.members.name_of(node)
+        peer = self.shared.peers.get(node)
+        name = self.epochs.members.name_of(node)
         return f"{name} is {'in another epoch' if peer and peer.foreign else 'not reachable'}"
 
     def _why_no_majority(self, connected: AbstractSet[VoterId]) -> str:
@@ -178,7 +185,8 @@ class Forwarder:
 
     def pop_waiting(self) -> list[Write]:
         """Return the writes that wait for a leader, oldest first, and forget them."""
-        waiting, self._waiting = [write for _, write in sorted(self._waiting.items())], {}
+        waiting = [write for _, write in sorted(self._waiting.items())]
+        self._waiting = {}
         return waiting
 
     def on_send_failed(self, forward: Forward) -> None:
@@ -188,7 +196,8 @@ class Forwarder:
 
     def on_outcome(self, peer: NodeId, answer: ForwardOutcome) -> None:
         """Pass on the leader's answer; hold an acknowledgement until the write is visible here."""
-        shared, sent = self.shared, self._sent.get(answer.request)
+        shared = self.shared
+        sent = self._sent.get(answer.request)
         if sent is None or sent.peer != peer:
             return  # too late: the client already has the outcome `unknown`
         del self._sent[answer.request]
@@ -217,7 +226,7 @@ class Forwarder:
             deadline_ns = min(
                 shared.now.mono_ns + hold_ms * MS, write.deadline_ns + HELD_REPLY_MS * MS
             )
-            shown = outcome if outcome.visible else outcome._replace(visible=True)
+            shown = outcome if outcome.visible else structs.replace(outcome, visible=True)
             self.held_replies.hold_writer(write.request, shown, write.operations, deadline_ns)
 
     def _refuse_overtaken(self, later: int) -> None:
@@ -227,19 +236,21 @@ class Forwarder:
                 self._refuse(request, "no_leader", "the leader took no writes for a moment")
 
     def on_peer_down(self, peer: NodeId) -> None:
-        """Give up the answers of a closed link. A read can simply be sent again."""
-        for request, sent in [one for one in self._sent.items() if one[1].peer == peer]:
+        """Stop expecting answers over a closed link. A read is sent again."""
+        on_link = {request: sent for request, sent in self._sent.items() if sent.peer == peer}
+        for request, sent in on_link.items():
             if sent.write.operations:
-                self._sent[request], self._has_unanswerable = sent._replace(peer=None), True
+                self._sent[request] = sent._replace(peer=None)
+                self._has_unanswerable = True
             else:
                 self.submit(self._sent.pop(request).write)
         self.on_store_changed()
 
     def on_store_changed(self) -> None:
-        """End the writes without a link that were sent for a term which is over."""
+        """End each write whose link has closed, once its term is over."""
         if not self._has_unanswerable:
             return
-        unanswerable = [one for one in self._sent.values() if one.peer is None]
+        unanswerable = [forwarded for forwarded in self._sent.values() if forwarded.peer is None]
         self._has_unanswerable = bool(unanswerable)
         for sent in unanswerable:
             if sent.term < version_term(self.shared.position):
@@ -273,95 +284,3 @@ class Forwarder:
 
     def _refuse(self, request: int, code: str, reason: str) -> None:
         self.shared.emit(Reply(request, not_applied(code, reason)))
-
-
-class _Held(NamedTuple):
-    """A waiting writer with its `operations`, or a reader with none."""
-
-    version: Version
-    outcome: Outcome
-    operations: tuple[Operation, ...]
-    is_linearizable: bool
-
-
-class HeldReplies:
-    """Requests that get their reply only when this replica shows a write.
-
-    * I3. A write is reported as visible only when readers of this replica see it.
-    * I9. Every waiting request has a deadline, and at most HELD_REPLIES_MAX requests wait.
-
-    A writer waits only for its own keys, so the large value of another client does not delay it. A
-    reader may read any key, so it waits until all writes up to its version are visible.
-    """
-
-    def __init__(self, shared: SharedState) -> None:
-        self.shared = shared
-        self._waiting: dict[int, _Held] = {}
-        self._ahead: list[tuple[Version, int]] = []  # a heap of those beyond the store's position
-        self._hidden: list[int] = []  # the others: they wait for chunks, or for uncovered rows
-        self._deadlines = Deadlines(shared, Timer.HOLD, self._waiting.__contains__)
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    def hold_writer(
-        self, request: int, outcome: Outcome, operations: tuple[Operation, ...], deadline_ns: int
-    ) -> None:
-        """Pass on an acknowledgement when the write is visible, or else at the deadline."""
-        assert outcome.version is not None, "an acknowledged write has a version"
-        self._hold(request, _Held(outcome.version, outcome, operations, False), deadline_ns)
-
-    def hold_reader(
-        self, request: int, version: Version, deadline_ns: int, *, is_linearizable: bool = False
-    ) -> None:
-        """Reply when all writes up to a version are visible. Refuse at the deadline."""
-        outcome = Outcome(Ending.ACKED, version=version)
-        self._hold(request, _Held(version, outcome, (), is_linearizable), deadline_ns)
-
-    def _hold(self, request: int, held: _Held, deadline_ns: int) -> None:
-        if self._is_visible(held):
-            self.shared.emit(Reply(request, held.outcome))
-        elif len(self._waiting) >= HELD_REPLIES_MAX:
-            self.shared.emit(Reply(request, _late(held)))
-        else:
-            self._waiting[request] = held
-            heapq.heappush(self._ahead, (held.version, request))
-            self._deadlines.add(deadline_ns, request)
-
-    def _is_visible(self, held: _Held) -> bool:
-        shared, pending = self.shared, self.shared.pending
-        if held.version > shared.position or (held.is_linearizable and not shared.is_covered):
-            return False
-        if shared.store.epoch.excludes(held.version):
-            return False
-        if held.version <= shared.visible:
-            return True
-        if pending.has_more or not held.operations:
-            return False
-        hidden = {key for key, since in pending.since if since < held.version}
-        return not any(operation[:2] in hidden for operation in held.operations)
-
-    def on_store_changed(self) -> None:
-        """Reply to the requests whose version has become visible."""
-        reached, self._hidden = self._hidden, []
-        while self._ahead and self._ahead[0][0] <= self.shared.position:
-            reached.append(heapq.heappop(self._ahead)[1])
-        for request in reached:
-            held = self._waiting.get(request)
-            if held is not None and self._is_visible(held):
-                self.shared.emit(Reply(request, self._waiting.pop(request).outcome))
-            elif held is not None:
-                self._hidden.append(request)
-
-    def on_timer(self) -> None:
-        """Reply to the requests whose deadline has passed."""
-        for request in self._deadlines.pop_due():
-            self.shared.emit(Reply(request, _late(self._waiting.pop(request))))
-        if len(self._ahead) > 2 * len(self._waiting):
-            # A reader may wait for a version that will never exist. Without this clean-up, its
-            # request would stay in the heap for ever [I9].
-            self._ahead = sorted(one for one in self._ahead if one[1] in self._waiting)
-
-
-def _late(held: _Held) -> Outcome:
-    return held.outcome._replace(visible=False) if held.operations else _NOT_CAUGHT_UP

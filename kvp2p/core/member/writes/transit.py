@@ -1,17 +1,17 @@
-"""Relaying: this node passes on the writes and linearizable reads of peers that lack the leader.
+"""Transit: this node passes on the writes and linearizable reads of peers without a leader link.
 
 Decides: which forwards are passed on, and which are refused.
 Keeps true
 * I10. A forward is passed on at most once, for its own term and with its own deadline. Only the
-  node that has the client sends a write again. A relay refuses only what it has not sent, and
-  reports *unknown* only when the write can no longer enter a tail.
-* A forward cannot circle: each relay needs a shorter route than the node before it.
+  node that has the client sends a write again. A transit member refuses only what it has not sent,
+  and reports *unknown* only when the write can no longer enter a tail.
+* A forward cannot circle: each transit member needs a shorter route than the node before it.
 * I9. The number of open forwards has a limit. Only large writes stay in memory, until their chunks
   are here.
 In and out: Forward from a peer and ForwardOutcome from the next node in; the same messages out.
 
-A node pulls the chunks of a write from the peer that has forwarded it. So a relay stages them
-before it passes the write on.
+A node pulls the chunks of a write from the peer that has forwarded it. So a transit member stages
+them before it passes the write on.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 from typing import Final
+
+from msgspec import structs
 
 from kvp2p.core.data.messages import Forward, ForwardOutcome
 from kvp2p.core.data.operations import Outcome, chunks_of, not_applied, unknown
@@ -33,13 +35,15 @@ from kvp2p.core.member.writes.write_queue import SubmittedWrite
 # The host counts the requests of local clients from 1, and both kinds share a link.
 FIRST_TRANSIT_REQUEST: Final = 1 << 62
 _NO_ROUTE: Final = not_applied("no_leader", "the node that received the write takes no writes now")
-_LATE: Final = not_applied("deadline_passed", "the write's deadline passed at a relay")
-_OVERLOADED: Final = not_applied("overloaded", "too many writes wait at a relay")
-_DISK_FULL: Final = not_applied("disk_full", "the disk of a relay has no room for the value")
+_LATE: Final = not_applied("deadline_passed", "the write's deadline passed at a transit member")
+_OVERLOADED: Final = not_applied("overloaded", "too many writes wait at a transit member")
+_DISK_FULL: Final = not_applied(
+    "disk_full", "the disk of a transit member has no room for the value"
+)
 
 
 @dataclass(slots=True)
-class _Relayed:
+class _InTransit:
     origin: SubmittedWrite  # without its operations
     term: int
     is_read: bool
@@ -47,7 +51,7 @@ class _Relayed:
     peer: NodeId | None = None  # the node whose answer can still come
 
 
-class Relay:
+class Transit:
     """The forwards of peers that this node passes on. `next_hop` returns the peer for writes."""
 
     def __init__(
@@ -56,12 +60,12 @@ class Relay:
         self.shared = shared
         self.stagings = stagings
         self._next_hop = next_hop
-        self._open: dict[int, _Relayed] = {}
+        self._open: dict[int, _InTransit] = {}
         self._staged: dict[int, Staging] = {}  # the chunks of the large writes among them
         self._unanswerable: set[int] = set()  # sent over a link that has closed
         self._last_hop: NodeId | None = None
         self._requests = count(FIRST_TRANSIT_REQUEST)
-        self._deadlines = Deadlines(shared, Timer.RELAY, self._open.__contains__)
+        self._deadlines = Deadlines(shared, Timer.TRANSIT, self._open.__contains__)
 
     def __len__(self) -> int:
         return len(self._open)
@@ -82,7 +86,7 @@ class Relay:
             return
         request = next(self._requests)
         origin = replace(write, operations=())
-        self._open[request] = _Relayed(origin, forward.term, is_read=not forward.operations)
+        self._open[request] = _InTransit(origin, forward.term, is_read=not forward.operations)
         self._deadlines.add(forward.deadline_ns, request)
         if chunks:
             staged = partial(self._on_staged, request, forward)
@@ -91,12 +95,13 @@ class Relay:
             self._send(request, forward)
 
     def _refusal(self, forward: Forward) -> Outcome | None:
-        shared, hop = self.shared, self._next_hop()
+        shared = self.shared
+        hop = self._next_hop()
         if (
             hop is None
             # In a later term, the sender may already have reported the outcome as unknown [I10].
             or forward.term != shared.term
-            or len(shared.relays or ()) >= forward.relays
+            or len(shared.route or ()) >= forward.hops
             or shared.is_stopping
             or shared.exclusion
             or self._would_overtake(hop)
@@ -107,7 +112,8 @@ class Relay:
     def _would_overtake(self, hop: NodeId) -> bool:
         """Return whether earlier forwards of this term are still on another route."""
         return hop != self._last_hop and any(
-            one.peer is not None and one.term == self.shared.term for one in self._open.values()
+            in_transit.peer is not None and in_transit.term == self.shared.term
+            for in_transit in self._open.values()
         )
 
     def _on_staged(self, request: int, forward: Forward, refusal: Outcome | None) -> None:
@@ -118,11 +124,14 @@ class Relay:
             self._end(request, _DISK_FULL if refusal.code == "disk_full" else refusal)
 
     def _send(self, request: int, forward: Forward) -> None:
-        relayed, hop = self._open[request], self._next_hop()
+        in_transit = self._open[request]
+        hop = self._next_hop()
         assert hop is not None, "a forward without a route is refused"
-        relayed.is_sent, relayed.peer, self._last_hop = True, hop, hop
-        relays = len(self.shared.relays or ())
-        self.shared.send(hop, replace(forward, request=request, relays=relays))
+        in_transit.is_sent = True
+        in_transit.peer = hop
+        self._last_hop = hop
+        hops = len(self.shared.route or ())
+        self.shared.send(hop, structs.replace(forward, request=request, hops=hops))
 
     def on_send_failed(self, forward: Forward) -> None:
         """Refuse a forward that was not passed on because the link is full."""
@@ -131,24 +140,27 @@ class Relay:
 
     def on_outcome(self, peer: NodeId, answer: ForwardOutcome) -> None:
         """Pass an answer back, unless it is late or for a local client."""
-        relayed = self._open.get(answer.request)
-        if relayed is not None and relayed.peer == peer:
+        in_transit = self._open.get(answer.request)
+        if in_transit is not None and in_transit.peer == peer:
             self._end(answer.request, answer.outcome)
 
     def on_peer_down(self, peer: NodeId) -> None:
-        """Give up the answers of a closed link. The first node of a read sends it again."""
-        for request, relayed in [one for one in self._open.items() if one[1].peer == peer]:
-            if relayed.is_read:
+        """Stop expecting answers over a closed link. The client's member retries a read."""
+        on_link = {request: sent for request, sent in self._open.items() if sent.peer == peer}
+        for request, in_transit in on_link.items():
+            if in_transit.is_read:
                 self._end(request, _NO_ROUTE)
             else:
-                relayed.peer = None
+                in_transit.peer = None
                 self._unanswerable.add(request)
         self.on_store_changed()
 
     def on_store_changed(self) -> None:
-        """End the writes without a link that were sent for a term which is over."""
+        """End each write whose link has closed, once its term is over."""
         term = version_term(self.shared.position)
-        for request in sorted(one for one in self._unanswerable if self._open[one].term < term):
+        for request in sorted(
+            request for request in self._unanswerable if self._open[request].term < term
+        ):
             self._give_up(request)
 
     def on_timer(self) -> None:
@@ -157,11 +169,11 @@ class Relay:
             self._give_up(request)
 
     def _give_up(self, request: int) -> None:
-        relayed = self._open[request]
-        reason = "a relay got no answer from the leader"
-        if not relayed.is_sent:
+        in_transit = self._open[request]
+        reason = "a transit member got no answer from the leader"
+        if not in_transit.is_sent:
             self._end(request, _LATE)
-        elif relayed.is_read:
+        elif in_transit.is_read:
             self._end(request, not_applied("no_leader", reason))
         else:
             self._end(request, unknown(f"{reason}; the write may be applied"))

@@ -6,7 +6,8 @@ Keeps true
 * I5. Nothing is judged before an entry of this leader's term is committed.
 * I10. A write enters the tail only before its deadline. Every outcome of the judge, a refusal or a
   read too, waits until the tail as of its group is applied, and a majority has confirmed a later
-  round. Otherwise it could rest on a row that is never committed, or miss one of a newer leader.
+  round (`raft/read_index.py`). Otherwise it could rest on a row that is never committed, or miss
+  one of a newer leader.
 * I9. The queue and the tail have limits.
 In and out: submitted writes in; `Judge`, entries and outcomes out.
 Source: group commit, DeWitt et al., *Implementation Techniques for Main Memory Database Systems*
@@ -18,6 +19,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
+
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.data.messages import Forward, ForwardOutcome
@@ -93,8 +96,16 @@ def submitted(
 ) -> SubmittedWrite:
     """Return the write of a local client, or the one that a peer has forwarded over a link."""
     operations = write.operations
-    fields = (write.deadline_ns, write_bytes(operations), write.acknowledge, write.tokens)
-    return SubmittedWrite(peer, link, write.request, operations, *fields)
+    return SubmittedWrite(
+        peer=peer,
+        link=link,
+        request=write.request,
+        operations=operations,
+        deadline_ns=write.deadline_ns,
+        bytes_used=write_bytes(operations),
+        acknowledge=write.acknowledge,
+        tokens=write.tokens,
+    )
 
 
 class _Waiting(NamedTuple):
@@ -155,7 +166,7 @@ class WriteQueue:
         if self.shared.decides_alone or reason:
             why = f" ({reason})" if reason else ""
             return refused("disk_full", f"the leader's disk is full{why}; {_MAKE_ROOM}")
-        return None if self.replication.has_majority_room() else _VOTERS_FULL
+        return None if self.replication.quorum.has_majority_room() else _VOTERS_FULL
 
     def _needs_all(self, write: SubmittedWrite) -> bool:
         acknowledge = write.acknowledge or self.shared.cluster_settings.acknowledge
@@ -168,19 +179,15 @@ class WriteQueue:
 
     def advance(self) -> None:
         """Pass on the outcomes that are certain, and have the next group judged."""
-        shared, replication, waiting = self.shared, self.replication, self._waiting
-        while (
-            waiting
-            and waiting[0].position <= shared.position
-            and waiting[0].round <= replication.confirmed_round
-        ):
+        replication, waiting = self.replication, self._waiting
+        while waiting and replication.read_index.may_answer(waiting[0].position, waiting[0].round):
             first = waiting.popleft()
             if first.has_rows and self._needs_all(first.write):
                 self._waiting_for_all.append(first)
             else:
                 self._end(first.write, first.outcome)
         while self._waiting_for_all and (
-            self._waiting_for_all[0].position <= replication.position_of_all()
+            self._waiting_for_all[0].position <= replication.commit.position_of_all()
         ):
             first = self._waiting_for_all.popleft()
             self._end(first.write, first.outcome)
@@ -196,7 +203,8 @@ class WriteQueue:
         """
         if not tail.entries:
             return False
-        first, clock_ms = tail.entries[0].position, self.shared.clock_ms()
+        first = tail.entries[0].position
+        clock_ms = self.shared.clock_ms()
         if first != self._first_in_tail:
             # Stamps are ahead of a clock that was corrected.
             self._first_in_tail, self._first_since_ms = first, min(clock_ms, version_ms(first))
@@ -206,7 +214,7 @@ class WriteQueue:
 
     def _judge_next(self) -> None:
         shared, tail = self.shared, self.replication.log.tail
-        if self._is_backed_up(tail) or not self.replication.is_established:
+        if self._is_backed_up(tail) or not self.replication.commit.has_applied_own_term:
             return
         while self._queue and self._queue[0].deadline_ns <= shared.now.mono_ns:
             self._end(self._queue.popleft(), _LATE)
@@ -234,7 +242,9 @@ class WriteQueue:
 
     def on_judged(self, event: Judged) -> None:
         """Add the entries of a group to the log, unless something has changed since `Judge`."""
-        shared, replication, group = self.shared, self.replication, event.group
+        shared = self.shared
+        replication = self.replication
+        group = event.group
         if group is not self._group:
             return
         self._group = None
@@ -249,7 +259,7 @@ class WriteQueue:
         outcomes, entries = event.judgement
         before = group.tail.last
         last = entries[-1].position if entries else before
-        number = replication.new_round()
+        number = replication.read_index.new_round()
         judged = [
             _Waiting(last, number, write, outcome, _has_rows(write, outcome, before))
             for write, outcome in zip(writes, outcomes, strict=True)
@@ -263,7 +273,6 @@ class WriteQueue:
         elif group.tail.entries or not shared.decides_alone:
             replication.append(entries)
         else:
-            replication.confirmed_round = number
             replication.apply_alone(
                 entries,
                 lambda failure: self._on_applied_alone(group, number, failure),
@@ -272,11 +281,14 @@ class WriteQueue:
 
     def _on_applied_alone(self, group: WriteGroup, number: int, failure: str) -> None:
         """If a group did not fit, judge it again with its puts refused. No peer has seen it."""
-        failed = [one.write for one in self._waiting if one.round == number] if failure else []
+        failed = (
+            [judged.write for judged in self._waiting if judged.round == number] if failure else []
+        )
         for _ in failed:
             self._waiting.pop()
         if failure and group.no_room is None and not self.closed_reason:
-            self._found_no_room, self.purge = True, self.purge or group.purge
+            self._found_no_room = True
+            self.purge = self.purge or group.purge
             self._queue.extendleft(reversed(failed))
             return
         for write in failed:
@@ -291,9 +303,9 @@ class WriteQueue:
         now_ns = self.shared.now.mono_ns
         self._drop_queued(lambda write: write.deadline_ns <= now_ns, _LATE)
         for queue, who in ((self._waiting, "a majority"), (self._waiting_for_all, "all")):
-            overdue = [one for one in queue if one.write.deadline_ns <= now_ns]
+            overdue = [judged for judged in queue if judged.write.deadline_ns <= now_ns]
             if overdue:
-                kept = [one for one in queue if one.write.deadline_ns > now_ns]
+                kept = [judged for judged in queue if judged.write.deadline_ns > now_ns]
                 queue.clear()
                 queue.extend(kept)
                 self._give_up(overdue, f"the write did not reach {who} of the voters in time")
@@ -304,16 +316,17 @@ class WriteQueue:
 
     def close(self, reason: str) -> None:
         """Refuse the queued writes. Those that are judged still get their outcomes."""
-        self.closed_reason, self.purge = reason, None
+        self.closed_reason = reason
+        self.purge = None
         self._drop_queued(lambda _: True, not_applied("no_leader", reason))
 
     def end_all(self, reason: str) -> None:
         """End all writes, because this node no longer leads."""
         self.close(reason)
-        while self._waiting and self._waiting[0].position <= self.replication.commit:
+        while self._waiting and self._waiting[0].position <= self.replication.commit.position:
             first = self._waiting.popleft()
             if first.has_rows and not self._needs_all(first.write):
-                self._end(first.write, first.outcome._replace(visible=False))
+                self._end(first.write, structs.replace(first.outcome, visible=False))
             else:
                 self._give_up([first], reason)
         for queue in (self._waiting, self._waiting_for_all):
@@ -331,8 +344,8 @@ class WriteQueue:
     def _give_up(self, waiting: Iterable[_Waiting], reason: str) -> None:
         may_be_applied = unknown(f"{reason}; the write may be applied")
         refusal = not_applied("no_leader", reason)
-        for one in waiting:
-            self._end(one.write, may_be_applied if one.has_rows else refusal)
+        for judged in waiting:
+            self._end(judged.write, may_be_applied if judged.has_rows else refusal)
 
 
 def _has_rows(write: SubmittedWrite, outcome: Outcome, before: Version) -> bool:

@@ -12,60 +12,28 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Mapping
-from dataclasses import replace
-from typing import Final
 
 from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import (
-    AccountInfo,
-    AccountList,
-)
+from kvp2p.client.admin_documents import AccountInfo, AccountList
+from kvp2p.client.admin_requests import AccountRequest, QuotaRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
-from kvp2p.core.data.system_rows import (
-    DEFAULT_QUOTA,
-    Account,
-    Permission,
-    Quota,
-)
+from kvp2p.core.data.system_rows import DEFAULT_QUOTA, Account, Permission, Quota
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import (
-    ID_BYTES,
-    SYSTEM_NAMESPACE,
-    AccountId,
-)
-from kvp2p.core.limits import (
-    ACCOUNT_NAME_CHARS_MAX,
-    ACCOUNTS_MAX,
-    NAMESPACES_PER_ACCOUNT_MAX,
-    QUOTA_MAX,
-    TOKENS_MAX,
-    TOKENS_RESERVED,
-)
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId
+from kvp2p.core.limits import ACCOUNT_NAME_CHARS_MAX, ACCOUNTS_MAX
 from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import (
-    json_response,
-    parse_name,
-    read_object,
-    require_acked,
-)
+from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.replica import View
-
-# The fields of a quota, and their greatest values.
-QUOTAS: Final = {
-    "bytes": QUOTA_MAX,
-    "keys": QUOTA_MAX,
-    "tokens": TOKENS_MAX - TOKENS_RESERVED,
-    "namespaces": NAMESPACES_PER_ACCOUNT_MAX,
-}
 
 
 class AdminAccounts:
@@ -78,14 +46,14 @@ class AdminAccounts:
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
         """Return all accounts, ordered by id."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            accounts = [account_info(view, one) for one in all_accounts(view)]
+            accounts = [account_info(view, account) for account in all_accounts(view)]
         return json_response(AccountList(accounts=accounts))
 
     async def create(self, request: Request) -> Response:
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        fields = await read_object(request)
+        asked = await read_request(request, AccountRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            account = new_account(view, fields.get("name"))
+            account = new_account(view, asked.name)
             info = account_info(view, account)
         guarded(request).subject = account.account.hex()
         require_acked(await submit_write(request, self._node, [account_creation(account)]))
@@ -94,21 +62,22 @@ class AdminAccounts:
     async def change_quota(self, request: Request) -> Response:
         """Change the fields of a quota that the request contains, and return the account."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        fields = await read_object(request)
+        changes = (await read_request(request, QuotaRequest)).changes()
         await self._node.read_index()  # this node may lack the account, or its latest quota
         account_id = AccountId(parse_hex(request.path_params["account_id"], ID_BYTES, "account id"))
         key = system_rows.account_key(account_id)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            account, row = find_account(view, account_id), view.stored_row(SYSTEM_NAMESPACE, key)
+            account = find_account(view, account_id)
+            row = view.stored_row(SYSTEM_NAMESPACE, key)
             if account is None or row is None:
                 raise RequestError("account_not_found", f"no account has the id {account_id.hex()}")
-            if account_id == view.transaction.identity.account and "tokens" in fields:
+            if account_id == view.transaction.identity.account and "tokens" in changes:
                 raise RequestError(
                     "bad_request",
                     "the first account has no quota of tokens, because its admins are those of "
                     "the cluster",
                 )
-            account = replace(account, quota=_parse_quota(fields, account.quota))
+            account = structs.replace(account, quota=_changed_quota(account.quota, changes))
             info = account_info(view, account)
         value = system_rows.encode_account(account.name, account.quota)
         put = Put(
@@ -118,36 +87,28 @@ class AdminAccounts:
             condition=Condition.VERSION_IS,
             if_version=row_version(row),
         )
-        changes = (f"{name}={json.dumps(value)}" for name, value in fields.items())
-        guarded(request).subject = " ".join((account_id.hex(), *changes))
+        shown = (f"{name}={json.dumps(value)}" for name, value in changes.items())
+        guarded(request).subject = " ".join((account_id.hex(), *shown))
         require_acked(await submit_write(request, self._node, [put]))
         return json_response(info)
 
 
-def _parse_quota(fields: Mapping[str, object], quota: Quota) -> Quota:
-    """Return a quota with the changes of a request. null restores the default of a field."""
-    unknown = sorted(set(fields) - set(QUOTAS))
-    if unknown or not fields:
-        wrong = f"unknown field {unknown[0][:80]!r}" if unknown else "the request has no field"
-        raise RequestError("bad_request", f"{wrong}; a quota has {', '.join(QUOTAS)}")
-    for name, value in fields.items():
-        if value is not None and (type(value) is not int or not 0 <= value <= QUOTAS[name]):
-            raise RequestError(
-                "bad_request",
-                f"{name} must be a whole number from 0 to {QUOTAS[name]}, or null for the default",
-                QUOTAS[name],
-            )
-        given = getattr(DEFAULT_QUOTA, name) if value is None else value
-        quota = structs.replace(quota, **{name: given})
-    return quota
+def _changed_quota(quota: Quota, changes: Mapping[str, object]) -> Quota:
+    """Return a quota with the changes of a request. None restores the default of a field."""
+    values = {
+        name: getattr(DEFAULT_QUOTA, name) if value is None else value
+        for name, value in changes.items()
+    }
+    return structs.replace(quota, **values)
 
 
 def account_info(view: View, account: Account) -> AccountInfo:
     """Return an account with its usage and its quota."""
-    usage, quota = view.transaction.usage(account.account), structs.asdict(account.quota)
+    usage = view.transaction.usage(account.account)
+    quota = structs.asdict(account.quota)
     if account.account == view.transaction.identity.account:
         quota["tokens"] = None
-    used = {name: getattr(usage, name) for name in QUOTAS}
+    used = {name: getattr(usage, name) for name in quota}
     return AccountInfo(id=account.account.hex(), name=account.name, usage=used, quota=quota)
 
 
@@ -186,5 +147,6 @@ def new_account(view: View, name: object) -> Account:
 
 def account_creation(account: Account) -> Put:
     """Return the write that creates an account."""
-    key, value = system_rows.account_key(account.account), system_rows.encode_account(account.name)
+    key = system_rows.account_key(account.account)
+    value = system_rows.encode_account(account.name)
     return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)

@@ -13,15 +13,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import Annotated, Final, TypeVar
+from typing import Final, TypeVar
 
-import msgspec
 import trio
-from msgspec import Meta, Struct, structs
+from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import ArchiveStatus
+from kvp2p.client.admin_requests import ArchiveRequest
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.archive.objects import epoch_folder
 from kvp2p.core.archive.uploader import progress_of, waiting_since_ms
@@ -33,38 +33,20 @@ from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ArchiveError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, version_ms
-from kvp2p.core.limits import (
-    ARCHIVE_RETENTION_SECONDS_DEFAULT,
-    ARCHIVE_RETENTION_SECONDS_MAX,
-    ARCHIVE_RETENTION_SECONDS_MIN,
-    URL_CHARS_MAX,
-)
+from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_DEFAULT
 from kvp2p.core.state.backlog import archive_of
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of, uses_bucket
+from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, read_object, require_acked
+from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 _PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s
 _ATTEMPTS_MAX: Final = 4  # the uploader changes the row once a second
 _T = TypeVar("_T")
-_Retention = Annotated[
-    int, Meta(ge=ARCHIVE_RETENTION_SECONDS_MIN, le=ARCHIVE_RETENTION_SECONDS_MAX)
-]
-
-
-class ArchiveRequest(Struct, forbid_unknown_fields=True):
-    """The body of a request that starts the archive."""
-
-    url: str
-    key: Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}\Z")]
-    retention_s: _Retention | None = None
-    is_append_only: bool | None = None
-    key_place: Annotated[str, Meta(max_length=URL_CHARS_MAX)] = ""
-    may_shorten: bool = False
 
 
 class AdminArchive:
@@ -83,8 +65,10 @@ class AdminArchive:
         )
 
         with self._permissions.view(request, Permission.ADMIN) as (view, caller):
-            cluster, credentials = view.transaction.identity.cluster, view.transaction.credentials
+            cluster = view.transaction.identity.cluster
+            credentials = view.transaction.credentials
         assert credentials is not None, "`kvp2p init` has created them"
+        asked = await read_request(request, ArchiveRequest)
 
         def is_append_only(txn: ReadTransaction) -> bool:
             if asked.is_append_only is None and (archive := archive_of(txn)):
@@ -116,8 +100,8 @@ class AdminArchive:
             return change_archive(txn, archive, may_shorten=asked.may_shorten)
 
         try:
-            asked = msgspec.convert(await read_object(request), ArchiveRequest)
-            url, key = checked_url(asked.url), bytes.fromhex(asked.key)
+            url = checked_url(asked.url)
+            key = bytes.fromhex(asked.key)
             guarded(request).subject = url
             with self._permissions.replica.view() as view:
                 changed(view.transaction)  # refuse before a request reaches the bucket
@@ -133,16 +117,13 @@ class AdminArchive:
                     f"{shown_duration(1_000 * retention_s)}"
                 )
             await write_rows(request, self._permissions.replica, self._node, changed)
-        except msgspec.ValidationError as error:
-            message = f"invalid settings of an archive: {error}; see docs/http-api.md"
-            raise RequestError("bad_request", message) from error
         except ArchiveError as error:
             raise RequestError("bad_archive", str(error)) from error
         with self._permissions.replica.view() as view:
             return json_response({"archive": archive_status(view.transaction)})
 
     async def stop(self, request: Request) -> Response:
-        """Stop the archive. Its objects stay, and so does the time to keep values [B11]."""
+        """Stop the archive. Its objects stay, and so does the bucket's `keep_s` [B11]."""
         self._permissions.require(request, Permission.ADMIN)
         await write_rows(
             request,
@@ -215,11 +196,12 @@ def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:
     if archive is None:
         return None
     progress = progress_of(txn, archive)
-    since_ms, now_ms = waiting_since_ms(txn, progress), time.time_ns() // 1_000_000
+    since_ms = waiting_since_ms(txn, progress)
+    now_ms = time.time_ns() // 1_000_000
     age_ms = now_ms + txn.clock_offset_ms - since_ms
-    if since_ms and age_ms <= 0:  # versions are ahead of the clock, and do not show the age
+    if since_ms and age_ms <= 0:  # versions that are ahead of the clock do not show the age
         age_ms = now_ms - _first_seen_ms(progress.gap_since_ms or progress.position)
-    names = {one.node.hex(): one.name for one in txn.members}
+    names = {member.node.hex(): member.name for member in txn.members}
     return ArchiveStatus(
         url=archive.url,
         epoch=progress.epoch,
@@ -243,7 +225,10 @@ def archive_status(txn: ReadTransaction) -> ArchiveStatus | None:
 
 @lru_cache(maxsize=1)
 def _first_seen_ms(_progress: object) -> int:
-    """Return when this process first saw that writes wait at this progress."""
+    """Return the time at which this process first saw the archive wait at this point.
+
+    The cache keeps returning the time of the first call, until `_progress` changes.
+    """
     return time.time_ns() // 1_000_000
 
 

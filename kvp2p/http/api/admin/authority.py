@@ -3,8 +3,8 @@
 Decides: the successor of the authority, and its names.
 Keeps true:
 * The private key of the authority never leaves the cluster.
-* A rotation needs no restart: each node issues its next certificate as soon as it has received the
-  new authority, and certificates of the old one stay valid until then.
+* A rotation needs no restart: each member issues its next certificate as soon as it has received
+  the new authority, and certificates of the old one stay valid until then.
 """
 
 from __future__ import annotations
@@ -12,17 +12,12 @@ from __future__ import annotations
 import time
 
 import trio
-from msgspec import Struct, ValidationError, convert
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import AuthorityInfo
-from kvp2p.core.data.admission import (
-    AUTHORITY_KEY,
-    Authority,
-    decode_authority,
-    encode_authority,
-)
+from kvp2p.client.admin_requests import RotationRequest
+from kvp2p.core.data.admission import AUTHORITY_KEY, Authority, decode_authority, encode_authority
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
 from kvp2p.core.data.system_rows import Permission
@@ -30,20 +25,14 @@ from kvp2p.core.errors import ConfigError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import AUTHORITY_NAMES_CHARS_MAX
 from kvp2p.core.state.system_state import removed_members_of, voters_of
+from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import submit_write
-from kvp2p.http.api.json_responses import json_response, parse_object, read_body, require_acked
+from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.net.joining import fingerprint_of
 from kvp2p.net.tls.names import LOOPBACK_NAMES, address_of, authority_names, spelled
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.replica import View
-
-
-class RotationRequest(Struct, forbid_unknown_fields=True):
-    """How the names of the new authority differ from those of the present one."""
-
-    add_names: list[str] = []
-    remove_names: list[str] = []
 
 
 class AdminAuthority:
@@ -62,20 +51,22 @@ class AdminAuthority:
     async def rotate(self, request: Request) -> Response:
         """Replace the authority by a new one."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        body = await read_body(request)
+        wanted = await read_request(request, RotationRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             authority, version = authority_of(view)
             transaction = view.transaction
-            identity, credentials = transaction.identity, transaction.credentials
+            identity = transaction.identity
+            credentials = transaction.credentials
             if removed_members_of(transaction) & voters_of(transaction).nodes():
-                # It still gets all data, so it would also get the key of the new authority.
+                # A removed member gets all data while it is a voter, including the new authority's
+                # key.
                 raise RequestError(
                     "bad_request",
                     "a removed node is still a voter. Wait until `kvp2p status` names another "
                     "voter in its place, then try again",
                 )
         assert credentials is not None, "`kvp2p init` has created them"
-        names = _changed_names(authority.names, body)
+        names = _changed_names(authority.names, wanted)
 
         def create() -> Authority:
             from kvp2p.net.tls.authority import create_authority
@@ -110,13 +101,8 @@ def authority_of(view: View) -> tuple[Authority, Version]:
     return authority, row_version(row)
 
 
-def _changed_names(present: tuple[str, ...], body: bytes) -> tuple[str, ...]:
+def _changed_names(present: tuple[str, ...], wanted: RotationRequest) -> tuple[str, ...]:
     """Return the names that a request wants for the new authority. Raises RequestError."""
-    try:
-        wanted = convert(parse_object(body) if body else {}, RotationRequest)
-    except (ValidationError, UnicodeError) as error:
-        message = f"invalid body: {str(error)[:200]}; the fields are add_names and remove_names"
-        raise RequestError("bad_request", message) from error
     for names in (wanted.add_names, wanted.remove_names):
         if len(" ".join(names)) > AUTHORITY_NAMES_CHARS_MAX:
             message = f"the names are too long; the limit is {AUTHORITY_NAMES_CHARS_MAX} characters"
@@ -130,8 +116,9 @@ def _changed_names(present: tuple[str, ...], body: bytes) -> tuple[str, ...]:
     if not removed.issubset(removable):
         message = f"only these names can be removed: {', '.join(removable) or 'none'}"
         raise RequestError("bad_request", message)
+    kept = [name for name in present if name not in removed]
     try:
-        return authority_names([name for name in present if name not in removed] + wanted.add_names)
+        return authority_names([*kept, *wanted.add_names])
     except ConfigError as error:
         raise RequestError("bad_request", str(error)) from error
 

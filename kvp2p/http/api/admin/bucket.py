@@ -12,72 +12,40 @@ Keeps true
 from __future__ import annotations
 
 import secrets
-from dataclasses import replace
 from functools import partial
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Final
 
-import msgspec
-from msgspec import Meta, Struct, structs
+from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import BucketStatus, NamespaceStorage
+from kvp2p.client.admin_requests import BucketRequest, StorageRequest
 from kvp2p.core.archive.objects import SNAPSHOTS, epoch_folders
 from kvp2p.core.bucket.promised_times import change_bucket
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.bucket_row import (
-    MARKER_PREFIX,
-    BucketRow,
-    epoch_folder,
-)
+from kvp2p.core.data.bucket_row import MARKER_PREFIX, BucketRow, epoch_folder
 from kvp2p.core.data.operations import Operation
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.row import ROW_HEAD_BYTES, row_version
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import ArchiveError, BucketError, RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
-from kvp2p.core.limits import (
-    BUCKET_KEEP_SECONDS_MAX,
-    BUCKET_KEEP_SECONDS_MIN,
-    BUCKET_THRESHOLD_BYTES_DEFAULT,
-    BUCKET_THRESHOLD_BYTES_MAX,
-    BUCKET_THRESHOLD_BYTES_MIN,
-)
+from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_DEFAULT
 from kvp2p.core.state.backlog import archive_of
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from kvp2p.http.api.admin.archive import require_apart, run_probe, write_rows
+from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded
-from kvp2p.http.api.json_responses import json_response, read_object
+from kvp2p.http.api.json_responses import json_response
 from kvp2p.runtime.ipc.member_client import MemberClient
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.replica import Replica
 
 _NO_BUCKET: Final = "the cluster has no bucket; set one with `kvp2p bucket set URL`"
-_Keep = Annotated[int, Meta(ge=BUCKET_KEEP_SECONDS_MIN, le=BUCKET_KEEP_SECONDS_MAX)]
-_Threshold = Annotated[int, Meta(ge=BUCKET_THRESHOLD_BYTES_MIN, le=BUCKET_THRESHOLD_BYTES_MAX)]
-_T = TypeVar("_T")
-
-
-class BucketRequest(Struct, forbid_unknown_fields=True):
-    """The body of a request that sets the bucket."""
-
-    url: str
-    keep_s: _Keep | None = None
-    may_shorten: bool = False
-
-
-class StorageRequest(Struct, forbid_unknown_fields=True):
-    """The body of a request that moves the values of a namespace."""
-
-    storage: Literal["local", "bucket"]
-    threshold_bytes: _Threshold | None = None
-
-    def __post_init__(self) -> None:
-        if self.threshold_bytes and self.storage == "local":
-            raise ValueError("only the storage `bucket` has `threshold_bytes`")
 
 
 class AdminBucket:
@@ -98,13 +66,14 @@ class AdminBucket:
         from kvp2p.runtime.objects.object_store import checked_url
 
         lineage = self._permissions.require(request, Permission.ADMIN).lineage
-        asked = await _read(request, BucketRequest, "settings of a bucket")
+        asked = await read_request(request, BucketRequest)
         await self._node.read_index()
         with self._replica.view() as view:
             probed = bucket_of(view.transaction) or BucketRow("")
 
         def changed(txn: ReadTransaction) -> list[Operation]:
-            bucket, archive = bucket_of(txn) or BucketRow(""), archive_of(txn)
+            bucket = bucket_of(txn) or BucketRow("")
+            archive = archive_of(txn)
             require_apart(url, archive.url if archive else None)
             if (bucket.marker, bucket.is_used) != (probed.marker, probed.is_used):
                 raise ArchiveError("another request has changed the bucket meanwhile; try again")
@@ -124,7 +93,8 @@ class AdminBucket:
             await write_rows(request, self._replica, self._node, changed)
         except ArchiveError as error:
             raise RequestError("bad_bucket", str(error)) from error
-        if isinstance(self._node, MemberClient):  # or its start would use up a write's deadline
+        # Wait for the bucket process now. Otherwise its start would use up a write's deadline.
+        if isinstance(self._node, MemberClient):
             await self._node.wait_for_bucket_process()
         return json_response({"bucket": bucket_status(self._replica)})
 
@@ -134,7 +104,9 @@ class AdminBucket:
         text = request.path_params["namespace_id"]
         namespace = NamespaceId(parse_hex(text, ID_BYTES, "namespace id"))
         guarded(request).namespace = namespace.hex()
-        asked = await _read(request, StorageRequest, "storage of a namespace")
+        asked = await read_request(request, StorageRequest)
+        if asked.threshold_bytes and asked.storage == "local":
+            raise RequestError("bad_request", "only the storage `bucket` has `threshold_bytes`")
         guarded(request).subject = asked.storage
 
         def used(txn: ReadTransaction) -> list[Operation]:
@@ -148,21 +120,14 @@ class AdminBucket:
 
         await self._node.read_index()  # this node may lack the namespace, or the bucket
         with self._replica.view() as view:
-            found, bucket = _namespace(view.transaction, namespace)[0], bucket_of(view.transaction)
+            found = _namespace(view.transaction, namespace)[0]
+            bucket = bucket_of(view.transaction)
             wanted = _with_storage(view.transaction, found, asked)
         if wanted.bucket_threshold and not (bucket and bucket.is_used):
             await write_rows(request, self._replica, self._node, used)
-        if wanted != found:  # a write would start a running move again
+        if wanted != found:  # an unchanged row would restart a running move
             await write_rows(request, self._replica, self._node, changed)
         return json_response(_storage(wanted))
-
-
-async def _read(request: Request, kind: type[_T], what: str) -> _T:
-    try:
-        return msgspec.convert(await read_object(request), kind)
-    except msgspec.ValidationError as error:
-        message = f"invalid {what}: {error}; see docs/http-api.md"
-        raise RequestError("bad_request", message) from error
 
 
 def _namespace(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredNamespace, Version]:
@@ -176,20 +141,21 @@ def _namespace(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredName
 def _with_storage(
     txn: ReadTransaction, found: StoredNamespace, asked: StorageRequest
 ) -> StoredNamespace:
-    """Return a namespace that moves its values, even if its storage stays the same."""
+    """Return the namespace with the requested storage. Mark it as moving, even without a change."""
     if found.has_flags and asked.storage != "local":
         raise RequestError("bad_namespace", "a namespace of flags cannot be in the bucket")
     if asked.storage == "local":
-        return replace(found, bucket_threshold=0, is_moving=bucket_of(txn) is not None)
+        return structs.replace(found, bucket_threshold=0, is_moving=bucket_of(txn) is not None)
     threshold = asked.threshold_bytes or found.bucket_threshold or BUCKET_THRESHOLD_BYTES_DEFAULT
-    return replace(found, bucket_threshold=threshold, is_moving=True)
+    return structs.replace(found, bucket_threshold=threshold, is_moving=True)
 
 
 def _probe(url: str, marker: str, present: BucketRow) -> None:
     """Store a marker at a URL. Raise ArchiveError unless the cluster can keep its values there."""
     from kvp2p.runtime.objects.object_store import ObjectStoreBucket, create_directory, repeated
 
-    if not present.is_used:  # otherwise it may be missing because it is not mounted
+    # Never create the directory of a used bucket: it may be missing because it is not mounted.
+    if not present.is_used:
         create_directory(url)
     bucket = ObjectStoreBucket(url)
     listing = repeated(partial(bucket.list, ""))
@@ -239,7 +205,9 @@ def bucket_status(replica: Replica) -> BucketStatus | None:
         unused_bytes=progress.unused_bytes,
         problem=progress.problem,
         namespaces=[
-            _storage(one) for one in replica.namespaces() if one.bucket_threshold or one.is_moving
+            _storage(namespace)
+            for namespace in replica.namespaces()
+            if namespace.bucket_threshold or namespace.is_moving
         ],
     )
 
@@ -251,7 +219,9 @@ def bucket_samples(replica: Replica) -> dict[str, float]:
         "kvp2p_bucket_enabled": int(bool(status.url)),
         "kvp2p_bucket_failing": int(bool(status.problem)),
         "kvp2p_bucket_copying": int(status.is_copying),
-        "kvp2p_bucket_moving_namespaces": sum(one.is_moving for one in status.namespaces),
+        "kvp2p_bucket_moving_namespaces": sum(
+            namespace.is_moving for namespace in status.namespaces
+        ),
         "kvp2p_bucket_last_sweep_timestamp_seconds": status.swept_ms / 1_000,
         "kvp2p_bucket_objects": status.objects,
         "kvp2p_bucket_stored_bytes": status.stored_bytes,

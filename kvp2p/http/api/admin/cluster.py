@@ -2,7 +2,7 @@
 
 Decides: which changes are rejected before anything is written.
 Keeps true: a change of the settings, and the removal of a member, is a write to the system
-namespace. It reaches every node like any other write. Admin commands about the leader go to the
+namespace. It reaches every member like any other write. Admin commands about the leader go to the
 node process, which knows whether they are possible.
 """
 
@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import replace
-from typing import Final
+from collections.abc import Callable
 
+from msgspec import UNSET, structs
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import LeaderInfo, ListedMember, SettingsInfo
+from kvp2p.client.admin_requests import NodeRequest, SettingsRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import admitted_key, admitted_with
 from kvp2p.core.data.messages import Member
@@ -33,22 +33,16 @@ from kvp2p.core.data.row import row_value_at, row_version
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
-from kvp2p.core.limits import KEEP_DELETED_S_MAX, VOTERS_MAX, WRITE_DEADLINE_MS
+from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import no_vote_members_of, settings_of
+from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import begin_write, json_response, read_object, require_acked
 from kvp2p.runtime.ipc.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
 from kvp2p.runtime.ipc.node_client import AdminCommand, NodeClient
 from kvp2p.store.reads.replica import View
-
-_REPLACE_AFTER_S_MAX: Final = 365 * 86_400  # guess: a year is longer than any useful setting
-# The settings in seconds, with their least and their greatest values.
-SETTINGS_IN_SECONDS: Final = {
-    "replace_after_s": (1, _REPLACE_AFTER_S_MAX),
-    "keep_deleted_s": (0, KEEP_DELETED_S_MAX),
-}
 
 
 class AdminCluster:
@@ -76,15 +70,16 @@ class AdminCluster:
         """Return the last leader whose first entry this node has applied, and its term."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             transaction = view.transaction
-            members, leader = transaction.members, last_leader(transaction)
+            members = transaction.members
+            leader = last_leader(transaction)
             term = version_term(transaction.position)
-        shown = next((_listed(one, leader) for one in members if one.node == leader), None)
+        shown = next((_listed(member, leader) for member in members if member.node == leader), None)
         if shown is None and leader is not None:
             shown = ListedMember(node_id=leader.hex(), leader=True)
         return json_response(LeaderInfo(term=term, leader=shown))
 
     async def move_leader(self, request: Request) -> Response:
-        """Hand over the leadership to another node. Only the leader can do this."""
+        """Hand over the leadership to another member. Only the leader can do this."""
         successor = await self._named_node(request)
         return await self._admin_command(request, lambda number: LocalMoveLeader(number, successor))
 
@@ -107,7 +102,7 @@ class AdminCluster:
     async def _named_node(self, request: Request) -> NodeId:
         """Return the node in the body of an admin command, and note it for the audit log."""
         self._permissions.require(request, Permission.ADMIN)
-        node = _parse_node((await read_object(request)).get("node_id"))
+        node = _parse_node((await read_request(request, NodeRequest)).node_id)
         guarded(request).subject = node.hex()
         self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
         return node
@@ -117,26 +112,27 @@ class AdminCluster:
     async def settings(self, request: Request) -> Response:  # async is required by Endpoints
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             settings = settings_of(view.transaction)
-        return json_response(SettingsInfo(**system_rows.settings_as_json(settings)))
+        return json_response(_settings_info(settings))
 
     async def change_settings(self, request: Request) -> Response:
         """Change the settings that the request contains, and return all of them."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         fields = await read_object(request)
         guarded(request).subject = json.dumps(fields)
-        settings, outcome = await self._change_settings(request, fields)
+        asked = parse_request(fields, SettingsRequest)
+        settings, outcome = await self._change_settings(request, asked)
         if outcome.code == "precondition_failed":  # this node lacked the latest settings
             await self._node.read_index()
-            settings, outcome = await self._change_settings(request, fields)
+            settings, outcome = await self._change_settings(request, asked)
         require_acked(outcome)
-        return json_response(SettingsInfo(**system_rows.settings_as_json(settings)))
+        return json_response(_settings_info(settings))
 
     async def _change_settings(
-        self, request: Request, fields: Mapping[str, object]
+        self, request: Request, asked: SettingsRequest
     ) -> tuple[ClusterSettings, Outcome]:
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            known = {one.node for one in view.transaction.members}
-            settings = parse_settings(fields, settings_of(view.transaction), known)
+            known = {member.node for member in view.transaction.members}
+            settings = changed_settings(settings_of(view.transaction), asked, known)
             _require_votes(view.transaction, settings)
             row = view.stored_row(SYSTEM_NAMESPACE, SETTINGS_KEY)
         # With the condition, this write cannot overwrite a change that another operator has made
@@ -153,8 +149,10 @@ class AdminCluster:
     # --- sending
 
     async def _write(self, request: Request, operation: Operation) -> Outcome:
-        """Write a system row. A majority is enough, even if the settings ask for all voters:
-        when one is lost, an operator must be able to change the settings and to remove it.
+        """Write a system row. Wait only for a majority, even if the settings ask for all voters.
+
+        When a voter is lost, an operator must still be able to change the settings and to remove
+        it.
         """
         return await submit_write(
             request, self._node, [operation], acknowledge=Acknowledge.MAJORITY
@@ -176,41 +174,34 @@ def empty_response(outcome: Outcome) -> Response:
     return Response(status_code=204)
 
 
-def parse_settings(
-    fields: Mapping[str, object], settings: ClusterSettings, members: set[NodeId]
-) -> ClusterSettings:
-    """Return the settings with the changes of a request. Raises RequestError for a wrong field."""
-    names = ("acknowledge", "voters", *SETTINGS_IN_SECONDS)
-    unknown = sorted(set(fields) - set(names))
-    if unknown or not fields:
-        wrong = f"unknown setting {unknown[0][:80]!r}" if unknown else "the request has no setting"
-        raise RequestError("bad_request", f"{wrong}; the settings are {', '.join(names)}")
-    if "voters" in fields:
-        settings = replace(settings, voters=_parse_voters(fields["voters"], members))
-    if "acknowledge" in fields:
-        wanted = fields["acknowledge"]
-        if not isinstance(wanted, str) or wanted not in ACKNOWLEDGE_NAMES:
-            raise RequestError(
-                "bad_request", f"acknowledge must be one of {', '.join(ACKNOWLEDGE_NAMES)}"
-            )
-        settings = replace(settings, acknowledge=ACKNOWLEDGE_NAMES[wanted])
-    return replace(
-        settings,
-        replace_after_s=_parse_seconds(fields, "replace_after_s", settings.replace_after_s),
-        keep_deleted_s=_parse_seconds(fields, "keep_deleted_s", settings.keep_deleted_s),
+def _settings_info(settings: ClusterSettings) -> SettingsInfo:
+    wanted = settings.voters
+    return SettingsInfo(
+        voters=wanted if isinstance(wanted, int) else [node.hex() for node in wanted],
+        acknowledge=settings.acknowledge.name.lower(),
+        replace_after_s=settings.replace_after_s,
+        keep_deleted_s=settings.keep_deleted_s,
     )
 
 
-def _parse_seconds(fields: Mapping[str, object], name: str, present: int) -> int:
-    seconds, (least, most) = fields.get(name, present), SETTINGS_IN_SECONDS[name]
-    if type(seconds) is not int or not least <= seconds <= most:
-        raise RequestError("bad_request", f"{name} must be a whole number from {least} to {most}")
-    return seconds
+def changed_settings(
+    settings: ClusterSettings, asked: SettingsRequest, members: set[NodeId]
+) -> ClusterSettings:
+    """Return the settings with the changes of a request. Raises RequestError for wrong voters."""
+    if asked.voters is not UNSET:
+        settings = structs.replace(settings, voters=_checked_voters(asked.voters, members))
+    if asked.acknowledge is not UNSET:
+        settings = structs.replace(settings, acknowledge=ACKNOWLEDGE_NAMES[asked.acknowledge])
+    if asked.replace_after_s is not UNSET:
+        settings = structs.replace(settings, replace_after_s=asked.replace_after_s)
+    if asked.keep_deleted_s is not UNSET:
+        settings = structs.replace(settings, keep_deleted_s=asked.keep_deleted_s)
+    return settings
 
 
-def _parse_voters(value: object, members: set[NodeId]) -> int | tuple[NodeId, ...]:
+def _checked_voters(value: int | list[str], members: set[NodeId]) -> int | tuple[NodeId, ...]:
     count = len(value) if isinstance(value, list) else value
-    if type(count) is not int or not 1 <= count <= VOTERS_MAX or count % 2 == 0:
+    if count % 2 == 0:
         raise RequestError(
             "bad_request",
             f"the number of voters must be odd, from 1 to {VOTERS_MAX}. Four voters, "
@@ -243,8 +234,8 @@ def _require_votes(transaction: ReadTransaction, settings: ClusterSettings) -> N
 def _removal(view: View, node: NodeId) -> Operation:
     """Return the write that removes a member. Raises RequestError if it must not be removed."""
     transaction = view.transaction
-    member = next((one for one in transaction.members if one.node == node), None)
-    # A node may have joined, and not told the others about itself.
+    member = next((member for member in transaction.members if member.node == node), None)
+    # A member that has joined but never started has only its admission.
     admitted = admitted_with(transaction.row(SYSTEM_NAMESPACE, admitted_key(node)))
     if member is None and admitted is None:
         raise RequestError("member_not_found", f"no member has the id {node.hex()}")
@@ -275,7 +266,7 @@ def _removal(view: View, node: NodeId) -> Operation:
     )
 
 
-def _parse_node(value: object) -> NodeId:
+def _parse_node(value: str) -> NodeId:
     return NodeId(parse_hex(value, ID_BYTES, "node id"))
 
 
@@ -302,7 +293,7 @@ def last_leader(transaction: ReadTransaction) -> NodeId | None:
 def listed_members(transaction: ReadTransaction) -> list[ListedMember]:
     """Return the members as the API shows them."""
     leader = last_leader(transaction)
-    return [_listed(one, leader) for one in transaction.members]
+    return [_listed(member, leader) for member in transaction.members]
 
 
 def _listed(member: Member, leader: NodeId | None) -> ListedMember:

@@ -16,21 +16,21 @@ import json
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Annotated, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 import structlog
 import trio
-from msgspec import UNSET, Meta, Struct, UnsetType, structs
+from msgspec import UNSET, structs
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
+from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.data.edges import (
     SIGNING_KEY,
     EdgeRow,
-    Patterns,
     SigningRow,
     decode_row_value,
     edge_adoption,
@@ -55,11 +55,10 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NodeId
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     EDGE_FORGET_SECONDS_MIN,
-    EDGE_JOIN_TOKEN_SECONDS_MAX,
-    EDGE_PATTERNS_MAX,
     EDGES_MAX,
     WRITE_DEADLINE_MS,
 )
+from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.cluster import empty_response, last_leader
 from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
 from kvp2p.http.api.admin.permissions import ClusterPermissions
@@ -70,7 +69,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 
 _LOG: Final = structlog.get_logger("kvp2p.api")
 STATES: Final = ("current", "behind", "silent", "unknown")
-_SHARED_S: Final = 2.0  # for so long, the answers of the members serve further requests; guess
+_SHARED_S: Final = 2.0  # how long the answers of the members are reused; guess
 _ASKING_S: Final = 3.0  # for all pages of a member; guess
 _NAMES_MAX: Final = 20  # in each list of a summary
 
@@ -84,16 +83,8 @@ class _MemberContacts(NamedTuple):
     contacts: ContactPage | None
 
 
-class EdgeChangeRequest(Struct, forbid_unknown_fields=True):
-    """The body of a request that changes an edge."""
-
-    namespaces: Patterns | UnsetType = UNSET
-    writable: bool | UnsetType = UNSET
-    forget_after_s: Annotated[int, Meta(ge=0, le=EDGE_JOIN_TOKEN_SECONDS_MAX)] | UnsetType = UNSET
-
-
 class EdgeSurvey:
-    """Finds out how the edges are, and forgets those that stay silent."""
+    """Collects the states of the edges, and forgets the edges that stay silent."""
 
     def __init__(self, permissions: ClusterPermissions, node: NodeClient, fetch: FetchPage) -> None:
         self._replica = permissions.replica
@@ -127,10 +118,12 @@ class EdgeSurvey:
                     self._answers = await self._ask_members()
                     self._answered_at = trio.current_time()
                 answers = self._answers
-        pages = [one.contacts for one in answers if one.contacts is not None]
-        unanswered = sorted(one.member for one in answers if one.contacts is None)
-        listened_ms = 0 if unanswered else min((one.listened_ms for one in pages), default=0)
-        reports, clock_ms, rows = newest_reports(pages), int(self._replica.now() * 1e3), self.rows()
+        pages = [answer.contacts for answer in answers if answer.contacts is not None]
+        unanswered = sorted(answer.member for answer in answers if answer.contacts is None)
+        listened_ms = 0 if unanswered else min((page.listened_ms for page in pages), default=0)
+        reports = newest_reports(pages)
+        clock_ms = int(self._replica.now() * 1e3)
+        rows = self.rows()
         with self._replica.view() as view:
             epoch = view.transaction.epoch
         facts = ClusterFacts(
@@ -146,7 +139,8 @@ class EdgeSurvey:
         ]
         for edge in edges:
             if self._directory.awaits_adoption(edge.name):
-                edge.awaits_adoption, edge.problems = True, ["it waits for `kvp2p edge adopt`"]
+                edge.awaits_adoption = True
+                edge.problems = ["it waits for `kvp2p edge adopt`"]
         return edges, _summary(edges, unanswered)
 
     async def _ask_members(self) -> list[_MemberContacts]:
@@ -172,7 +166,7 @@ class EdgeSurvey:
             nursery.cancel_scope.relative_deadline = _ASKING_S
             for member in members:
                 nursery.start_soon(ask, member.node)
-        return [_MemberContacts(one.name, found.get(one.node)) for one in members]
+        return [_MemberContacts(member.name, found.get(member.node)) for member in members]
 
     def _leads(self) -> bool:
         with self._replica.view() as view:
@@ -182,7 +176,9 @@ class EdgeSurvey:
         """Return the metrics of the edges. Only the leader asks the members for them."""
         edges, summary = await self.survey() if self._leads() else ([], _summary([], []))
         return {
-            **{f'kvp2p_cluster_edges{{state="{one}"}}': summary.states[one] for one in STATES},
+            **{
+                f'kvp2p_cluster_edges{{state="{state}"}}': summary.states[state] for state in STATES
+            },
             "kvp2p_cluster_sites": summary.sites,
             "kvp2p_cluster_copied_edges": summary.copied,
             "kvp2p_cluster_edges_beyond_fork": summary.beyond_fork,
@@ -210,10 +206,14 @@ class EdgeSurvey:
         # A node that has been replaced as the leader may not know all members.
         is_current = (await self._node.read_index()).ending is Ending.ACKED
         answers = await self._ask_members() if is_current else []
-        names = self._forgetting.decide(rows, [one.contacts for one in answers], now_ms)
+        names = self._forgetting.decide(rows, [answer.contacts for answer in answers], now_ms)
         for start in range(0, len(names), ATOMIC_OPERATIONS_MAX // 2):
             some = names[start : start + ATOMIC_OPERATIONS_MAX // 2]
-            writes = [one for name in some for one in edge_change(name, None, rows[name].version)]
+            writes = [
+                operation
+                for name in some
+                for operation in edge_change(name, None, rows[name].version)
+            ]
             outcome = await self._node.submit(writes, WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
             if outcome.ending is Ending.REFUSED:
                 return  # the next round decides again
@@ -248,27 +248,30 @@ def _describe(
 
 
 def _states(edges: Iterable[EdgeInfo]) -> dict[str, int]:
-    counts = Counter(one.state for one in edges)
+    counts = Counter(edge.state for edge in edges)
     return {state: counts[state] for state in STATES}
 
 
 def _greatest_lag_ms(edges: Iterable[EdgeInfo]) -> int | None:
-    return max((one.lag_ms for one in edges if one.lag_ms is not None), default=None)
+    return max((edge.lag_ms for edge in edges if edge.lag_ms is not None), default=None)
 
 
 def _runs_with_old_key(edge: EdgeInfo) -> bool:
-    """A silent edge does not count: it may have been off since the key was replaced."""
+    """Return whether a running edge reports an old signing key.
+
+    A silent edge does not count: it may have been off since the key was replaced.
+    """
     return edge.signing_key == "old" and edge.state == "behind"
 
 
 def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
-    copied = [one.name for one in edges if one.copied]
-    beyond_fork = [one.name for one in edges if one.beyond_fork]
+    copied = [edge.name for edge in edges if edge.copied]
+    beyond_fork = [edge.name for edge in edges if edge.beyond_fork]
     unknown_key = [edge.name for edge in edges if edge.signing_key == "unknown"]
     old_key = [edge.name for edge in edges if _runs_with_old_key(edge)]
     return EdgeTotals(
         edges=len(edges),
-        sites=len({one.site for one in edges} - {None}),
+        sites=len({edge.site for edge in edges} - {None}),
         states=_states(edges),
         copied=len(copied),
         copied_names=copied[:_NAMES_MAX],
@@ -278,7 +281,7 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
         unknown_key_names=unknown_key[:_NAMES_MAX],
         old_key=len(old_key),
         old_key_names=old_key[:_NAMES_MAX],
-        awaiting_adoption=sum(one.awaits_adoption for one in edges),
+        awaiting_adoption=sum(edge.awaits_adoption for edge in edges),
         unanswered=unanswered,
     )
 
@@ -293,9 +296,9 @@ def _sites(edges: Sequence[EdgeInfo], members: set[str]) -> list[SiteInfo]:
             name=name or None,
             edges=len(some),
             states=_states(some),
-            problems=sum(bool(one.problems) for one in some),
+            problems=sum(bool(edge.problems) for edge in some),
             lag_ms=_greatest_lag_ms(some),
-            upstreams=sorted(members.intersection(one.upstream for one in some)),
+            upstreams=sorted(members.intersection(edge.upstream for edge in some)),
         )
         for name, some in sorted(by_site.items())
     ]
@@ -303,9 +306,9 @@ def _sites(edges: Sequence[EdgeInfo], members: set[str]) -> list[SiteInfo]:
 
 def _chosen(edges: list[EdgeInfo], query: Mapping[str, str]) -> list[EdgeInfo]:
     if "site" in query:
-        edges = [one for one in edges if (one.site or "") == query["site"]]
+        edges = [edge for edge in edges if (edge.site or "") == query["site"]]
     if text := query.get("search", "").lower():
-        edges = [one for one in edges if text in f"{one.name} {one.site or ''}".lower()]
+        edges = [edge for edge in edges if text in f"{edge.name} {edge.site or ''}".lower()]
     return edges
 
 
@@ -332,7 +335,7 @@ class AdminEdges:
         """
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             epoch = view.transaction.epoch.id.hex()
-            members = sorted({one.name for one in view.transaction.members})
+            members = sorted({member.name for member in view.transaction.members})
         limit = request.query_params.get("limit")
         if limit is not None and not (limit.isascii() and limit.isdigit() and len(limit) <= 6):
             raise RequestError("bad_query", "limit must be a whole number from 0 to 999999")
@@ -353,11 +356,13 @@ class AdminEdges:
     async def change(self, request: Request) -> Response:
         """Change the fields of an edge that the request contains, and return all of them."""
         caller = self._permissions.require(request, Permission.ADMIN)  # before reading the body
-        fields, name = await read_object(request), request.path_params["edge"]
+        fields = await read_object(request)
+        name = request.path_params["edge"]
         guarded(request).subject = f"{name} {json.dumps(fields)}"
-        changes = _parse_change(fields)
+        asked = parse_request(fields, EdgeChangeRequest)
+        _require_valid_change(asked)
         known = await self._find(request, name)
-        row = structs.replace(known.row, **changes)
+        row = _changed_row(known.row, asked)
         if row != known.row:
             row = structs.replace(row, provenance=row.provenance.changed(caller.lineage))
         if (row.namespaces, row.is_writable) != (known.row.namespaces, known.row.is_writable):
@@ -380,7 +385,10 @@ class AdminEdges:
         name = request.path_params["edge"]
         revocation, removal = edge_change(name, None, (await self._find(request, name)).version)
         # An edge can change the address in its row. It must not escape its removal in this way.
-        writes = (revocation, removal._replace(condition=Condition.PRESENT, if_version=None))
+        writes = (
+            revocation,
+            structs.replace(removal, condition=Condition.PRESENT, if_version=None),
+        )
         return empty_response(await self._write(request, writes))
 
     async def rewind(self, request: Request) -> Response:
@@ -389,7 +397,7 @@ class AdminEdges:
         return empty_response(await self._write(request, [edge_rewind(epoch)]))
 
     async def adopt(self, request: Request) -> Response:
-        """Let the edges of the original follow this restored cluster."""
+        """Let the edges of the original cluster follow this restored cluster."""
         epoch = await self._named_epoch(request)
         await self._node.read_index()  # this node may lack the latest signing key
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
@@ -407,7 +415,7 @@ class AdminEdges:
     async def _named_epoch(self, request: Request) -> EpochId:
         """Return the present epoch. Raises RequestError unless the request names it."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        wanted = (await read_object(request)).get("epoch")
+        wanted = (await read_request(request, EpochRequest)).epoch
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             epoch = view.transaction.epoch.id
         if wanted != epoch.hex():
@@ -431,22 +439,21 @@ class AdminEdges:
         return await submit_write(request, self._node, operations, acknowledge=Acknowledge.MAJORITY)
 
 
-def _parse_change(fields: Mapping[str, object]) -> dict[str, object]:
-    """Return the fields of an `EdgeRow` that a request changes. Raises RequestError."""
-    advice = (
-        f"an edge has namespaces (1 to {EDGE_PATTERNS_MAX} patterns), writable (true or false) and "
-        f"forget_after_s (0 for never, or at least {EDGE_FORGET_SECONDS_MIN})"
-    )
-    try:
-        change = msgspec.convert(fields, EdgeChangeRequest)
-    except ValueError as error:
-        raise RequestError("bad_request", f"{str(error)[:200]}; {advice}") from error
-    if not fields:
-        raise RequestError("bad_request", f"the request has no field; {advice}")
-    if change.forget_after_s is not UNSET and 0 < change.forget_after_s < EDGE_FORGET_SECONDS_MIN:
-        raise RequestError("bad_request", f"forget_after_s is too short; {advice}")
-    if change.namespaces is not UNSET and not all(map(str.isprintable, change.namespaces)):
-        raise RequestError("bad_request", f"a pattern has unprintable characters; {advice}")
-    names = ("namespaces", "is_writable", "forget_after_s")
-    changes = zip(names, structs.astuple(change), strict=True)
-    return {name: value for name, value in changes if value is not UNSET}
+def _require_valid_change(asked: EdgeChangeRequest) -> None:
+    if asked.forget_after_s is not UNSET and 0 < asked.forget_after_s < EDGE_FORGET_SECONDS_MIN:
+        raise RequestError(
+            "bad_request",
+            f"forget_after_s is too short; use 0 for never, or at least {EDGE_FORGET_SECONDS_MIN}",
+        )
+    if asked.namespaces is not UNSET and not all(map(str.isprintable, asked.namespaces)):
+        raise RequestError("bad_request", "a pattern has unprintable characters; remove them")
+
+
+def _changed_row(row: EdgeRow, asked: EdgeChangeRequest) -> EdgeRow:
+    if asked.namespaces is not UNSET:
+        row = structs.replace(row, namespaces=asked.namespaces)
+    if asked.writable is not UNSET:
+        row = structs.replace(row, is_writable=asked.writable)
+    if asked.forget_after_s is not UNSET:
+        row = structs.replace(row, forget_after_s=asked.forget_after_s)
+    return row

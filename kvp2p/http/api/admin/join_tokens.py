@@ -16,18 +16,12 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec import Struct, ValidationError, convert
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import JoinTokenInfo, JoinTokenList, NewJoinToken
-from kvp2p.core.data.admission import (
-    JOIN_PREFIX,
-    JOIN_TOKEN_SECONDS,
-    JoinTerms,
-    join_token_creation,
-    join_token_id,
-)
+from kvp2p.client.admin_requests import JoinTokenRequest
+from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms, join_token_creation, join_token_id
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value, matches
 from kvp2p.core.data.operations import Acknowledge, Delete
 from kvp2p.core.data.row import ROW_HEAD_BYTES, row_expires_at
@@ -45,26 +39,16 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.http.api.admin.authority import authority_of
+from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import submit_write
-from kvp2p.http.api.json_responses import json_response, parse_object, read_body, require_acked
-from kvp2p.net.joining import SECRET_BYTES, JoinToken, fingerprint_of
+from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.net.join_messages import SECRET_BYTES
+from kvp2p.net.joining import JoinToken, fingerprint_of
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.replica import View
 
 _ID_DIGITS: Final = 16  # the id of a token is the start of its hash
-
-
-class JoinTokenRequest(Struct, forbid_unknown_fields=True):
-    """The body of a request that creates a join token."""
-
-    uses: int = 1
-    expires_in: int = JOIN_TOKEN_SECONDS
-    no_vote: bool = False
-    edge: bool = False
-    namespaces: tuple[str, ...] = ()
-    writable: bool = False
-    forget_after_s: int = 0
 
 
 class AdminJoinTokens:
@@ -77,16 +61,21 @@ class AdminJoinTokens:
     async def create(self, request: Request) -> Response:
         """Create a join token, with the address of this node. Only this response contains it."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        wanted = _parse(await read_body(request))
+        wanted = await read_request(request, JoinTokenRequest)
+        _require_valid_terms(wanted)
         with self._permissions.view(request, Permission.ADMIN) as (view, parent):
             txn = view.transaction
             fingerprint = fingerprint_of(authority_of(view)[0].certificate)
-            url = next(one.mesh_url for one in txn.members if one.node == txn.identity.node)
+            url = next(
+                member.mesh_url for member in txn.members if member.node == txn.identity.node
+            )
             existing = self._permissions.namespaces(view, parent)
             unmatched = [
                 pattern
                 for pattern in wanted.namespaces
-                if not any(matches([pattern], one, txn.identity.account) for one in existing)
+                if not any(
+                    matches([pattern], namespace, txn.identity.account) for namespace in existing
+                )
             ]
         secret = secrets.token_bytes(SECRET_BYTES)
         token = JoinToken(url.rpartition("://")[2], fingerprint, secret, wanted.edge)
@@ -109,7 +98,7 @@ class AdminJoinTokens:
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
         """List the join tokens that can still be used, by their expiry."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            found = sorted(usable_join_tokens(view), key=lambda one: one.expires_at)
+            found = sorted(usable_join_tokens(view), key=lambda token: token.expires_at)
         return json_response(JoinTokenList(join_tokens=found))
 
     async def revoke(self, request: Request) -> Response:
@@ -137,7 +126,8 @@ class AdminJoinTokens:
 
 def usable_join_tokens(view: View) -> Iterator[JoinTokenInfo]:
     """Yield the join tokens that can still admit a machine."""
-    txn, fingerprint = view.transaction, fingerprint_of(authority_of(view)[0].certificate)
+    txn = view.transaction
+    fingerprint = fingerprint_of(authority_of(view)[0].certificate)
     for key, row in system_rows_under(txn, JOIN_PREFIX):
         terms = decode_row_value(row, JoinTerms)
         if terms is None or terms.used >= terms.uses or not terms.is_for(fingerprint):
@@ -167,14 +157,8 @@ def usable_join_tokens(view: View) -> Iterator[JoinTokenInfo]:
             )
 
 
-def _parse(body: bytes) -> JoinTokenRequest:
-    """Return the fields of a request. Raises RequestError if one is invalid."""
-    try:
-        wanted = convert(parse_object(body) if body else {}, JoinTokenRequest)
-    except (ValidationError, UnicodeError) as error:
-        fields = ", ".join(JoinTokenRequest.__struct_fields__)
-        message = f"invalid body: {str(error)[:200]}; the fields are {fields}"
-        raise RequestError("bad_request", message) from error
+def _require_valid_terms(wanted: JoinTokenRequest) -> None:
+    """Raise RequestError if a field does not suit the kind of the token: for members or edges."""
     if not wanted.edge:
         if wanted.namespaces or wanted.writable or wanted.forget_after_s:
             message = "namespaces, writable and forget_after_s are only for edges; also set edge"
@@ -182,7 +166,7 @@ def _parse(body: bytes) -> JoinTokenRequest:
         _require_range("uses of a token for members", wanted.uses, 1, MEMBERS_MAX)
         longest = MEMBER_JOIN_TOKEN_SECONDS_MAX
         _require_range("expires_in of a token for members", wanted.expires_in, 1, longest)
-        return wanted
+        return
     if wanted.no_vote:
         raise RequestError("bad_request", "no_vote is only for members; an edge never votes")
     _require_range("uses", wanted.uses, 1, EDGE_JOIN_TOKEN_USES_MAX)
@@ -198,7 +182,6 @@ def _parse(body: bytes) -> JoinTokenRequest:
                 f"invalid pattern {pattern[:80]!r}; use the id of a namespace, or a title of 1 to "
                 f"{NAMESPACE_TITLE_CHARS_MAX} printable characters in which * matches any text",
             )
-    return wanted
 
 
 def _require_range(name: str, value: int, least: int, greatest: int) -> None:

@@ -8,51 +8,29 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
 
 import trio
+from msgspec import UNSET, structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import (
-    DeletedNamespace,
-    DeletedNamespaceList,
-    NamespaceFlags,
-)
+from kvp2p.client.admin_documents import DeletedNamespace, DeletedNamespaceList, NamespaceFlags
+from kvp2p.client.admin_requests import FlagsRequest, TitleRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.flags import why_not_a_flag
 from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
-from kvp2p.core.data.row import (
-    ROW_HEAD_BYTES,
-    is_value,
-    row_expires_at,
-    row_value_at,
-    row_version,
-)
-from kvp2p.core.data.system_rows import (
-    Permission,
-    StoredNamespace,
-    Token,
-)
+from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_expires_at, row_value_at, row_version
+from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.errors import RemoteProtocolError, RequestError
-from kvp2p.core.ids import (
-    ID_BYTES,
-    SYSTEM_NAMESPACE,
-    NamespaceId,
-    version_ms,
-)
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, version_ms
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
 from kvp2p.http.api.admin.archive import write_rows
+from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
 from kvp2p.http.api.admin.permissions import ClusterPermissions
-from kvp2p.http.api.cloudflare_rest.namespaces import title_of
+from kvp2p.http.api.cloudflare_rest.namespaces import checked_title
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import (
-    json_response,
-    parse_object,
-    read_body,
-    require_acked,
-)
+from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.listing import flag_rows, require_namespace
 from kvp2p.store.reads.replica import View
@@ -69,17 +47,14 @@ class AdminNamespaces:
         """Return the deleted namespaces that the token may undelete, the last deleted first."""
         with self._permissions.view_for_any_token(request) as (view, token):
             _require_admin(token)
-            found = sorted(_deleted(view, token), key=lambda one: one.version, reverse=True)
+            found = sorted(_deleted(view, token), key=lambda deleted: deleted.version, reverse=True)
         return json_response(DeletedNamespaceList(namespaces=found))
 
     async def undelete(self, request: Request) -> Response:
-        """Show a deleted namespace again. The body may give it another `title`."""
+        """Restore a deleted namespace. The body may give it another `title`."""
         self._require_admin(request)  # check before reading the body
-        fields = parse_object(await read_body(request) or b"{}")
-        if unknown := sorted(fields.keys() - {"title"}):
-            message = f"unknown field {unknown[0][:80]!r}; the only field is title"
-            raise RequestError("bad_request", message)
-        new_title = title_of(fields) if fields else None
+        asked = await read_request(request, TitleRequest)
+        new_title = None if asked.title is UNSET else checked_title(asked.title)
         found = await self._find(request)
         title = guarded(request).subject = new_title or found.title
         return await self._write(request, UndeleteNamespace(found.namespace, title), title)
@@ -94,10 +69,9 @@ class AdminNamespaces:
     async def change_flags(self, request: Request) -> Response:
         """Turn flags on or off for a namespace. To turn them on, all values must be valid flags."""
         self._require_admin(request)
-        fields = parse_object(await read_body(request))
-        if not isinstance(has_flags := fields.pop("has_flags", None), bool) or fields:
-            raise RequestError("bad_request", 'the body must be {"has_flags": true}, or false')
-        namespace, replica = (await self._find(request)).namespace, self._permissions.replica
+        has_flags = (await read_request(request, FlagsRequest)).has_flags
+        namespace = (await self._find(request)).namespace
+        replica = self._permissions.replica
         guarded(request).subject = "on" if has_flags else "off"
 
         def changed(txn: ReadTransaction) -> Operation:
@@ -108,7 +82,9 @@ class AdminNamespaces:
             if has_flags and (found.bucket_threshold or found.is_moving):
                 message = "flags cannot be in the bucket; first set the storage to local"
                 raise RequestError("bad_namespace", message)
-            return system_rows.namespace_put(replace(found, has_flags=has_flags), row_version(row))
+            return system_rows.namespace_put(
+                structs.replace(found, has_flags=has_flags), row_version(row)
+            )
 
         if has_flags:
             with replica.view() as view:
@@ -125,7 +101,7 @@ class AdminNamespaces:
             _require_admin(token)
 
     async def _find(self, request: Request) -> StoredNamespace:
-        """Return the namespace of the path, deleted or not. The leader checks which it is."""
+        """Return the namespace in the path, deleted or not. The leader checks its state later."""
         text = request.path_params["namespace_id"]
         namespace = NamespaceId(parse_hex(text, ID_BYTES, "namespace id"))
         guarded(request).namespace = namespace.hex()
@@ -165,7 +141,8 @@ def _deleted(view: View, token: Token) -> Iterator[DeletedNamespace]:
     txn = view.transaction
     for key, row in system_rows_under(txn, system_rows.NAMESPACE_PREFIX):
         if system_rows.hides_namespace(row) and (found := _administered(token, key, row)):
-            totals, version = txn.totals(found.namespace) or NO_TOTALS, row_version(row)
+            totals = txn.totals(found.namespace) or NO_TOTALS
+            version = row_version(row)
             yield DeletedNamespace(
                 id=found.namespace.hex(),
                 title=found.title,

@@ -1,9 +1,9 @@
-"""Asks other nodes on behalf of an admin, who may reach only this node.
+"""Asks other members on behalf of an admin, who may reach only this node.
 
-Decides: which requests may be sent on to another node, and by which way.
+Decides: which requests may be sent on to another member, and by which way.
 Keeps true:
-* The status and the traffic of a member come over the links. Only if these bring nothing, this node
-  tries the member's data port: the member may run with another wire version, or be cut off.
+* The status and the traffic of a member come over the links. If they bring no answer, this node
+  tries the data port, because the member may run with another wire version, or be cut off.
 * Members that do not answer delay the status of the cluster by 2 s in total.
 * At its data port, a member gets the token of the request and checks it. This node lends no rights.
 * The token goes only to the advertised address of a member.
@@ -55,18 +55,18 @@ from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.runtime.ipc.member_documents import MemberDocuments, travels_over_links
 
 if TYPE_CHECKING:
-    from kvp2p import AsyncClient
+    from kvp2p.client.client import AsyncClient
 
 # The requests below /admin/v1 that only one particular node can answer.
-RELAYED: Final = re.compile(
-    r"GET (status|members|traffic|leader/journal)|DELETE members/\w+"
-    r"|POST leader/(move|force|rejoin|journal/merge|journal/forget)",
+PROXIED: Final = re.compile(
+    r"GET (status|members|traffic|leader/journal|leader/journal/export)|DELETE members/\w+"
+    r"|POST leader/(move|force|rejoin|journal/forget)",
     re.ASCII,
 )
 # If the links have brought no status after this time, the data port is tried, too. Guess.
 _LINKS_ALONE_S: Final = ANSWER_TIMEOUT_S / 2
 _CHANGE_TIMEOUT_S: Final = WRITE_DEADLINE_MS / 1_000 + ANSWER_TIMEOUT_S
-_MERGE_TIMEOUT_S: Final = 110.0  # it may write a value of 25 MiB; the command line waits 120 s
+_EXPORT_TIMEOUT_S: Final = 110.0  # it may carry a value of 25 MiB; the command line waits 120 s
 
 
 class OwnNodeMiddleware:
@@ -82,7 +82,7 @@ class OwnNodeMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope.get("path", "").startswith(self._prefix):
             route = scope["path"].removeprefix(self._prefix)
-            if RELAYED.fullmatch(f"{scope['method']} {route}"):
+            if PROXIED.fullmatch(f"{scope['method']} {route}"):
                 scope["path"] = f"/admin/v1/{route}"
                 scope["raw_path"] = scope["path"].encode()
         await self._app(scope, receive, send)
@@ -120,7 +120,7 @@ class AdminNodes:
             for member in (*me, *others):
                 nursery.start_soon(add, member)
             _, edges = await self._edges.survey()
-        results.sort(key=lambda one: (one.name, one.node_id))
+        results.sort(key=lambda report: (report.name, report.node_id))
         answered = answers_in(results)
         # With a majority, the voters elect a leader by themselves, and nothing is lost.
         has_majority = any(
@@ -130,14 +130,14 @@ class AdminNodes:
         needed = needed_links(answered)
         members = [
             {
-                **to_builtins(one),
-                "cells": dict(zip(COLUMNS, row_of(one), strict=True)),
-                "lacks_needed_link": any(one.node_id in pair for pair in needed),
+                **to_builtins(report),
+                "cells": dict(zip(COLUMNS, row_of(report), strict=True)),
+                "lacks_needed_link": any(report.node_id in pair for pair in needed),
                 "losses_if_forced": None
-                if has_majority or not isinstance(one, Answer)
-                else list(possible_losses(results, one)),
+                if has_majority or not isinstance(report, Answer)
+                else list(possible_losses(results, report)),
             }
-            for one in results
+            for report in results
         ]
         remarks = [remark._asdict() for remark in remarks_about(results, edges)]
         return json_response(
@@ -185,27 +185,32 @@ class AdminNodes:
 
     def _client(self, member: ListedMember, token: str) -> AsyncClient:
         """Return a client for the data port of a member. Raises RequestError."""
-        from kvp2p import AsyncClient
+        from kvp2p.client.client import AsyncClient
 
         try:
             return AsyncClient(
-                member.data_url, token, ca_file=self._ca_file, timeout_s=_MERGE_TIMEOUT_S, retry_s=0
+                member.data_url,
+                token,
+                ca_file=self._ca_file,
+                timeout_s=_EXPORT_TIMEOUT_S,
+                retry_s=0,
             )
         except ConfigError as error:
             raise RequestError("unavailable", str(error)) from error
 
-    async def relay(self, request: Request) -> Response:
+    async def proxy(self, request: Request) -> Response:
         """Send a request on to the member whose id is in the path, and return its response."""
         _, others = self._members(request)
-        node_id, route = request.path_params["node_id"], request.path_params["route"]
-        if not RELAYED.fullmatch(f"{request.method} {route}"):
+        node_id = request.path_params["node_id"]
+        route = request.path_params["route"]
+        if not PROXIED.fullmatch(f"{request.method} {route}"):
             raise RequestError(
                 "route_not_found",
-                "only these requests are sent on to a node: GET status, members, traffic and "
-                "leader/journal; POST leader/move, leader/force, leader/rejoin, "
-                "leader/journal/merge and leader/journal/forget; DELETE members/ID",
+                "only these requests are sent on to a node: GET status, members, traffic, "
+                "leader/journal and leader/journal/export; POST leader/move, leader/force, "
+                "leader/rejoin and leader/journal/forget; DELETE members/ID",
             )
-        member = next((one for one in others if one.node_id == node_id), None)
+        member = next((member for member in others if member.node_id == node_id), None)
         if member is None:
             raise RequestError("member_not_found", f"no member has the id {node_id[:80]!r}")
         if travels_over_links(path := _path_of(request)):
@@ -225,8 +230,8 @@ class AdminNodes:
             own_id = transaction.identity.node.hex()
             members = listed_members(transaction)
         return (
-            [one for one in members if one.node_id == own_id],
-            [one for one in members if one.node_id != own_id],
+            [member for member in members if member.node_id == own_id],
+            [member for member in members if member.node_id != own_id],
         )
 
 
@@ -264,9 +269,10 @@ async def _send(
     if not only_reads:
         begin_write(request)
     path = f"/{_path_of(request)}"
-    code, reason = "unavailable" if only_reads else "outcome_unknown", "the time is over"
-    change_s = _MERGE_TIMEOUT_S if path.startswith("/leader/journal/merge") else _CHANGE_TIMEOUT_S
-    with trio.move_on_after(ANSWER_TIMEOUT_S if only_reads else change_s):
+    code = "unavailable" if only_reads else "outcome_unknown"
+    reason = "the time is over"
+    read_s = _EXPORT_TIMEOUT_S if path.startswith("/leader/journal/export") else ANSWER_TIMEOUT_S
+    with trio.move_on_after(read_s if only_reads else _CHANGE_TIMEOUT_S):
         try:
             answer = await client.admin(request.method, path, document)
             return json_response(answer) if answer else Response(status_code=204)
@@ -275,5 +281,6 @@ async def _send(
         except RequestFailed as error:
             if error.code in ERROR_STATUSES:
                 return error_response(error.code, error.message)
-            code, reason = "unavailable", error.message
+            code = "unavailable"
+            reason = error.message
     return error_response(code, f"{member.name} gave no answer: {reason}")

@@ -4,7 +4,7 @@ Decides: which new tokens are valid, and their secret text.
 Keeps true:
 * Only the hash of a token is stored. Its text is only in the response to the request that creates
   it.
-* Each change is written to the system namespace, and reaches every node like any other write.
+* Each change is written to the system namespace, and reaches every member like any other write.
 * A new token never has more than the token that creates it (`runtime/tokens/inheritance.py`).
 * The last token that may administer the cluster cannot be revoked.
 * When a revocation with children is acknowledged, no descendant is left that it should revoke.
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -23,6 +23,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import TokenInfo, TokenList
+from kvp2p.client.admin_requests import TokenRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -37,43 +38,25 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, parse_id
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import (
     KEY_BYTES_MAX,
-    NAMESPACES_PER_ACCOUNT_MAX,
     TOKEN_ANCESTORS_MAX,
-    TOKEN_BYTES_PER_SECOND_MAX,
     TOKEN_NAME_CHARS_MAX,
     TOKEN_PREFIXES_MAX,
-    TOKEN_REQUESTS_PER_SECOND_MAX,
     WRITE_DEADLINE_MS,
 )
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.http.api.admin.accounts import account_info, find_account
+from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, parse_name, read_object, require_acked
+from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import child_of
 from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.store.reads.replica import Replica, View
 
-_FIELDS: Final = frozenset(
-    {
-        "name",
-        "permissions",
-        "namespaces",
-        "account",
-        "expires_at",
-        "requests_per_second",
-        "bytes_per_second",
-        "addresses",
-        "prefixes",
-    }
-)
-# The limit for `expires_at`, in unix seconds. Up to this limit, clients that parse JSON numbers as
-# floating-point numbers read the exact value.
-TOKEN_EXPIRES_AT_MAX: Final = 1 << 40
 _REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
 
 
@@ -87,17 +70,17 @@ class AdminTokens:
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
         """Return all tokens, the oldest first, without their texts and hashes."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            tokens = sorted(all_tokens(view), key=lambda one: (one.created_ms, one.token_id))
-        return json_response(TokenList(tokens=[_info(one) for one in tokens]))
+            tokens = sorted(all_tokens(view), key=lambda token: (token.created_ms, token.token_id))
+        return json_response(TokenList(tokens=[_info(token) for token in tokens]))
 
     async def create(self, request: Request) -> Response:
         """Create a token. Only this response contains its text."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        fields = await read_object(request)
-        if fields.get("namespaces") is not None:  # this node may lack the latest titles
+        asked = await read_request(request, TokenRequest)
+        if asked.namespaces is not None:  # this node may lack the latest titles
             require_acked(await self._node.read_index())
         with self._permissions.view(request, Permission.ADMIN) as (view, creator):
-            text, token = _parse_token(fields, creator, view, self._permissions)
+            text, token = _requested_token(asked, creator, view, self._permissions.replica)
         guarded(request).subject = token.token_id
         outcome = await submit_write(request, self._node, [token_creation(token)])
         require_acked(outcome)
@@ -107,7 +90,8 @@ class AdminTokens:
     async def revoke(self, request: Request) -> Response:
         """Revoke the token whose id is in the path, unless it is the last admin token."""
         caller = self._permissions.require(request, Permission.ADMIN)
-        replica, token_id = self._permissions.replica, request.path_params["token_id"]
+        replica = self._permissions.replica
+        token_id = request.path_params["token_id"]
         outcome = await revoke_token(request, replica, self._node, caller, token_id)
         require_acked(outcome)
         headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}
@@ -222,19 +206,20 @@ async def _revoke_descendants(
             )
             if outcome.ending is not Ending.ACKED:
                 return False
-            guarded(request).revoked_too += [one.token_id for one in part]
+            guarded(request).revoked_too += [token.token_id for token in part]
     return False
 
 
 def _deletes(tokens: Iterable[Token]) -> list[Delete]:
-    return [Delete(SYSTEM_NAMESPACE, system_rows.token_key(one.token_hash)) for one in tokens]
+    return [Delete(SYSTEM_NAMESPACE, system_rows.token_key(token.token_hash)) for token in tokens]
 
 
 def _revocation(
     view: View, caller: Token, token_id: str, *, with_children: bool
 ) -> tuple[list[Token], Tokens]:
-    """Return the tokens to revoke, each before its children, and the hash of an admin token that
-    must remain, if one must.
+    """Return the tokens to revoke, each before its children.
+
+    If an admin token is among them, also return the hash of another one, which must remain.
 
     A caller that descends from the token stays, with its own descendants. Raises RequestError if no
     valid token would be left that may administer the cluster. The last admin token can still
@@ -248,10 +233,13 @@ def _revocation(
         return token.token_id == token_id
 
     tokens = list(all_tokens(view))
-    now, own = time.time(), view.transaction.identity.account
-    admins = [one for one in tokens if _administers(one, own, now)]
+    now = time.time()
+    own = view.transaction.identity.account
+    admins = [token for token in tokens if _administers(token, own, now)]
     revoked_admins = sum(map(is_revoked, admins))
-    kept = tuple(one.token_hash for one in admins if revoked_admins and not is_revoked(one))[:1]
+    kept = tuple(admin.token_hash for admin in admins if revoked_admins and not is_revoked(admin))[
+        :1
+    ]
     if revoked_admins and not kept:
         raise RequestError(
             "last_admin_token",
@@ -262,7 +250,7 @@ def _revocation(
             "create another admin token before you revoke it",
         )
     found = filter(is_revoked, tokens)
-    return sorted(found, key=lambda one: (one.token_id != token_id, len(one.ancestors))), kept
+    return sorted(found, key=lambda token: (token.token_id != token_id, len(token.ancestors))), kept
 
 
 def _administers(token: Token, account: AccountId, now: float) -> bool:
@@ -276,52 +264,48 @@ def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
         name=token.name,
         account=token.account.hex(),
         permissions=sorted(token.permissions),
-        namespaces=None if namespaces is None else sorted(one.hex() for one in namespaces),
+        namespaces=None
+        if namespaces is None
+        else sorted(namespace.hex() for namespace in namespaces),
         expires_at=token.expires_at or None,
         created_ms=token.created_ms,
         requests_per_second=token.requests_per_second,
         bytes_per_second=token.bytes_per_second,
         addresses=list(token.addresses),
-        prefixes=[one.decode("utf-8", "replace") for one in token.prefixes],
-        ancestors=[one.token_id for one in token.ancestors],
+        prefixes=[prefix.decode("utf-8", "replace") for prefix in token.prefixes],
+        ancestors=[ancestor.token_id for ancestor in token.ancestors],
         token=text,
         version=version,
     )
 
 
-def _parse_token(
-    fields: Mapping[str, object], creator: Token, view: View, access: ClusterPermissions
+def _requested_token(
+    asked: TokenRequest, creator: Token, view: View, replica: Replica
 ) -> tuple[str, Token]:
-    """Create a token from the fields of a request. Raises RequestError if a field is invalid."""
-    unknown = sorted(set(fields) - _FIELDS)
-    if unknown:
+    """Return the text and the record of the token that a request asks for. Raises RequestError."""
+    account = creator.account
+    if asked.account is not None:
+        account = AccountId(bytes.fromhex(asked.account))
+        if find_account(view, account) is None:
+            raise RequestError("bad_request", f"no account has the id {asked.account}")
+    namespaces = _find_namespaces(asked.namespaces, account, replica) if asked.namespaces else None
+    if asked.expires_at is not None and asked.expires_at <= time.time():
         raise RequestError(
-            "bad_request",
-            f"unknown field {unknown[0][:80]!r}; a token has {', '.join(sorted(_FIELDS))}",
+            "bad_request", "expires_at must be a time in the future, in unix seconds"
         )
-    account = _parse_account(fields.get("account"), creator, view)
     return new_token(
         view,
-        creator,
-        fields.get("name"),
-        account,
-        _parse_permissions(fields.get("permissions")),
-        _parse_namespaces(fields.get("namespaces"), account, access),
-        _parse_expires_at(fields.get("expires_at")),
-        _parse_rate(fields, "requests_per_second", TOKEN_REQUESTS_PER_SECOND_MAX),
-        _parse_rate(fields, "bytes_per_second", TOKEN_BYTES_PER_SECOND_MAX),
-        parse_addresses(fields.get("addresses")),
-        fields.get("prefixes"),
+        parent=creator,
+        name=asked.name,
+        account=account,
+        permissions=frozenset(asked.permissions),
+        namespaces=namespaces,
+        expires_at=asked.expires_at or 0,
+        requests_per_second=asked.requests_per_second or 0,
+        bytes_per_second=asked.bytes_per_second or 0,
+        addresses=parse_addresses(asked.addresses),
+        prefixes=asked.prefixes,
     )
-
-
-def _parse_permissions(value: object) -> frozenset[Permission]:
-    known = [one.value for one in Permission]
-    if not isinstance(value, list) or not value or any(one not in known for one in value):
-        raise RequestError(
-            "bad_request", f"permissions must be a list with at least one of {', '.join(known)}"
-        )
-    return frozenset(map(Permission, value))
 
 
 def _parse_prefixes(value: object, permissions: frozenset[Permission]) -> tuple[bytes, ...]:
@@ -334,8 +318,8 @@ def _parse_prefixes(value: object, permissions: frozenset[Permission]) -> tuple[
         )
     if isinstance(value, list) and 1 <= len(value) <= TOKEN_PREFIXES_MAX:
         with suppress(UnicodeEncodeError):
-            prefixes = {one.encode() if isinstance(one, str) else b"" for one in value}
-            if all(1 <= len(one) <= KEY_BYTES_MAX for one in prefixes):
+            prefixes = {prefix.encode() if isinstance(prefix, str) else b"" for prefix in value}
+            if all(1 <= len(prefix) <= KEY_BYTES_MAX for prefix in prefixes):
                 return tuple(sorted(prefixes))
     raise RequestError(
         "bad_request",
@@ -344,63 +328,19 @@ def _parse_prefixes(value: object, permissions: frozenset[Permission]) -> tuple[
     )
 
 
-def _parse_account(value: object, creator: Token, view: View) -> AccountId:
-    if value is None:
-        return creator.account
-    try:
-        account = AccountId(parse_id(value if isinstance(value, str) else "", "account"))
-    except ValueError as error:
-        raise RequestError("bad_request", str(error)) from error
-    row = view.stored_row(SYSTEM_NAMESPACE, system_rows.account_key(account))
-    if row is None or not is_value(row):
-        raise RequestError("bad_request", f"no account has the id {account.hex()}")
-    return account
-
-
-def _parse_namespaces(
-    value: object, account: AccountId, access: ClusterPermissions
-) -> frozenset[NamespaceId] | None:
-    if value is None:
-        return None
-    if not isinstance(value, list) or not 1 <= len(value) <= NAMESPACES_PER_ACCOUNT_MAX:
-        raise RequestError(
-            "bad_request",
-            f"namespaces must be null for all, or a list of 1 to {NAMESPACES_PER_ACCOUNT_MAX} "
-            "ids or titles",
-        )
-    if any(not isinstance(one, str) for one in value):
-        raise RequestError("bad_request", "every namespace must be a string: its id or title")
-    of_account = [one for one in access.replica.namespaces() if one.account == account]
-    known = {one.title: one.namespace for one in of_account} | {
-        one.namespace.hex(): one.namespace for one in of_account
-    }
-    missing = next((one for one in value if one not in known), None)
-    if missing is not None:
-        raise RequestError(
-            "namespace_not_found", f"the account of the token has no namespace {missing[:80]!r}"
-        )
-    return frozenset(known[one] for one in value)
-
-
-def _parse_rate(fields: Mapping[str, object], name: str, rate_max: int) -> int:
-    rate = fields.get(name)
-    if rate is None:
-        return 0
-    if type(rate) is not int or not 1 <= rate <= rate_max:
-        raise RequestError(
-            "bad_request", f"{name} must be null, or a whole number from 1 to {rate_max}", rate_max
-        )
-    return rate
-
-
-def _parse_expires_at(value: object) -> int:
-    if value is None:
-        return 0
-    if type(value) is not int or not time.time() < value < TOKEN_EXPIRES_AT_MAX:
-        raise RequestError(
-            "bad_request", "expires_at must be a time in the future, in unix seconds"
-        )
-    return value
+def _find_namespaces(
+    names: list[str], account: AccountId, replica: Replica
+) -> frozenset[NamespaceId]:
+    """Return the namespaces of an account that have these titles or ids. Raises RequestError."""
+    of_account = [stored for stored in replica.namespaces() if stored.account == account]
+    known = {stored.title: stored.namespace for stored in of_account}
+    known |= {stored.namespace.hex(): stored.namespace for stored in of_account}
+    for name in names:
+        if name not in known:
+            raise RequestError(
+                "namespace_not_found", f"the account of the token has no namespace {name[:80]!r}"
+            )
+    return frozenset(known[name] for name in names)
 
 
 def describe_token(permissions: ClusterPermissions, request: Request) -> dict[str, object]:
@@ -412,12 +352,15 @@ def describe_token(permissions: ClusterPermissions, request: Request) -> dict[st
         is_admin = Permission.ADMIN in token.permissions
         may_read = is_admin or Permission.READ in token.permissions
         namespaces = []
-        for one in permissions.namespaces(view, token) if may_read else ():
-            totals = view.transaction.totals(one.namespace)
+        for namespace in permissions.namespaces(view, token) if may_read else ():
+            totals = view.transaction.totals(namespace.namespace)
             keys = 0 if totals is None else totals.live
-            storage = {"bucket_threshold": one.bucket_threshold, "is_moving": one.is_moving}
-            shown = {"id": one.namespace.hex(), "title": one.title, "keys": keys}
-            shown |= {"has_flags": True} if one.has_flags else {}
+            storage = {
+                "bucket_threshold": namespace.bucket_threshold,
+                "is_moving": namespace.is_moving,
+            }
+            shown = {"id": namespace.namespace.hex(), "title": namespace.title, "keys": keys}
+            shown |= {"has_flags": True} if namespace.has_flags else {}
             namespaces.append(shown | storage if any(storage.values()) else shown)
         own_account = view.transaction.identity.account
         uses_keys = may_read or token.has(Permission.WRITE)  # a token for flags may be public

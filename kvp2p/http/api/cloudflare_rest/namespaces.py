@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
-from dataclasses import replace
 
+from msgspec import structs
 from starlette.responses import Response
 
 from kvp2p.core.data.operations import (
@@ -47,8 +47,8 @@ class Namespaces:
         if order not in {b"id", b"title"}:
             raise RequestError("bad_query", "order must be id or title")
         if order == b"title":
-            found.sort(key=lambda one: one.title)
-        return call.page_response([_as_json(one) for one in found])
+            found.sort(key=lambda namespace: namespace.title)
+        return call.page_response([_as_json(namespace) for namespace in found])
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
         with self._credentials.replica.view() as view:
@@ -63,28 +63,45 @@ class Namespaces:
         with self._credentials.replica.view() as view:
             # Check again, because the token may have been revoked while the body arrived.
             token = self._credentials.account(view, call, Permission.ADMIN)
-        title = title_of(fields)
-        labels = _label_of(fields, "jurisdiction", JURISDICTIONS), _label_of(fields, "mode", MODES)
+        title = checked_title(fields.get("title"))
+        jurisdiction = _label_of(fields, "jurisdiction", JURISDICTIONS)
+        mode = _label_of(fields, "mode", MODES)
         new_id = NamespaceId(secrets.token_bytes(ID_BYTES))
         entry = guarded(call.request)
-        entry.namespace, entry.subject = new_id.hex(), title
-        operation = CreateNamespace(new_id, token.account, title, *labels)
+        entry.namespace = new_id.hex()
+        entry.subject = title
+        operation = CreateNamespace(
+            namespace=new_id,
+            account=token.account,
+            title=title,
+            jurisdiction=jurisdiction,
+            mode=mode,
+        )
         outcome = await call.write(self._node, [operation], "create namespace")
         if not outcome.created:
             entry.namespace = "" if outcome.namespace is None else outcome.namespace.hex()
             raise RequestError("title_taken", "the title is taken")
-        return result_response(_as_json(StoredNamespace(new_id, token.account, title, 0, *labels)))
+        created = StoredNamespace(
+            namespace=new_id,
+            account=token.account,
+            title=title,
+            created_ms=0,
+            jurisdiction=jurisdiction,
+            mode=mode,
+        )
+        return result_response(_as_json(created))
 
     async def rename(self, call: Call) -> Response:
         with self._credentials.replica.view() as view:
             self._credentials.namespace(view, call, Permission.ADMIN)
-        title = guarded(call.request).subject = title_of(await call.read_object())
+        fields = await call.read_object()
+        title = guarded(call.request).subject = checked_title(fields.get("title"))
         with self._credentials.replica.view() as view:
             namespace = self._credentials.namespace(view, call, Permission.ADMIN)
         await call.write(
             self._node, [RenameNamespace(namespace.namespace, title)], "rename namespace"
         )
-        return result_response(_as_json(replace(namespace, title=title)))
+        return result_response(_as_json(structs.replace(namespace, title=title)))
 
     async def delete(self, call: Call) -> Response:
         """Delete a namespace and all its keys."""
@@ -94,9 +111,8 @@ class Namespaces:
         return result_response({})
 
 
-def title_of(fields: Mapping[str, object]) -> str:
+def checked_title(title: object) -> str:
     """Return the field `title` of a request. Raises RequestError `bad_namespace`."""
-    title = fields.get("title")
     if not isinstance(title, str) or not title:
         raise RequestError("bad_namespace", "title must be a non-empty string")
     require_title(title)

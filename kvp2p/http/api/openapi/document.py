@@ -18,12 +18,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvp2p.client import admin_documents as admin
-from kvp2p.http.api.admin.archive import ArchiveRequest
-from kvp2p.http.api.admin.authority import RotationRequest
-from kvp2p.http.api.admin.bucket import BucketRequest, StorageRequest
-from kvp2p.http.api.admin.edges import EdgeChangeRequest
-from kvp2p.http.api.admin.join_tokens import JoinTokenRequest
-from kvp2p.http.api.admin.other_nodes import RELAYED
+from kvp2p.client import admin_requests as bodies
+from kvp2p.http.api.admin.other_nodes import PROXIED
 from kvp2p.http.api.openapi import schemas
 from kvp2p.http.api.openapi.schemas import PARAMETERS, Fields
 from kvp2p.version import __version__
@@ -32,7 +28,7 @@ from kvp2p.version import __version__
 class RequestForm(NamedTuple):
     """A form of a request. `returns` and `takes` are types of JSON, or else media types.
 
-    `parameters` and `headers`, which are those of the response, are names in PARAMETERS.
+    `parameters` belong to the request, and `headers` to the response. Both are names in PARAMETERS.
     """
 
     summary: str
@@ -96,7 +92,7 @@ _NATIVE: Final = {
         "List deleted keys", schemas.KEY_PAGE, None, "prefix limit cursor KV-Min-Version"
     ),
     "GET /v1/{namespace}?watch": RequestForm(
-        "Send the keys, and then each change, as the events of docs/watch.md",
+        "Send the keys, and then each change, as the events of docs/reference/watch.md",
         schemas.WATCH_EVENT,
         parameters="prefix values skip_existing after lastEventId Last-Event-ID",
     ),
@@ -127,64 +123,67 @@ _ADMIN: Final = {
     "GET members": RequestForm("List members", schemas.MEMBERS),
     "DELETE members/{node_id}": RequestForm("Remove member"),
     "GET edges": RequestForm("List edges", admin.EdgeList, None, "site search limit.edges"),
-    "PUT edges/{edge}": RequestForm("Change edge", admin.EdgeSettings, EdgeChangeRequest),
+    "PUT edges/{edge}": RequestForm("Change edge", admin.EdgeSettings, bodies.EdgeChangeRequest),
     "DELETE edges/{edge}": RequestForm("Remove edge"),
-    "POST rewind-edges": RequestForm("Rewind edges", None, schemas.EPOCH_REQUEST),
-    "POST adopt-edges": RequestForm("Adopt edges", None, schemas.EPOCH_REQUEST),
+    "POST rewind-edges": RequestForm("Rewind edges", None, bodies.EpochRequest),
+    "POST adopt-edges": RequestForm("Adopt edges", None, bodies.EpochRequest),
     "GET leader": RequestForm("Get leader", admin.LeaderInfo),
-    "POST leader/move": RequestForm("Move leader", None, schemas.NODE_REQUEST),
+    "POST leader/move": RequestForm("Move leader", None, bodies.NodeRequest),
     "POST leader/force": RequestForm("Force leader"),
-    "POST leader/rejoin": RequestForm("Rejoin epoch", None, schemas.NODE_REQUEST),
+    "POST leader/rejoin": RequestForm("Rejoin epoch", None, bodies.NodeRequest),
     "GET leader/journal": RequestForm("List journal", admin.JournalStep, None, "after.version"),
-    "POST leader/journal/merge": RequestForm(
-        "Merge journal", admin.JournalStep, schemas.MERGE_REQUEST
+    "GET leader/journal/export": RequestForm(
+        "Export journal", admin.JournalStep, None, "after.version"
     ),
-    "POST leader/journal/forget": RequestForm("Forget journal", None, schemas.FORGET_REQUEST),
+    "POST leader/journal/forget": RequestForm("Forget journal", None, bodies.ForgetRequest),
     "GET settings": RequestForm("Get settings", admin.SettingsInfo, None, "KV-Consistency"),
-    "PUT settings": RequestForm("Change settings", admin.SettingsInfo, schemas.SETTINGS_REQUEST),
+    "PUT settings": RequestForm("Change settings", admin.SettingsInfo, bodies.SettingsRequest),
     "GET accounts": RequestForm("List accounts", admin.AccountList, None, "KV-Consistency"),
     "POST accounts": RequestForm(
-        "Create account", admin.AccountInfo, schemas.ACCOUNT_REQUEST, statuses=(201,)
+        "Create account", admin.AccountInfo, bodies.AccountRequest, statuses=(201,)
     ),
     "PUT accounts/{account_id}/quota": RequestForm(
-        "Change quota", admin.AccountInfo, schemas.QUOTA_REQUEST
+        "Change quota", admin.AccountInfo, bodies.QuotaRequest
     ),
     "GET deleted-namespaces": RequestForm("List deleted namespaces", admin.DeletedNamespaceList),
     "DELETE namespaces/{namespace_id}": RequestForm("Delete namespace forever", schemas.NAMESPACE),
     "POST namespaces/{namespace_id}/undelete": RequestForm(
-        "Undelete namespace", schemas.NAMESPACE, schemas.TITLE_REQUEST
+        "Undelete namespace", schemas.NAMESPACE, bodies.TitleRequest
     ),
     "PUT namespaces/{namespace_id}/storage": RequestForm(
-        "Change storage", admin.NamespaceStorage, StorageRequest
+        "Change storage", admin.NamespaceStorage, bodies.StorageRequest
     ),
     "PUT namespaces/{namespace_id}/flags": RequestForm(
-        "Mark flags", admin.NamespaceFlags, schemas.FLAGS_REQUEST
+        "Mark flags", admin.NamespaceFlags, bodies.FlagsRequest
     ),
     "GET bucket": RequestForm("Get bucket", schemas.BUCKET),
-    "PUT bucket": RequestForm("Set bucket", schemas.BUCKET, BucketRequest),
+    "PUT bucket": RequestForm("Set bucket", schemas.BUCKET, bodies.BucketRequest),
     "GET tokens": RequestForm("List tokens", admin.TokenList, None, "KV-Consistency"),
     "POST tokens": RequestForm(
-        "Create token", admin.TokenInfo, schemas.TOKEN_REQUEST, statuses=(201,)
+        "Create token", admin.TokenInfo, bodies.TokenRequest, statuses=(201,)
     ),
     "DELETE tokens/{token_id}": RequestForm("Revoke token", parameters="with_children"),
     "GET join-tokens": RequestForm("List join tokens", admin.JoinTokenList),
     "POST join-tokens": RequestForm(
-        "Create join token", admin.NewJoinToken, JoinTokenRequest, statuses=(201,)
+        "Create join token", admin.NewJoinToken, bodies.JoinTokenRequest, statuses=(201,)
     ),
     "DELETE join-tokens/{token_id}": RequestForm("Revoke join token", schemas.REVOKED),
     "GET access": RequestForm("List access", admin.AccessList, None, "granted_by"),
     "GET authority": RequestForm("Get authority", admin.AuthorityInfo),
-    "POST authority/rotate": RequestForm("Rotate authority", admin.AuthorityInfo, RotationRequest),
-    "PUT archive": RequestForm("Start archive", schemas.ARCHIVE, ArchiveRequest),
+    "POST authority/rotate": RequestForm(
+        "Rotate authority", admin.AuthorityInfo, bodies.RotationRequest
+    ),
+    "PUT archive": RequestForm("Start archive", schemas.ARCHIVE, bodies.ArchiveRequest),
     "DELETE archive": RequestForm("Stop archive"),
 }
-_SUFFIX: Final = re.compile(r"\.\w+")  # of a name in PARAMETERS that has several meanings
+# Separates the meanings of a name that occurs several times in PARAMETERS.
+_SUFFIX: Final = re.compile(r"\.\w+")
 # Without a format, generators use 32 bits.
 _FORMATS: Final = {"integer": "int64", "number": "double"}
 _DESCRIPTION: Final = (
-    "The native API and the administration of kvp2p; docs/http-api.md explains them. HEAD works "
-    "like GET, except for watches and under /admin/v1/nodes. The lengths of keys and prefixes "
-    "count bytes of UTF-8. Integers have no decimal point. "
+    "The native API and the administration of kvp2p; docs/reference/http-api.md explains them. "
+    "HEAD works like GET, except for watches and under /admin/v1/nodes. The lengths of keys and "
+    "prefixes count bytes of UTF-8. Integers have no decimal point. "
     "After 504, the outcome of a write is unknown."
 )
 
@@ -194,9 +193,9 @@ def request_forms() -> Iterator[tuple[str, RequestForm]]:
     yield from (_PUBLIC | _NATIVE).items()
     for line, form in _ADMIN.items():
         yield line.replace(" ", " /admin/v1/"), form
-        if RELAYED.fullmatch(re.sub(r"[{}]", "", line)):
-            relayed = form._replace(summary=f"{form.summary} at node")
-            yield line.replace(" ", " /admin/v1/nodes/{at_node}/"), relayed
+        if PROXIED.fullmatch(re.sub(r"[{}]", "", line)):
+            proxied = form._replace(summary=f"{form.summary} at node")
+            yield line.replace(" ", " /admin/v1/nodes/{at_node}/"), proxied
 
 
 @cache
@@ -211,8 +210,8 @@ def openapi_json() -> bytes:
     for line, forms in merged.items():
         method, path = line.split()
         paths.setdefault(path, {})[method.lower()] = writer.operation(line, forms)
-    for name in ("EdgeChangeRequest", "QuotaRequest", "SettingsRequest"):
-        writer.schemas[name]["minProperties"] = 1
+    for change in bodies.ChangeRequest.__subclasses__():
+        writer.schemas[change.__name__]["minProperties"] = 1
     failure = writer.response([RequestForm("", schemas.FAILURE, headers="Retry-After")], "An error")
     document = {
         "openapi": "3.1.0",
@@ -251,8 +250,11 @@ class _DocumentWriter:
         self._schema(schemas.WATCH_DATA)  # a `contentSchema` refers to it
 
     def operation(self, line: str, forms: dict[str, RequestForm]) -> Fields:
-        plain, in_path = forms[""], re.findall(r"\{(\w+)\}", line)
-        names = " ".join(f"{selector} {one.parameters}" for selector, one in forms.items()).split()
+        plain = forms[""]
+        in_path = re.findall(r"\{(\w+)\}", line)
+        names = " ".join(
+            f"{selector} {form.parameters}" for selector, form in forms.items()
+        ).split()
         statuses = plain.statuses or (200 if plain.returns else 204,)
         operation: Fields = {
             "operationId": plain.summary.lower().replace(" ", "_"),
@@ -268,18 +270,18 @@ class _DocumentWriter:
                 for name in dict.fromkeys(names)
             ],
             "responses": {
-                str(one): self.response(
-                    [] if one == 304 else [*forms.values()], HTTPStatus(one).phrase
+                str(status): self.response(
+                    [] if status == 304 else [*forms.values()], HTTPStatus(status).phrase
                 )
-                for one in statuses
+                for status in statuses
             }
-            | {one: {"$ref": "#/components/responses/Failure"} for one in ("4XX", "5XX")},
+            | {status: {"$ref": "#/components/responses/Failure"} for status in ("4XX", "5XX")},
         }
         if len(forms) > 1:
             operation["description"] = "\n".join(
-                f"* {f'With `{selector}`' if selector else 'By default'}: {one.summary}. "
-                f"Parameters: {', '.join(_SUFFIX.sub('', one.parameters).split())}."
-                for selector, one in forms.items()
+                f"* {f'With `{selector}`' if selector else 'By default'}: {form.summary}. "
+                f"Parameters: {', '.join(_SUFFIX.sub('', form.parameters).split())}."
+                for selector, form in forms.items()
             )
         if plain.takes:
             # Without an optional JSON body, generated clients fail, or send `null`.
@@ -292,12 +294,12 @@ class _DocumentWriter:
         return operation
 
     def response(self, forms: list[RequestForm], description: str) -> Fields:
-        headers = {name: self._field(name) for one in forms for name in one.headers.split()}
-        content = self._content([one.returns for one in forms if one.returns])
+        headers = {name: self._field(name) for form in forms for name in form.headers.split()}
+        content = self._content([form.returns for form in forms if form.returns])
         return {"description": description} | content | ({"headers": headers} if headers else {})
 
     def _content(self, kinds: list[Any]) -> Fields:
-        """Keep the order of `kinds`: some generators use only the first media type."""
+        """Describe the media types in the order of `kinds`: some generators use only the first."""
         found: dict[str, list[Fields]] = {}
         for kind in dict.fromkeys(kinds):
             own_media = "text/event-stream" if kind is schemas.WATCH_EVENT else "application/json"

@@ -15,11 +15,7 @@ from msgspec import UNSET, Meta, defstruct
 from kvp2p.client import admin_documents as admin
 from kvp2p.core import limits
 from kvp2p.core.data.row import VALUE_HEADERS
-from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import Applied
-from kvp2p.http.api.admin.accounts import QUOTAS
-from kvp2p.http.api.admin.cluster import SETTINGS_IN_SECONDS
-from kvp2p.http.api.admin.tokens import TOKEN_EXPIRES_AT_MAX
 from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.store.reads.watch import EventKind
 
@@ -37,7 +33,7 @@ def record(
 
 
 def _closed(name: str, required: Fields, optional: Fields, **options: Any) -> Any:
-    """Return the type of a request that has no other fields, and in which null is like no field."""
+    """Return the type of a request that rejects unknown fields, and treats null as missing."""
     nullable = {field: kind if kind is Any else kind | None for field, kind in optional.items()}
     return record(name, required, nullable, forbid_unknown_fields=True, **options)
 
@@ -61,8 +57,8 @@ def _list(kind: Any, most: int | None = None) -> Any:
 _TOKEN_ID: Final = _with(str, pattern="^[0-9a-f]{16}$")
 ID: Final = _with(str, pattern="^[0-9a-f]{32}$")
 VERSION: Final = _with(str, pattern="^[0-9a-f]{40}$")
-_EPOCH: Final = _with(str, pattern="^[0-9a-f]{8}$")
-_KEY, _TITLE = _text(limits.KEY_BYTES_MAX), _text(limits.NAMESPACE_TITLE_CHARS_MAX)
+_KEY = _text(limits.KEY_BYTES_MAX)
+_TITLE = _text(limits.NAMESPACE_TITLE_CHARS_MAX)
 _EXPIRES_IN: Final = _number(limits.TTL_SECONDS_MIN, limits.EXPIRES_IN_MAX)
 _EXPIRES_AT: Final = _number(1, limits.EXPIRES_AT_MAX)
 _Acknowledge = Literal["majority", "all"]
@@ -80,7 +76,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "prefix": (_with(str, max_length=limits.KEY_BYTES_MAX), "Only keys that begin with it."),
     "limit": (_number(1, limits.LIST_KEYS_MAX), "The most items of a page."),
     "name": (_with(str, min_length=1), "Only the namespace with this title or id."),
-    "cursor": (str, "That of the previous page."),
+    "cursor": (str, "The cursor of the previous page."),
     "delimiter": (str, "Keys that have it after the prefix are listed as `prefixes`."),
     "version": (VERSION, "An earlier version."),
     "at": (_with(str, pattern="^([0-9]{1,15}|[0-9a-f]{40})$"), "Unix milliseconds, or a version."),
@@ -103,7 +99,10 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "limit.edges": (_number(0, 999_999), "Edges that need attention come first."),
     "granted_by": (_TOKEN_ID, "Only what this token or its descendants have granted."),
     "with_children": (bool, "Also revoke all descendants."),
-    "KV-Consistency": (Literal["local", "linearizable"], "The latter shows all earlier writes."),
+    "KV-Consistency": (
+        Literal["local", "linearizable"],
+        "`linearizable` shows all earlier writes.",
+    ),
     "KV-Min-Version": (VERSION, "Wait until the node has this version."),
     "KV-Wait": (_number(1, limits.KEY_WAIT_SECONDS_MAX), "Seconds to wait for a change."),
     "KV-Acknowledge": (_Acknowledge, "Which voters must have the write."),
@@ -126,7 +125,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
 }
 
 _CODES: Final = (
-    f"* `{code}` ({one.status}): {one.meaning}" for code, one in ERROR_STATUSES.items()
+    f"* `{code}` ({error.status}): {error.meaning}" for code, error in ERROR_STATUSES.items()
 )
 _CODE: Final = _with(
     str, description="\n".join(_CODES), extra_json_schema={"enum": [*ERROR_STATUSES]}
@@ -174,7 +173,7 @@ WATCH_DATA: Final = record(
     {},
     {"key": str, "version": VERSION, **_ROW, **_VALUE, "more": bool, "lag_seconds": int}
     | {"code": str, "message": str, "retryable": bool},
-    doc="The JSON in an event. docs/watch.md says which event has which fields.",
+    doc="The JSON in an event. docs/reference/watch.md says which event has which fields.",
 )
 _EVENT_NAME: Final = _with(str, extra_json_schema={"enum": [*EventKind, "heartbeat", "end"]})
 _EVENT_DATA: Final = _with(
@@ -228,40 +227,6 @@ NAMESPACES: Final = record("NamespaceList", {"namespaces": _list(NAMESPACE)})
 
 # --- administration
 
-TOKEN_REQUEST: Final = _closed(
-    "TokenRequest",
-    {
-        "name": _text(limits.TOKEN_NAME_CHARS_MAX),
-        "permissions": _with(list[Permission], min_length=1),
-    },
-    {
-        "account": ID,
-        "namespaces": _list(_TITLE, limits.NAMESPACES_PER_ACCOUNT_MAX),
-        "prefixes": _list(_KEY, limits.TOKEN_PREFIXES_MAX),
-        "addresses": _list(str, limits.TOKEN_ADDRESSES_MAX),
-        "expires_at": _number(1, TOKEN_EXPIRES_AT_MAX - 1),
-        "requests_per_second": _number(1, limits.TOKEN_REQUESTS_PER_SECOND_MAX),
-        "bytes_per_second": _number(1, limits.TOKEN_BYTES_PER_SECOND_MAX),
-    },
-)
-ACCOUNT_REQUEST: Final = record("AccountRequest", {"name": _text(limits.ACCOUNT_NAME_CHARS_MAX)})
-QUOTA_REQUEST: Final = _closed(
-    "QuotaRequest", {}, {name: _number(0, most) for name, most in QUOTAS.items()}
-)
-SETTINGS_REQUEST: Final = record(
-    "SettingsRequest",
-    {},
-    {name: _number(*ends) for name, ends in SETTINGS_IN_SECONDS.items()}
-    | {"voters": _number(1, limits.VOTERS_MAX) | _list(ID, limits.VOTERS_MAX)}
-    | {"acknowledge": _Acknowledge},
-    forbid_unknown_fields=True,
-)
-TITLE_REQUEST: Final = record("TitleRequest", {}, {"title": _TITLE}, forbid_unknown_fields=True)
-FLAGS_REQUEST: Final = _closed("FlagsRequest", {"has_flags": bool}, {})
-NODE_REQUEST: Final = record("NodeRequest", {"node_id": ID})
-EPOCH_REQUEST: Final = record("EpochRequest", {"epoch": _EPOCH})
-MERGE_REQUEST: Final = record("MergeRequest", {}, {"include_old": bool, "skip": list[str]})
-FORGET_REQUEST: Final = record("ForgetRequest", {"upto": VERSION, "epoch": _EPOCH})
 
 MEMBERS: Final = record("MemberList", {"members": list[admin.ListedMember]})
 ARCHIVE: Final = record("Archive", {"archive": admin.ArchiveStatus | None})

@@ -26,6 +26,7 @@ from kvp2p.http.gateway.connection.slow_requests import SlowRequests
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.http.gateway.merged_puts import RequestBatch
 from kvp2p.http.gateway.request.body import BodyRules
+from kvp2p.http.gateway.response.responses import STATUS_DIGITS
 from kvp2p.http.gateway.router import Router
 from kvp2p.http.gateway.submitter import Submitter
 from kvp2p.http.pause_detector import PauseDetector
@@ -57,7 +58,7 @@ class ConnectionContext:
 
 
 class Resumable(Protocol):
-    """A connection."""
+    """A connection that can continue when one of its requests has its response."""
 
     def advance(self) -> None: ...
 
@@ -220,7 +221,9 @@ class ClientPoll:
     def _answer(
         self, received: list[tuple[PolledClient, bytes]], now: float, arrived_at: float | None
     ) -> None:
-        counters, repeated, others = self._counters, [], []
+        counters = self._counters
+        repeated = []
+        others = []
         for client, data in received:
             counters.bytes_received += len(data)
             try:
@@ -236,7 +239,7 @@ class ClientPoll:
         # takes less time in the kernel.
         for client, response in repeated:
             client.send(response, now)
-            counters.responses[b"GET", response[9:12]] += 1
+            counters.responses[b"GET", response[STATUS_DIGITS]] += 1
         if repeated:
             counters.reads.observe(monotonic() - now, len(repeated))
         for client in others:

@@ -6,7 +6,7 @@ Keeps true:
 * I9. A request holds about _HELD_BYTES_MAX in each direction, and their number is limited: for
   administration, for the REST API, and for each token. Requests without a valid token count as
   one token. So neither a client nor an api process that hangs can use up what others need.
-* I10. An error of the gateway is sent only if the api process has got no byte of a change.
+* I10. The gateway answers a change with an error only if the api process has received none of it.
   Otherwise the client's connection ends without a response: the outcome is unknown.
 """
 
@@ -61,7 +61,7 @@ class ApiProcess:
     pauses: PauseDetector
     view: CurrentView
     places: dict[Route, Shares] = field(
-        default_factory=lambda: {one: Shares() for one in FORWARDED}
+        default_factory=lambda: {route: Shares() for route in FORWARDED}
     )
 
 
@@ -86,7 +86,7 @@ class Forwarding:
         lines = b"Connection: close\r\nKV-Client-Address: %b\r\n\r\n" % exchange.address.encode()
         self._is_read = exchange.method in {b"GET", b"HEAD"}
         self._unsent: bytearray | None = bytearray(head + lines)  # None: the rest is dropped
-        self._has_sent = self._has_head = self._is_complete = self._has_relayed = False
+        self._has_sent = self._has_head = self._is_complete = self._has_responded = False
         self._authorization: bytes | None = None  # set if it has a valid token
         self._changed = trio.lowlevel.ParkingLot()
         self._scope = trio.CancelScope()
@@ -97,9 +97,9 @@ class Forwarding:
         return len(self._unsent or b"") >= _HELD_BYTES_MAX
 
     @property
-    def relayed_authorization(self) -> bytes | None:
+    def response_authorization(self) -> bytes | None:
         """The token of the request, if it had a valid one and a long response has begun."""
-        return self._authorization if self._has_relayed else None
+        return self._authorization if self._has_responded else None
 
     def feed(self, part: bytes) -> None:
         if self._unsent is not None:
@@ -112,7 +112,8 @@ class Forwarding:
 
     def begin(self) -> None:
         """Start to send the request. All earlier responses must be in the sender."""
-        places, holder = self._api.places[self._exchange.route], NO_TOKEN
+        places = self._api.places[self._exchange.route]
+        holder = NO_TOKEN
         authorization = bearer_of(self._exchange.fields.values)
         with suppress(StoreError):  # the api process reports it, or does not need the store
             holder = self._api.view.holder(authorization)
@@ -146,15 +147,15 @@ class Forwarding:
             # After a 408, the client need not send the rest of its body.
             if response is None or response.startswith(b"HTTP/1.1 408"):
                 exchange.closes = exchange.is_received = True
-            if self._has_relayed and response:  # the pipeline adds headers to a whole response
+            if self._has_responded and response:  # the pipeline adds headers to a whole response
                 self._sender.add(response)
-            exchange.end(b"" if self._has_relayed else response or b"")
+            exchange.end(b"" if self._has_responded else response or b"")
             self._on_change()
 
     def refuse(self, error: RequestError) -> None:
         """Answer with an error, unless a change may have been applied or a response has begun."""
         exchange = self._exchange
-        is_unknown = self._has_relayed or (self._has_sent and not self._is_read)
+        is_unknown = self._has_responded or (self._has_sent and not self._is_read)
         self._end(None if is_unknown else error_response_for(exchange, error))
 
     async def _run(self, holder: Holder) -> None:
@@ -162,7 +163,7 @@ class Forwarding:
             with self._scope:
                 async with await self._connect() as stream, trio.open_nursery() as nursery:
                     nursery.start_soon(self._send_request, stream)
-                    await self._relay_response(stream)
+                    await self._copy_response(stream)
         except* (OSError, trio.BrokenResourceError, trio.TooSlowError):
             pass
         except* Exception:  # noqa: BLE001  a bug may end this connection, but not the others
@@ -170,7 +171,8 @@ class Forwarding:
             self._end(None)
         finally:
             self._api.places[self._exchange.route].release(holder)
-        self.refuse(RequestError("unavailable", _DOWN))  # unless there is a response
+        # This has no effect if the request already has a response.
+        self.refuse(RequestError("unavailable", _DOWN))
 
     async def _connect(self) -> trio.SocketStream:
         with trio.move_on_after(CONNECT_SECONDS):
@@ -185,7 +187,8 @@ class Forwarding:
         raise ConnectionRefusedError
 
     async def _send_request(self, stream: trio.SocketStream) -> None:
-        exchange, pauses = self._exchange, self._api.pauses
+        exchange = self._exchange
+        pauses = self._api.pauses
         while self._unsent is not None:
             if not self._unsent:
                 await self._changed.park()
@@ -204,10 +207,12 @@ class Forwarding:
                 self._unsent = None
                 self._on_change()
 
-    async def _relay_response(self, stream: trio.SocketStream) -> None:
-        parser, exchange, held = HttpResponseParser(self), self._exchange, b""
+    async def _copy_response(self, stream: trio.SocketStream) -> None:
+        parser = HttpResponseParser(self)
+        exchange = self._exchange
+        held = b""
         while True:
-            # A change may take long. Its client can leave, and this is noticed.
+            # A change may take long, so it has no deadline. It ends if its client leaves.
             with trio.fail_after(STALL_SECONDS if self._is_read else math.inf):
                 data = await stream.receive_some(HTTP_RECEIVE_BYTES)
             if not data:
@@ -222,8 +227,8 @@ class Forwarding:
                 self._end(held)
                 return
             if len(held) >= _HELD_BYTES_MAX:
-                if not self._has_relayed:
-                    self._has_relayed = True
+                if not self._has_responded:
+                    self._has_responded = True
                     exchange.closes |= not exchange.is_received
                     exchange.is_received = True
                     held = with_close(held) if exchange.closes else held

@@ -49,6 +49,7 @@ from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.event_stream import for_event_source
 from kvp2p.http.gateway.response.responses import (
     CONTINUE,
+    STATUS_DIGITS,
     not_shared,
     with_close,
     with_lines,
@@ -91,7 +92,7 @@ class Pipeline:
         self._slice_ends = 0.0
         self.is_preempted = False  # whether this connection has paused to let others run
         self.arrived_at = 0.0  # when the bytes that are parsed now reached this machine
-        self.repeated_get: RepeatedGet | None = None  # of the last GET that could have one
+        self.repeated_get: RepeatedGet | None = None  # answers the GETs that repeat an earlier one
         self.is_ending = False  # whether `_sender` has the last response of the connection
         self.watcher: EventSource | None = None  # set while it adds events to the last response
 
@@ -114,7 +115,7 @@ class Pipeline:
 
     @property
     def waits_for_one(self) -> bool:
-        """Return whether there is only one request, which waits for something else to answer it."""
+        """Return whether there is exactly one request, which has started but has no response."""
         return self._started == len(self.pending) == 1 and self.pending[0].response is None
 
     @property
@@ -132,7 +133,8 @@ class Pipeline:
     def add(self, exchange: Exchange) -> None:
         """Add a complete request."""
         self._owes_continue = False
-        exchange.sender, exchange.arrived_at = self._other_end, self.arrived_at
+        exchange.sender = self._other_end
+        exchange.arrived_at = self.arrived_at
         if self._context.is_draining:
             exchange.closes = True
         self.pending.append(exchange)
@@ -143,7 +145,8 @@ class Pipeline:
         """Add a request whose body is passed on while it arrives, and set its `upload`."""
         context = self._context
         self.add(exchange)
-        self._receiving, exchange.is_received = exchange, False
+        self._receiving = exchange
+        exchange.is_received = False
         if exchange.route in FORWARDED:
             exchange.upload = Forwarding(context.api, exchange, self._sender, self._continue_soon)
             return
@@ -190,7 +193,8 @@ class Pipeline:
             exchange.upload.refuse(error)
         else:
             exchange.response = error_response_for(exchange, error)
-        self._receiving, self._owes_continue = None, False
+        self._receiving = None
+        self._owes_continue = False
 
     # --- the client, the gateway or the connection ends
 
@@ -205,9 +209,9 @@ class Pipeline:
         self._stop_waiting()
         if self.watcher is not None:
             self.watcher.close()
-        for one in self.pending:
-            if one.upload is not None:
-                one.upload.client_finished()
+        for waiting in self.pending:
+            if waiting.upload is not None:
+                waiting.upload.client_finished()
 
     def drain(self, *, is_between_requests: bool) -> None:
         """End the connection after its last request."""
@@ -219,9 +223,9 @@ class Pipeline:
         self._stop_waiting()
         if self.watcher is not None:
             self.watcher.end(_STOPPING)
-        for one in self.pending:
-            if isinstance(one.upload, Upload):
-                one.upload.forbid_waiting(DRAINING)  # a wait could last longer than the drain
+        for exchange in self.pending:
+            if isinstance(exchange.upload, Upload):
+                exchange.upload.forbid_waiting(DRAINING)  # a wait could last longer than the drain
 
     def _stop_waiting(self) -> None:
         """Let no read of this connection wait for a change any more."""
@@ -236,7 +240,7 @@ class Pipeline:
         upload = self._uploading and self._uploading.upload
         return (
             isinstance(upload, Forwarding)
-            and self._why_revoked(upload.relayed_authorization) is not None
+            and self._why_revoked(upload.response_authorization) is not None
         )
 
     def end_revoked_request(self) -> None:
@@ -410,7 +414,7 @@ class Pipeline:
         assert response is not None
         if exchange.route not in FORWARDED:  # the api process counts its own responses
             counters = self._context.counters
-            counters.responses[exchange.method, response[9:12]] += 1
+            counters.responses[exchange.method, response[STATUS_DIGITS]] += 1
             latencies = counters.writes if exchange.is_write else counters.reads
             latencies.observe(monotonic() - exchange.arrived_at)
         if exchange.read is not None and not self.pending:

@@ -12,7 +12,11 @@ from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
 from kvp2p.core.data.operations import Operation
-from kvp2p.core.data.row import ROW_HEAD_BYTES, ROW_START
+from kvp2p.core.data.row import (
+    ROW_HEAD_BYTES,
+    ROW_START,
+    ROW_VERSION,
+)
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.limits import VALUE_BYTES_MAX
@@ -33,7 +37,7 @@ REFUSALS: Final = (RequestError, CloudflareError, StoreError)
 
 
 class Route(Enum):
-    """The kinds of paths. `docs/http-api.md` lists them."""
+    """The kinds of paths. `docs/reference/http-api.md` lists them."""
 
     KEY = auto()
     HISTORY = auto()  # a key with `?history`
@@ -120,12 +124,14 @@ class ValueFormat(NamedTuple):
     is_ascii: bool = False  # whether the metadata must be escaped
     is_outdated: Callable[[], object] | None = None
     headers: Callable[[bytes], bytes] | None = None
-    default_lines: bytes = DEFAULT_LINES  # in place of those of `headers`
+    default_lines: bytes = DEFAULT_LINES  # sent if `headers` provides no lines
 
     def response(self, row: bytes, value_bytes: int | None = None) -> bytes:
         """Return the 200 for a row. With `value_bytes`, return only the head for such a value."""
         _, _, metadata_bytes, expires_at = ROW_START.unpack_from(row)
-        version, value_at, lines = hexlify(row[12:32]), ROW_HEAD_BYTES + metadata_bytes, self.lines
+        version = hexlify(row[ROW_VERSION])
+        value_at = ROW_HEAD_BYTES + metadata_bytes
+        lines = self.lines
         kind = self.default_lines
         if metadata_bytes and self.metadata:
             metadata, _, header_lines = row[ROW_HEAD_BYTES:value_at].partition(b"\n")
@@ -160,11 +166,13 @@ class Exchange:
     form_metadata: bytes | None = None
     holder: Holder | None = None  # whose share of the memory the body uses
     upload: BodySink | None = None
-    operation_of: Callable[[Exchange], Operation] | None = None  # of a value that is uploaded
+    # Creates the operation of a value that is uploaded.
+    operation_of: Callable[[Exchange], Operation] | None = None
     to_bucket = False  # whether its value is stored in the bucket
-    held_write: Callable[[], None] | None = None  # submits it, when all earlier writes have ended
+    # Submits the write. It is called when all earlier writes have ended.
+    held_write: Callable[[], None] | None = None
     error: RequestError | CloudflareError | None = None  # found while the body arrived
-    keys: Sequence[bytes] = ()  # of a bulk get, or those that an atomic write puts
+    keys: Sequence[bytes] = ()  # the keys of a bulk get, or the keys that an atomic write puts
     deleted_keys: Sequence[bytes] = ()
     counters: Sequence[bytes] = ()  # the keys that an atomic write increments
     version: Version | None = None  # of a write that was acknowledged
@@ -197,7 +205,8 @@ class Exchange:
         if method != b"GET" and (
             method in {b"PUT", b"DELETE"} or (method == b"POST" and route is Route.NAMESPACE)
         ):
-            self.is_write, self.is_key_write = True, bool(key)
+            self.is_write = True
+            self.is_key_write = bool(key)
 
     @property
     def address(self) -> str:
@@ -222,7 +231,8 @@ class Exchange:
         if isinstance(response, bytes):
             self.response = response
         else:
-            self.response, self.stream = response.head, response
+            self.response = response.head
+            self.stream = response
             if self.is_abandoned:
                 response.close()
         if self.observer is not None:
@@ -233,7 +243,8 @@ class Exchange:
 
     def abandon(self) -> None:
         """Drop the exchange: the response will not be sent."""
-        self.is_abandoned, self.held_write = True, None
+        self.is_abandoned = True
+        self.held_write = None
         count_body, self.count_body = self.count_body, None  # it refers to this exchange
         if count_body is not None:
             count_body()

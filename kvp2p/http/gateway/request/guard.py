@@ -16,7 +16,7 @@ from kvp2p.http.cloudflare.credentials import logged_namespace
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.gateway.native.url_tokens import require_allowed_by_url_token
 from kvp2p.http.gateway.request.exchange import BINDING, REST, Exchange
-from kvp2p.http.gateway.response.responses import without_body
+from kvp2p.http.gateway.response.responses import STATUS_DIGITS, without_body
 from kvp2p.http.gateway.workers_binding.handler import is_encoded
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
@@ -32,7 +32,8 @@ class DataPortGuard:
 
     def begin(self, exchange: Exchange, operation: audit_log.Operation) -> None:
         """Raise RequestError if a request must not start. Otherwise count and log it at its end."""
-        view, checker = self.view.open(), self.view.token_checker
+        view = self.view.open()
+        checker = self.view.token_checker
         authorization = exchange.authorization
         token = None if authorization is None else checker.find(view, authorization)
         request = GuardedRequest(exchange.address, token=token)
@@ -64,7 +65,8 @@ class DataPortGuard:
             exchange.stream.on_more_bytes = partial(self.policy.count, request)
         if request.operation is None:
             return
-        status, version = int(exchange.response[9:12]), exchange.version
+        status = int(exchange.response[STATUS_DIGITS])
+        version = exchange.version
         # Only operations on keys have a permission. For the others, log the namespace's name.
         if request.operation.permission is None:
             request.subject = unquote(exchange.namespace, errors="backslashreplace")
@@ -73,7 +75,7 @@ class DataPortGuard:
             request.namespace = json.loads(exchange.response.partition(b"\r\n\r\n")[2])["id"]
             request.outcome = "" if status == 201 else "unchanged"  # it existed already
         if exchange.has_url_token:
-            request.subject = "URL token"  # its token is the one that has signed it
+            request.subject = "URL token"  # the line names the parent token
         has_keys = exchange.keys or exchange.deleted_keys
         for key in exchange.keys if has_keys else (_key_of(exchange),):
             self.policy.record(request, key, status, version)

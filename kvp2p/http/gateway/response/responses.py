@@ -32,7 +32,7 @@ from kvp2p.store.reads.listing import Page, metadata_of
 _STATUS_LINES: Final = {
     status: b"HTTP/1.1 %d %b\r\n" % (status, HTTPStatus(status).phrase.encode("ascii"))
     for status in sorted(
-        {200, 201, 204, 206, 304} | {one.status for one in ERROR_STATUSES.values()}
+        {200, 201, 204, 206, 304} | {error.status for error in ERROR_STATUSES.values()}
     )
 }
 _RETRY_AFTER: Final = b"Retry-After: %d\r\n"
@@ -42,6 +42,7 @@ _EXTRA: Final = {
     503: _RETRY_AFTER % RETRY_AFTER_SECONDS,
 }
 
+STATUS_DIGITS: Final = slice(9, 12)  # where a response has its status: after "HTTP/1.1 "
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 # The status line and the headers Date and KV-Lag of each status, each with its CRLF.
 HEADS: Final[dict[int, bytes]] = {}
@@ -103,18 +104,20 @@ def text_response(status: int, text: str, lines: bytes = b"") -> bytes:
 def keys_json(page: Page, *, has_versions: bool = False, quotes_metadata: bool = False) -> bytes:
     """Return the keys of a page as a JSON list. workerd expects metadata as a string of JSON."""
     items = []
-    for one in page.keys:
-        if one.key.translate(None, _JSON_PLAIN):
-            item = b'{"name":' + ascii_json(one.key.decode("utf-8", "replace"))
+    for listed in page.keys:
+        if listed.key.translate(None, _JSON_PLAIN):
+            item = b'{"name":' + ascii_json(listed.key.decode("utf-8", "replace"))
         else:
-            item = b'{"name":"%b"' % one.key
-        if one.expires_at:
-            item += b',"expiration":%d' % one.expires_at
-        if (metadata := one.metadata) is not None:
+            item = b'{"name":"%b"' % listed.key
+        if listed.expires_at:
+            item += b',"expiration":%d' % listed.expires_at
+        if (metadata := listed.metadata) is not None:
             item += b',"metadata":' + (
                 ascii_json(metadata.decode()) if quotes_metadata else metadata
             )
-        items.append(item + (b',"version":"%b"}' % hexlify(one.version) if has_versions else b"}"))
+        items.append(
+            item + (b',"version":"%b"}' % hexlify(listed.version) if has_versions else b"}")
+        )
     return b"[%b]" % b",".join(items)
 
 
@@ -146,7 +149,7 @@ def version_lines(version: Version | None, *, visible: bool = True) -> bytes:
 
 
 def stored_response(version: Version, *, visible: bool) -> bytes:
-    """Return a 200 with the version of a new value. `visible` is that of `version_lines`."""
+    """Return a 200 with the version of a new value. `version_lines` explains `visible`."""
     text = hexlify(version)
     return _STORED % (HEADS[200], text, text, b"" if visible else _PENDING, text)
 

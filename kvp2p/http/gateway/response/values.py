@@ -18,6 +18,7 @@ import structlog
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import (
     FLAG_METADATA,
+    ROW_FLAGS,
     is_value,
     row_header_lines,
     row_value_at,
@@ -71,7 +72,7 @@ class ValueResponses:
     def get(
         self, exchange: Exchange, at: RowKey, value_format: ValueFormat, attempt: int = 1
     ) -> Response | None:
-        """Answer GET or HEAD of a key. `at` is the namespace and the key. None: it waits."""
+        """Answer GET or HEAD of the key at `at`. Return None if the value must be fetched first."""
         row = (self.view.view or self.view.open()).visible_row(at[0], at[1])
         if exchange.fields.has_conditions and (
             response := _unmet_condition(exchange, row, value_format)
@@ -111,7 +112,8 @@ class ValueResponses:
             head = value_format.response(row, chunks.value_bytes)
             if exchange.method == b"HEAD":
                 return head
-            head, needed = partial_head(head, span, chunks.value_bytes), chunks_in(span, chunks)
+            head = partial_head(head, span, chunks.value_bytes)
+            needed = chunks_in(span, chunks)
             if len(needed) == 1:
                 return head + cut(read_chunk(view.transaction, chunks, needed[0]), span, chunks)
             stream = self.streams.open(
@@ -128,7 +130,8 @@ class ValueResponses:
             raise RequestError(
                 "unavailable", "this node's copy of the value is damaged; use another node"
             ) from error
-        stream.head, stream.body_bytes = head, len(span) if span else chunks.value_bytes
+        stream.head = head
+        stream.body_bytes = len(span) if span else chunks.value_bytes
         return stream
 
     def _from_cache(
@@ -181,14 +184,16 @@ class ValueResponses:
         read: CacheRead,
     ) -> Response:
         """Return the response for a read that has its first chunk. This closes the read."""
-        chunks, size = read.listed, read.listed.value_bytes
+        chunks = read.listed
+        size = read.listed.value_bytes
         head = partial_head(cached_head(value_format, row, is_hit=read.is_hit), span, size)
         try:
             if len(chunks_in(span, chunks)) > 1:
                 streams = self.streams if read.is_hit else self.view.cache.streams
                 holder = self.view.holder(exchange.authorization)
                 stream = streams.open(holder, at, lambda: RangeSource(read, span, chunks))
-                stream.head, stream.wait = head, read.wait
+                stream.head = head
+                stream.wait = read.wait
                 stream.body_bytes = len(span) if span else size
                 return stream
         except REFUSALS:
@@ -207,12 +212,13 @@ class ValueResponses:
         head, empty_line, body = response.partition(b"\r\n\r\n")
         holder = self.view.holder(exchange.authorization)
         stream = self.streams.open(holder, (SYSTEM_NAMESPACE, b"a list"), lambda: _Document(body))
-        stream.head, stream.body_bytes = head + empty_line, len(body)
+        stream.head = head + empty_line
+        stream.body_bytes = len(body)
         return stream
 
 
 def cached_head(value_format: ValueFormat, row: bytes, *, is_hit: bool) -> bytes:
-    """Return the head for a value from the cache. A binding's STALE counts more than its status."""
+    """Return the head for a value from the cache, with HIT or MISS. A binding's STALE stays."""
     head = value_format.response(row, row_value_bytes(row))
     if _CACHE_STATUS not in value_format.lines:
         return head[:-2] + (CACHE_HIT if is_hit else CACHE_MISS) + b"\r\n"
@@ -230,14 +236,16 @@ def _unmet_condition(
     exchange: Exchange, row: bytes | None, value_format: ValueFormat
 ) -> bytes | None:
     """Return the 412 for If-Match, the 304 for If-None-Match, or None."""
-    expected, version = exchange.fields.if_match(), None if row is None else row_version(row)
+    expected = exchange.fields.if_match()
+    version = None if row is None else row_version(row)
     if expected is not None and (version is None or expected not in {True, version}):
         why = "has another version; see the KV-Version header" if version else "does not exist"
         error = RequestError("precondition_failed", f"the key {why}")
         return with_lines(error_response_for(exchange, error), version_lines(version))
     if row is not None and exchange.fields.if_none_match(hexlify(row_version(row))):
-        lines, served = version_lines(version), value_format.default_lines
-        if row[1] & FLAG_METADATA and value_format.headers:
+        lines = version_lines(version)
+        served = value_format.default_lines
+        if row[ROW_FLAGS] & FLAG_METADATA and value_format.headers:
             served = value_format.headers(row_header_lines(row))
         for line in served.splitlines(keepends=True):
             if line.startswith((b"Cache-", b"Vary")):  # RFC 9110, section 15.4.5

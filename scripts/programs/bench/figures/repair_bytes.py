@@ -1,7 +1,7 @@
-"""Counts the bytes with which a node repairs ten rows among a million, or catches up on them.
+"""Counts the bytes that a member needs to repair or fetch ten rows among a million.
 
-Three replica machines run in this process, on LMDB files and on simulated time. Each message is
-encoded and decoded as on a link. All bytes to and from the one node count, also its digests.
+Three member machines run in this process, on LMDB files and on simulated time. Each message is
+encoded and decoded as on a link. All bytes to and from that member count, also its digests.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, summarize, write_alone
 from kvp2p.core.state.judge import judge
 from kvp2p.core.state.row_runs import run_digest
-from kvp2p.core.state.serving.snapshots import next_snapshot_request, serve
+from kvp2p.core.state.serving.requests import serve
+from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from kvp2p.core.state.store_port import Identity
-from kvp2p.core.wire.mesh_decoder import unpack_link
-from kvp2p.core.wire.mesh_encoder import encode_message, pack
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import ROWS
 from scripts.programs.bench.effort import Effort
@@ -43,7 +43,8 @@ _WALL_MS = 1_790_000_000_000
 _MS = 1_000_000
 _WAIT_MS_MAX = 60_000
 _WRITE_ROWS = 500
-_ACCOUNT, _SPACE = AccountId(b"a" * 16), NamespaceId(b"s" * 16)
+_ACCOUNT = AccountId(b"a" * 16)
+_SPACE = NamespaceId(b"s" * 16)
 _NODES = _LEADER, _OTHER, _ODD = tuple(NodeId(bytes([number]) * 16) for number in (1, 2, 3))
 _MEMBERS = {node: Member(node, 1, f"n{node[0]}", f"ws://n{node[0]}", "") for node in _NODES}
 
@@ -58,7 +59,9 @@ def measure(effort: Effort, keys: int | None = None) -> Figure:
         rows = []
         for what, play in cases:
             effort.show(what)
-            traffic = play(stores, [_key(one) for one in random.sample(range(keys), DIFFERING)])
+            traffic = play(
+                stores, [_key(number) for number in random.sample(range(keys), DIFFERING)]
+            )
             if len({_digest_of(store) for store in stores.values()}) != 1:
                 raise CannotMeasure(f"the stores differ after this case: {what}")
             sizes = {**traffic, "both_kb": traffic.total()}
@@ -66,7 +69,7 @@ def measure(effort: Effort, keys: int | None = None) -> Figure:
             rows.append(Row(what, cells, (at_most(KB_MAX, "both_kb"),)))
     method = (
         f"{DIFFERING} of {keys} rows with values of {VALUE_BYTES} B differ at one of three nodes. "
-        "The replica machines run in one process, on LMDB files. The numbers are the encoded bytes "
+        "The member machines run in one process, on LMDB files. The numbers are the encoded bytes "
         "of all messages from and to that node until it is equal, without websocket and TLS. They "
         "do not vary, so there is one repetition."
     )
@@ -101,7 +104,7 @@ def _filled_stores(stack: ExitStack, directory: Path, keys: int) -> dict[NodeId,
             write_alone(txn, [CreateNamespace(_SPACE, _ACCOUNT, "bench")], _WALL_MS)
             for start in range(0, keys, _WRITE_ROWS):
                 numbers = range(start, min(keys, start + _WRITE_ROWS))
-                puts = [Put(_SPACE, _key(one), bytes(VALUE_BYTES)) for one in numbers]
+                puts = [Put(_SPACE, _key(number), bytes(VALUE_BYTES)) for number in numbers]
                 write_alone(txn, puts, _WALL_MS)
     return stores
 

@@ -17,7 +17,7 @@ from kvp2p.core.member.gossip import snapshot_receiver
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import _BatchApplier, apply_batch
 from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, SnapshotBatch
-from kvp2p.core.state.serving import snapshots as serving
+from kvp2p.core.state.serving import pulls, snapshots
 from kvp2p.core.state.store_port import WriteTransaction
 from tests.core import harness
 from tests.core.harness import SPACE, Cluster, Node
@@ -87,7 +87,7 @@ class Play(Cluster):
     def step(self, node: Node, other: Node) -> None:
         chance, key = self.random.random(), self.random.choice(KEYS)
         # A leader that is cut off takes writes for a moment longer, but commits none.
-        leader = max(self.nodes.values(), key=lambda one: (one.role == "leader", one.term))
+        leader = max(self.nodes.values(), key=lambda node: (node.role == "leader", node.term))
         if chance < 0.4:
             leader.write(Delete(SPACE, key) if chance < 0.2 else Put(SPACE, key, b"v"))
         elif chance < 0.55:
@@ -98,9 +98,11 @@ class Play(Cluster):
             self.settle()
             if chance < 0.63:  # abandon the snapshot, and meet a peer that may be behind
                 self.isolate(request[0])
-                behind = [one for one in self.nodes.values() if one.position > request[0].position]
+                behind = [
+                    node for node in self.nodes.values() if node.position > request[0].position
+                ]
                 if behind:
-                    self.link(request[0].name, min(behind, key=lambda one: one.position).name)
+                    self.link(request[0].name, min(behind, key=lambda node: node.position).name)
         elif 0.8 < chance < 0.9 and (node.id, other.id) not in self.links:
             self.link(node.name, other.name)
         elif chance > 0.9 and (node.name in "de" or chance > 0.98):
@@ -112,7 +114,8 @@ class Play(Cluster):
 def run(seed: int, patch: pytest.MonkeyPatch) -> Ledger:
     ledger = Ledger()
     patch.setattr(harness, "apply_batch", ledger.apply)
-    patch.setattr(serving, "ENTRY_BYTES_MAX", 700)  # a snapshot then has several parts
+    patch.setattr(pulls, "ENTRY_BYTES_MAX", 700)
+    patch.setattr(snapshots, "ENTRY_BYTES_MAX", 700)  # a snapshot then has several parts
     patch.setattr(snapshot_receiver, "SNAPSHOT_PARTS_MAX", 1)
     Play(seed).play()
     return ledger

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.messages import Append
 from kvp2p.core.data.operations import Delete
@@ -44,7 +45,7 @@ def test_old_tombstone_is_removed_everywhere_and_an_absent_voter_loses_the_key_l
 
 def test_expired_value_is_kept_as_long_as_a_tombstone() -> None:
     a = leader()
-    a.commit(put(b"k")._replace(expires_in=60))
+    a.commit(structs.replace(put(b"k"), expires_in=60))
     a.cluster.pass_ms(60_000 + SETTINGS.purge_after_ms - 1)
     assert b"k" in keys_in(a.store)
     a.cluster.pass_ms(SETTINGS.purge_interval_ms)
@@ -64,8 +65,8 @@ def test_next_purge_follows_soon_when_rows_are_left(
 ) -> None:
     monkeypatch.setattr(purge_schedule, "PURGE_ROWS_MAX", 2)
     a = leader()
-    one = DELETE if kind == "tombstones" else put(b"k")._replace(expires_in=60)
-    a.commit(*(one._replace(key=b"k%d" % n) for n in range(24)))
+    operation = DELETE if kind == "tombstones" else structs.replace(put(b"k"), expires_in=60)
+    a.commit(*(structs.replace(operation, key=b"k%d" % n) for n in range(24)))
     a.cluster.pass_ms(OLD_MS + 6_000 + (0 if kind == "tombstones" else 60_000))
     assert not [key for key in keys_in(a.store) if key.startswith(b"k")]
     assert a.machine.purge_schedule.purges == 12

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.messages import Digest, TimeoutNow
 from kvp2p.core.data.operations import Delete, Put
@@ -55,7 +56,7 @@ def test_one_wrong_clock_after_a_power_cut_removes_nothing(
     a.commit(FOR_A_DAY)
     offsets_ms = {a: wrong_ms, c: 0} if is_leader_wrong else {a: 0, c: wrong_ms}
     assert restart_all(cluster, offsets_ms) is a
-    assert abs(version_ms(a.commit(FOR_A_DAY._replace(key=b"new"))) - EPOCH_MS) < 60_000
+    assert abs(version_ms(a.commit(structs.replace(FOR_A_DAY, key=b"new"))) - EPOCH_MS) < 60_000
     cluster.pass_ms(10_000)
     cluster.restart(b)
     cluster.pass_ms(10_000)

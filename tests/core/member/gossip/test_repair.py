@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.messages import ChunkPart, Digest, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Delete, Ending, Put
@@ -108,7 +108,7 @@ def diverge(node: Node, key: bytes, change: Change) -> None:
 
 def scrub(node: Node) -> list[str]:
     with node.store.read() as txn:
-        return [one.what for one in StoreCheck().go_on(txn).damage]
+        return [damage.what for damage in StoreCheck().go_on(txn).damage]
 
 
 def assert_repaired(*nodes: Node) -> None:
@@ -463,7 +463,7 @@ def asked() -> tuple[Node, SnapshotPart]:
 
 def test_part_that_is_ahead_waits_for_the_log() -> None:
     a, part = asked()
-    a.receive("z", replace(part, position=version(2)))
+    a.receive("z", structs.replace(part, position=version(2)))
     a.receive("z", part)
     assert a.machine.repair.replaced_rows == 0, "only the first answer counts"
     a.receive("z", log_entry(1, 2))
@@ -476,9 +476,9 @@ def test_part_changes_nothing_if_it_may_be_wrong(reason: str) -> None:
     if reason == "snapshot":
         a.connect_peer("x", digest_of(9, log_start=version(9)))
     elif reason == "uncovered sender":
-        part = replace(part, uncovered=version(2))
+        part = structs.replace(part, uncovered=version(2))
     else:
-        part = replace(part, snapshot=1)
+        part = structs.replace(part, snapshot=1)
     a.receive("z", part)
     assert a.machine.repair.replaced_rows == 0
 

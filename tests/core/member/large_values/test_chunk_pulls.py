@@ -15,7 +15,7 @@ from kvp2p.core.limits import CHUNK_PAUSE_MS_MAX, CHUNK_PULLS_BUSY_MAX, CHUNK_PU
 from kvp2p.core.member.large_values import chunk_pulls
 from kvp2p.core.state import chunk_rows
 from kvp2p.core.state.batches import ChunkBatch
-from kvp2p.core.state.serving.snapshots import serve
+from kvp2p.core.state.serving.requests import serve
 from tests.core.harness import (
     MS,
     PART_BYTES,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.messages import (
     Append,
@@ -100,7 +101,9 @@ def test_old_value_stays_when_the_leader_dies_before_a_majority_has_the_new_chun
     a.write_large(b"k", VALUE)
     cluster.settle()
     cluster.crash(a)
-    old = cluster.elect().commit(put(b"k", b"next", SPACE)._replace(condition=Condition.PRESENT))
+    old = cluster.elect().commit(
+        structs.replace(put(b"k", b"next", SPACE), condition=Condition.PRESENT)
+    )
     for node in (b, c):
         assert node.wait_for(old) in node.replies
         assert (shown_value(node.store, b"k"), staged_in(node.store)) == (b"next", [])

@@ -1,4 +1,4 @@
-"""Members without a link to the leader choose a relay, and digests go to few peers."""
+"""Members without a link to the leader choose a transit peer, and digests go to few peers."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from tests.core.harness import (
     put,
     value_at,
 )
-from tests.core.routes import behind_relays, offer
+from tests.core.routes import offer, routed_cluster
 
 
-def relay_of(node: Node) -> str:
-    relay = node.machine.shared.relay
-    return "" if relay is None else chr(relay[0])
+def transit_peer_of(node: Node) -> str:
+    transit_peer = node.machine.shared.transit_peer
+    return "" if transit_peer is None else chr(transit_peer[0])
 
 
 def test_entry_is_pushed_once_along_a_chain_without_any_wait() -> None:
-    cluster, nodes = behind_relays("bd", "de", "ef", "df")
-    assert [relay_of(nodes[name]) for name in "abcdef"] == ["", "", "", "b", "d", "d"]
+    cluster, nodes = routed_cluster("bd", "de", "ef", "df")
+    assert [transit_peer_of(nodes[name]) for name in "abcdef"] == ["", "", "", "b", "d", "d"]
     for node in nodes.values():
         node.sent.clear()
     nodes["a"].commit(put(b"k"))
@@ -50,9 +50,9 @@ def test_entry_is_pushed_once_along_a_chain_without_any_wait() -> None:
 
 
 @pytest.mark.parametrize("key", [AUTHORITY_KEY, SIGNING_KEY])
-def test_new_key_of_the_cluster_is_pulled_from_a_relay_and_never_pushed(key: bytes) -> None:
-    """A relay pushes before it has stored earlier entries, which may remove the peer."""
-    cluster, nodes = behind_relays("bd")
+def test_new_key_of_the_cluster_is_pulled_from_a_transit_peer_and_never_pushed(key: bytes) -> None:
+    """A transit peer pushes before it has stored earlier entries, which may remove the peer."""
+    cluster, nodes = routed_cluster("bd")
     for node in nodes.values():
         node.sent.clear()
     nodes["a"].commit(Put(SYSTEM_NAMESPACE, key, b"new"))
@@ -62,31 +62,31 @@ def test_new_key_of_the_cluster_is_pulled_from_a_relay_and_never_pushed(key: byt
     assert any(isinstance(message, Pull) for _, message in nodes["d"].sent)
 
 
-def test_member_behind_a_relay_knows_the_leader_and_is_ready_without_lag() -> None:
-    cluster, nodes = behind_relays("bd", "de")
+def test_member_behind_a_transit_peer_knows_the_leader_and_is_ready_without_lag() -> None:
+    cluster, nodes = routed_cluster("bd", "de")
     cluster.pass_ms(60_000)
     machine = nodes["e"].machine
     assert machine.shared.leader == nodes["a"].id
     assert (machine.readiness.is_ready, machine.readiness.lag_ms()) == (True, 0)
     assert machine.takes_writes
     assert machine.shared.clock.is_known
-    assert nodes["e"].notices.count("relay_chosen") == 1
+    assert nodes["e"].notices.count("transit_peer_chosen") == 1
     assert nodes["e"].replies[nodes["e"].force_leader()].message.startswith("a leads")
 
 
-def test_member_behind_a_relay_does_not_become_a_voter() -> None:
-    cluster, nodes = behind_relays("bd", "be")
+def test_member_behind_a_transit_peer_does_not_become_a_voter() -> None:
+    cluster, nodes = routed_cluster("bd", "be")
     nodes["a"].commit(put(SETTINGS_KEY, encode_settings(ClusterSettings(5))))
     cluster.pass_ms(5_000)
     assert nodes["a"].voters == ["abc"]
     cluster.heal()
     cluster.pass_ms(5_000)
     assert nodes["a"].voters == ["abcde"]
-    assert relay_of(nodes["d"]) == ""
+    assert transit_peer_of(nodes["d"]) == ""
 
 
 def test_voter_without_a_link_to_the_leader_is_served_by_another_voter() -> None:
-    cluster, nodes = behind_relays()
+    cluster, nodes = routed_cluster()
     cluster.cut("a", "c")
     cluster.pass_ms(10_000)
     nodes["c"].commit(put(b"k"))
@@ -94,28 +94,28 @@ def test_voter_without_a_link_to_the_leader_is_served_by_another_voter() -> None
     cluster.assert_equal()
 
 
-def test_member_takes_another_relay_at_once_when_it_loses_one() -> None:
-    cluster, nodes = behind_relays("bd", "cd")
-    first = relay_of(nodes["d"])
+def test_member_takes_another_transit_peer_at_once_when_it_loses_one() -> None:
+    cluster, nodes = routed_cluster("bd", "cd")
+    first = transit_peer_of(nodes["d"])
     cluster.cut(first, "d")
-    assert {first, relay_of(nodes["d"])} == {"b", "c"}
+    assert {first, transit_peer_of(nodes["d"])} == {"b", "c"}
     nodes["d"].commit(put(b"k"))
 
 
-def test_members_that_lose_the_leader_do_not_relay_for_each_other() -> None:
-    cluster, nodes = behind_relays("bd", "de", "ef", "df")
+def test_members_that_lose_the_leader_do_not_route_through_each_other() -> None:
+    cluster, nodes = routed_cluster("bd", "de", "ef", "df")
     cluster.pass_ms(3_000)
     cluster.cut("b", "d")
     cluster.pass_ms(LEADERLESS_MS_MAX + 1_000)
     for name in "def":
         node = nodes[name]
-        assert (node.machine.shared.relays, node.machine.shared.leader) == (None, None)
+        assert (node.machine.shared.route, node.machine.shared.leader) == (None, None)
         assert node.machine.readiness.lag_ms() > LEADERLESS_MS_MAX
         assert node.replies[node.write(put(b"k"))].code == "no_leader"
 
 
-def test_write_behind_a_relay_waits_for_an_election() -> None:
-    cluster, nodes = behind_relays("bd", "de")
+def test_write_behind_a_transit_peer_waits_for_an_election() -> None:
+    cluster, nodes = routed_cluster("bd", "de")
     cluster.crash(nodes["a"])
     request = nodes["e"].write(put(b"k"))
     cluster.elect()
@@ -135,39 +135,39 @@ def test_member_pauses_after_a_route_that_has_ended_at_once() -> None:
     a.connect_peer("y", offer())
     a.receive("y", digest_of(term=1))
     a.connect_peer("x", offer())
-    assert relay_of(a) == ""
+    assert transit_peer_of(a) == ""
     a.cluster.pass_ms(500)
-    assert relay_of(a) == "x"
+    assert transit_peer_of(a) == "x"
 
 
-def test_silent_relay_is_given_up_before_its_link_closes() -> None:
+def test_silent_transit_peer_is_given_up_before_its_link_closes() -> None:
     a = Cluster().add("a")
     a.connect_peer("y", offer())
-    assert relay_of(a) == "y"
+    assert transit_peer_of(a) == "y"
     a.cluster.pass_ms(3 * SETTINGS.digest_idle_ms)
-    assert relay_of(a) == ""
+    assert transit_peer_of(a) == ""
 
 
-def test_route_through_this_node_or_too_many_relays_is_not_taken() -> None:
+def test_route_through_this_node_or_too_many_hops_is_not_taken() -> None:
     a = Cluster().add("a")
     a.connect_peer("y", offer("xa"))
     a.connect_peer("x", offer("p" * TRANSIT_HOPS_MAX))
-    assert relay_of(a) == ""
+    assert transit_peer_of(a) == ""
     a.receive("x", offer("p" * (TRANSIT_HOPS_MAX - 1)))
-    assert relay_of(a) == "x"
+    assert transit_peer_of(a) == "x"
 
 
-def test_member_reports_the_lag_of_its_relay_and_prefers_a_current_one() -> None:
+def test_member_reports_the_lag_of_its_transit_peer_and_prefers_a_current_one() -> None:
     a = Cluster().add("a")
     a.connect_peer("y", offer(lag_ms=7_000, has_room=False))
     assert a.machine.readiness.lag_ms() == 7_000
     sent = a.sent_to("y", Digest)[-1]
     assert (sent.lag_ms, sent.has_room) == (7_000, False)
     a.connect_peer("x", offer("pq"))
-    assert (relay_of(a), a.machine.readiness.lag_ms()) == ("x", 0)
+    assert (transit_peer_of(a), a.machine.readiness.lag_ms()) == ("x", 0)
 
 
-def test_relay_pushes_no_entry_that_the_peer_has() -> None:
+def test_transit_peer_pushes_no_entry_that_the_peer_has() -> None:
     a = Cluster().add("a")
     a.connect_peer("z", digest_of(leader="z"))
     a.connect_peer("y", offer("a", position=1))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Ack, Append, Digest, Heartbeat
@@ -72,7 +73,10 @@ def test_atomic_write_of_a_cut_off_leader_is_not_torn() -> None:
 
     def transfer(other: bytes, value: bytes) -> list[Put]:
         checked = Put(SPACE, b"a", value, condition=Condition.VERSION_IS, if_version=first)
-        return [one._replace(is_atomic=True) for one in (checked, stored(other, value))]
+        return [
+            structs.replace(operation, is_atomic=True)
+            for operation in (checked, stored(other, value))
+        ]
 
     new = cut_off(a, *transfer(b"b", b"1"))
     assert shown(cluster, b"a") == {b"0"}
@@ -94,7 +98,7 @@ def test_write_that_a_412_has_ruled_out_never_takes_effect() -> None:
     cluster, (a, *_) = started()
     a.commit(stored(b"old"))
     new = cut_off(a, stored(b"new"), Delete(SPACE, b"old"))
-    refusal = outcome_of(new, stored(b"new")._replace(condition=Condition.PRESENT))
+    refusal = outcome_of(new, structs.replace(stored(b"new"), condition=Condition.PRESENT))
     assert refusal.code == "precondition_failed"
     cluster.crash(a)
     cluster.crash(new)
@@ -116,10 +120,10 @@ def test_namespace_that_is_created_twice_has_no_twin() -> None:
 
 def test_key_that_is_created_twice_has_one_owner() -> None:
     cluster, (a, *_) = started()
-    new = cut_off(a, stored(b"lock", b"first")._replace(condition=Condition.ABSENT))
+    new = cut_off(a, structs.replace(stored(b"lock", b"first"), condition=Condition.ABSENT))
     assert shown(cluster, b"lock") == {None}
     assert outcome_of(a).code == "no_leader", "a linearizable read cannot settle the write here"
-    new.commit(stored(b"lock", b"second")._replace(condition=Condition.ABSENT))
+    new.commit(structs.replace(stored(b"lock", b"second"), condition=Condition.ABSENT))
     mend(cluster)
     assert shown(cluster, b"lock") == {b"second"}
 
@@ -206,7 +210,10 @@ def test_entry_of_an_earlier_term_is_not_committed_by_counting_its_copies() -> N
     b.receive("c", digest_of(before, term=3))
     win(b)
     assert b.machine.election.leader is not None
-    b.receive("a", Ack(4, FIRST_DISK, old.position, b.machine.election.leader.replication.round))
+    b.receive(
+        "a",
+        Ack(4, FIRST_DISK, old.position, b.machine.election.leader.replication.read_index.round),
+    )
     assert b.position == before
     other = log_entry(before, 2, term=3)
     first = log_entry(other.position, 3, term=5)
@@ -241,7 +248,10 @@ def test_deposed_leader_answers_no_read_and_no_412_from_its_old_state() -> None:
     a.inbox.clear()
     a.slept_ms = -(cluster.mono_ns - a.machine.shared.now.mono_ns) // MS
     a.go_on()
-    read, checked = a.write(), a.write(stored(b"k", b"2")._replace(condition=Condition.PRESENT))
+    read, checked = (
+        a.write(),
+        a.write(structs.replace(stored(b"k", b"2"), condition=Condition.PRESENT)),
+    )
     assert a.machine.election.serves
     assert read not in a.replies
     assert checked not in a.replies
@@ -314,7 +324,7 @@ FAULTS: list[Callable[[Random, Node, Node], object]] = [
 def test_leader_refuses_a_write_whose_token_it_has_revoked() -> None:
     cluster, (a, b, _) = started()
     first, second = bytes(32), bytes([1] * 32)
-    a.commit(*(put(token_key(one)) for one in (first, second)))
+    a.commit(*(put(token_key(token_hash)) for token_hash in (first, second)))
     # Each token revokes itself, at another node, if the other token remains.
     revocations = [
         node.write(Delete(SYSTEM_NAMESPACE, token_key(own)), tokens=(own, other))
@@ -323,4 +333,4 @@ def test_leader_refuses_a_write_whose_token_it_has_revoked() -> None:
     late = b.write(stored(b"k"), tokens=(first,))
     cluster.settle()
     outcomes = (a.replies[revocations[0]], b.replies[revocations[1]], b.replies[late])
-    assert [one.code for one in outcomes] == ["", "last_admin_token", "unauthorized"]
+    assert [outcome.code for outcome in outcomes] == ["", "last_admin_token", "unauthorized"]

@@ -1,4 +1,4 @@
-"""Elections: who votes for whom, and when a node stands [I2]."""
+"""Elections: who votes for whom, and when a voter starts an election [I2]."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def votes(node: Node, name: str) -> list[tuple[int, bool]]:
 
 def asked(node: Node) -> list[int]:
     """Return the terms in which a node has asked a for a real vote."""
-    return [one.term for one in node.sent_to("a", RequestVote) if not one.is_pre_vote]
+    return [request.term for request in node.sent_to("a", RequestVote) if not request.is_pre_vote]
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -229,7 +229,7 @@ def test_new_leader_counts_no_voter_as_able_whose_disk_stands_still() -> None:
     cluster.pass_ms(300)
     leader = b.machine.election.leader
     assert leader is not None
-    assert leader.replication.able_voters() == {node.machine.shared.voter_id for node in (a, b)}
+    assert leader.quorum.able_voters() == {node.machine.shared.voter_id for node in (a, b)}
 
 
 def test_voter_that_lacks_a_committed_write_is_not_elected() -> None:

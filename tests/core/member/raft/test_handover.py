@@ -61,24 +61,24 @@ def test_stopping_leader_hands_over() -> None:
     cluster, (a, b, c) = started()
     a.handle(Stop())
     for _ in range(20):
-        if not a.machine.election.is_handing_over:
+        if not a.machine.election.handover.is_in_progress:
             break
         cluster.pass_ms(50)
-    assert not a.machine.election.is_handing_over, "the process can end"
+    assert not a.machine.election.handover.is_in_progress, "the process can end"
     assert cluster.leader() in (b, c)
 
 
 def test_only_node_stops_without_a_handover() -> None:
     a = Cluster().add("a", leads=True)
     a.handle(Stop())
-    assert not a.machine.election.is_handing_over
+    assert not a.machine.election.handover.is_in_progress
 
 
 def test_rolling_restart_refuses_no_write() -> None:
     cluster, nodes = started()
     for node in nodes:
         node.handle(Stop())
-        while node.machine.election.is_handing_over:
+        while node.machine.election.handover.is_in_progress:
             cluster.pass_ms(10)
         cluster.crash(node)
         write_while(cluster, lambda: True)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Ack, Append, ChunkPart, Heartbeat, Pull, SnapshotPart
@@ -88,7 +87,7 @@ def test_leader_sends_while_its_disk_syncs_and_counts_itself_only_afterwards() -
 def test_several_entries_are_under_way_and_are_acknowledged_in_order() -> None:
     b = played_leader()
     requests = [b.write(put(b"%d" % number)) for number in range(3)]
-    assert [one.entry.position for one in b.sent_to("a", Append)[-3:]] == tail_of(b)
+    assert [append.entry.position for append in b.sent_to("a", Append)[-3:]] == tail_of(b)
     b.ack("a")
     assert (list(b.replies), tail_of(b)) == (requests, [])
 
@@ -97,7 +96,7 @@ def test_new_leader_judges_nothing_before_its_first_entry_is_committed() -> None
     b = played_voter()
     b.receive("a", append(log_entry(b.position, 1, term=2)))
     win(b)
-    request = b.write(put(b"key1")._replace(condition=Condition.ABSENT))
+    request = b.write(structs.replace(put(b"key1"), condition=Condition.ABSENT))
     assert len(tail_of(b)) == 2
     b.ack("a")
     b.ack("a")
@@ -120,10 +119,10 @@ def test_ack_of_another_term_disk_round_or_position_commits_nothing() -> None:
     sent = b.sent_to("a", Append)[-1]
     right = Ack(b.term, FIRST_DISK, sent.entry.position, sent.round)
     for wrong in (
-        replace(right, term=1),
-        replace(right, disk=DiskId(b"new disk")),
-        replace(right, round=sent.round + 1),
-        replace(right, position=version(2**63, b.term)),
+        structs.replace(right, term=1),
+        structs.replace(right, disk=DiskId(b"new disk")),
+        structs.replace(right, round=sent.round + 1),
+        structs.replace(right, position=version(2**63, b.term)),
     ):
         b.receive("a", wrong)
     assert request not in b.replies
@@ -155,7 +154,7 @@ def test_unacked_part_of_the_tail_is_sent_again_once_for_the_acks_of_one_gap() -
     b.sent.clear()
     for _ in range(3):
         b.receive("c", Ack(b.term, FIRST_DISK, first.entry.position, second.round, has_gap=True))
-    assert [one.entry for one in b.sent_to("c", Append)] == [second.entry]
+    assert [append.entry for append in b.sent_to("c", Append)] == [second.entry]
 
 
 def test_entry_that_the_leader_still_syncs_is_sent_again_with_the_tail() -> None:
@@ -168,7 +167,7 @@ def test_entry_that_the_leader_still_syncs_is_sent_again_with_the_tail() -> None
     durable, syncing = b.sent_to("c", Append)[-2:]
     b.sent.clear()
     b.receive("c", Ack(b.term, FIRST_DISK, b.position, syncing.round, has_gap=True))
-    assert [one.entry for one in b.sent_to("c", Append)] == [durable.entry, syncing.entry]
+    assert [append.entry for append in b.sent_to("c", Append)] == [durable.entry, syncing.entry]
 
 
 def test_voter_that_catches_up_while_writes_go_on_receives_each_write_about_once(
@@ -182,7 +181,7 @@ def test_voter_that_catches_up_while_writes_go_on_receives_each_write_about_once
     for step in range(writes + 50):
         if step == 50:
             cluster.heal()
-        while any(isinstance(one.batch, AppendBatch) for one in a.disk):
+        while any(isinstance(persist.batch, AppendBatch) for persist in a.disk):
             a.finish()
         if step < writes:
             a.write(stored(b"key%d" % step))

@@ -7,7 +7,7 @@ import pytest
 from kvp2p.core.data.messages import Append, ChunkPart, Roster
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import ClusterSettings
-from kvp2p.core.member.raft.replication import Replication
+from kvp2p.core.member.raft.check_quorum import CheckQuorum
 from tests.core.harness import (
     SETTINGS,
     Node,
@@ -30,10 +30,10 @@ from tests.core.plays import (
 )
 
 
-def replication_of(node: Node) -> Replication:
+def quorum_of(node: Node) -> CheckQuorum:
     leader = node.machine.election.leader
     assert leader is not None
-    return leader.replication
+    return leader.quorum
 
 
 def write_for(leader: Node, duration_ms: int) -> None:
@@ -150,7 +150,7 @@ def test_leader_knows_which_voters_can_ack() -> None:
     _, (a, b, c, d, e) = started("abcde")
     write_without_chunks_at(a, e)
     fill_disk(d)
-    assert {voter.node for voter in replication_of(a).able_voters()} == {a.id, b.id, c.id}
+    assert {voter.node for voter in quorum_of(a).able_voters()} == {a.id, b.id, c.id}
 
 
 def test_leader_notices_that_voters_answer_but_store_nothing() -> None:
@@ -158,6 +158,6 @@ def test_leader_notices_that_voters_answer_but_store_nothing() -> None:
     cluster.lost = (Append,)
     a.write(put(b"k"))
     cluster.pass_ms(1_000)
-    assert not replication_of(a).is_stalled
+    assert not quorum_of(a).is_stalled
     cluster.pass_ms(1_000)
-    assert (replication_of(a).is_healthy, replication_of(a).is_stalled) == (True, True)
+    assert (quorum_of(a).is_healthy, quorum_of(a).is_stalled) == (True, True)

@@ -10,7 +10,7 @@ from kvp2p.core.data.messages import ForwardOutcome
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, EpochId
 from kvp2p.core.limits import HELD_REPLY_MS
-from kvp2p.core.member.writes import forwarder
+from kvp2p.core.member.writes import held_replies
 from tests.core.harness import (
     SETTINGS,
     Cluster,
@@ -90,7 +90,7 @@ def test_reader_waits_for_a_version() -> None:
 
 
 def test_number_of_waiting_readers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forwarder, "HELD_REPLIES_MAX", 1)
+    monkeypatch.setattr(held_replies, "HELD_REPLIES_MAX", 1)
     a = follower()
     a.wait_for(version(1))
     assert a.replies[a.wait_for(version(1))].code == "not_caught_up"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.operations import Condition, CreateNamespace, Delete, Ending, Operation, Put
 from kvp2p.core.errors import ConfigError
@@ -31,14 +32,14 @@ def test_second_write_to_a_key_within_the_interval_is_refused() -> None:
     a = leading()
     assert code(a, K) == ""
     a.cluster.mono_ns += 999 * MS
-    request = a.write(K._replace(value=b"w"))
+    request = a.write(structs.replace(K, value=b"w"))
     assert (a.replies[request].ending, a.replies[request].code) == (
         Ending.REFUSED,
         "too_many_writes",
     )
     assert "999 ms ago" in a.replies[request].message
     assert code(a, Delete(SPACE, b"k")) == "too_many_writes"
-    assert code(a, K._replace(key=b"l"), K) == "too_many_writes"
+    assert code(a, structs.replace(K, key=b"l"), K) == "too_many_writes"
     assert value_at(a.store, b"l", SPACE) is None, "a write applies all of its operations or none"
     assert value_at(a.store, b"k", SPACE) == b"v"
     a.cluster.mono_ns += MS
@@ -48,8 +49,8 @@ def test_second_write_to_a_key_within_the_interval_is_refused() -> None:
 
 def test_one_write_may_change_a_key_twice_and_conditions_are_checked_first() -> None:
     a = leading()
-    assert code(a, K, K._replace(value=b"w")) == ""
-    assert code(a, K._replace(condition=Condition.ABSENT)) == "precondition_failed"
+    assert code(a, K, structs.replace(K, value=b"w")) == ""
+    assert code(a, structs.replace(K, condition=Condition.ABSENT)) == "precondition_failed"
 
 
 def test_system_rows_have_no_interval() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Ack, Append, Forward, ForwardOutcome, Heartbeat
@@ -36,7 +37,7 @@ from tests.core.plays import (
     win,
 )
 
-ABSENT = put(b"k")._replace(condition=Condition.ABSENT)
+ABSENT = structs.replace(put(b"k"), condition=Condition.ABSENT)
 
 
 def alone() -> Node:
@@ -99,7 +100,7 @@ def test_write_without_a_majority_is_unknown_only_after_its_deadline() -> None:
     b.cluster.pass_ms(2_999)
     assert not b.replies
     b.cluster.pass_ms(300)
-    assert [ending_of(b, one) for one in (request, refusal, later)] == [
+    assert [ending_of(b, request) for request in (request, refusal, later)] == [
         Ending.UNKNOWN,
         Ending.REFUSED,
         None,
@@ -117,7 +118,7 @@ def test_deposed_leader_acknowledges_what_is_committed_and_refuses_what_is_not_j
     in_tail, queued = b.write(put(b"m")), b.write(put(b"n"))
     b.receive("c", digest_of(term=9))
     b.release_disk()
-    endings = [ending_of(b, one) for one in (committed, for_all, in_tail, queued)]
+    endings = [ending_of(b, request) for request in (committed, for_all, in_tail, queued)]
     assert endings == [Ending.ACKED, Ending.UNKNOWN, Ending.UNKNOWN, Ending.REFUSED]
     assert not b.replies[committed].visible
 
@@ -186,7 +187,7 @@ def test_tail_and_queue_of_a_leader_are_limited(monkeypatch: pytest.MonkeyPatch)
     b.cluster.pass_ms(400)
     b.ack("a")
     b.ack("a")
-    assert [b.replies[one].code for one in requests] == [
+    assert [b.replies[request].code for request in requests] == [
         "",
         "",
         "deadline_passed",

@@ -1,4 +1,4 @@
-"""Restores the archive of a run, and judges the result by `kvp2p/docs/archive.md`.
+"""Restores the archive of a run, and judges the result by `explanation/object-stores.md`.
 
 Keeps true: it reports a violation unless all of this holds.
 * A7: a restored store has the state at one committed position, with all its large values. That is
@@ -72,11 +72,13 @@ class RestoreChecker:
     def on_applied(self, txn: ReadTransaction, batch: Batch | None) -> Iterator[Problem]:
         """Look at a store that has applied a batch. Yield the violations."""
         self._rows.on_applied(txn, batch)
-        epoch, archive = txn.epoch.id, archive_of(txn)
+        epoch = txn.epoch.id
+        archive = archive_of(txn)
         self._lasts[epoch] = max(self._lasts.get(epoch, txn.position), txn.position)
         if archive is None or archive.progress.epoch != epoch.hex():
             return
-        version, progress = row_version(txn.row(*ARCHIVE_ROW) or b""), archive.progress
+        version = row_version(txn.row(*ARCHIVE_ROW) or b"")
+        progress = archive.progress
         seen, before = self.promises.get(epoch, (b"", progress))
         if version <= seen:
             return

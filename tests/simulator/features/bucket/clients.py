@@ -1,16 +1,17 @@
 """The clients and the operator of a run with a bucket.
 
 Decides: what they write, and when. An upload may be committed late, or never. They
-also write to the namespaces of all other clients, and move these.
+also write to the namespaces of all other clients, and move their values to the bucket and back.
 Keeps true: no two puts have the same value. One namespace always stays local.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import count
 from random import Random
 from typing import Final
+
+from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
@@ -44,7 +45,7 @@ _KEYS: Final = 10
 def storage_put(txn: ReadTransaction, namespace: StoredNamespace, threshold: int) -> Put:
     """Return the write of `kvp2p namespace set-storage`."""
     row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace.namespace)) or b""
-    changed = replace(namespace, bucket_threshold=threshold, is_moving=True)
+    changed = structs.replace(namespace, bucket_threshold=threshold, is_moving=True)
     return system_rows.namespace_put(changed, row_version(row))
 
 
@@ -53,10 +54,12 @@ class BucketClients:
 
     def __init__(self, stage: Stage, keepers: list[KeeperHost], random: Random) -> None:
         self.is_stopped = False
-        self._keepers, self._random = keepers, random
+        self._keepers = keepers
+        self._random = random
         # No fault of the bucket may fail a local write.
         self._expects_acks = len(keepers) == 1 and stage.drawn.isdisjoint((*FAULTS, "quotas"))
-        self._cluster, self._promises = keepers[0].cluster, keepers[0].promises
+        self._cluster = keepers[0].cluster
+        self._promises = keepers[0].promises
         self._after = self._cluster.schedule.after
         self._numbers = count()
 
@@ -74,7 +77,8 @@ class BucketClients:
             own = [stored for stored in namespaces if stored.namespace in (LOCAL, *MOVED)]
             if own and random.random() < 0.5:
                 namespaces = own
-            namespace, key = random.choice(namespaces), b"%d" % random.randrange(_KEYS)
+            namespace = random.choice(namespaces)
+            key = b"%d" % random.randrange(_KEYS)
             is_command = namespace.namespace != LOCAL and random.random() < 0.12
             operation = self._command(txn, namespace) if is_command else None
         if operation is not None or random.random() < 0.15:
@@ -93,8 +97,10 @@ class BucketClients:
         return storage_put(txn, namespace, random.choice(_THRESHOLDS))
 
     def _put(self, keeper: KeeperHost, namespace: StoredNamespace, key: bytes) -> None:
-        random, number = self._random, b"%d" % next(self._numbers)
-        value, metadata = number.ljust(random.choice(_SIZES)), random.choice((None, number))
+        random = self._random
+        number = b"%d" % next(self._numbers)
+        value = number.ljust(random.choice(_SIZES))
+        metadata = random.choice((None, number))
         expires_at = 0
         if random.random() < 0.1:
             clock_s = self._cluster.estimated_clock_ms(keeper.host) // 1_000

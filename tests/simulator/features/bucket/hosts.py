@@ -3,7 +3,8 @@
 Decides: how the requests of the keeper reach the bucket and the member's process.
 Keeps true: the contract of `kvp2p/core/bucket/keeper.py`. A request that is on its way may still
 take effect after the process has ended.
-An object has the plain value here, and a value moves back without chunks. Real nodes test both.
+An object has the plain value here, and a value moves back without chunks. Tests with real nodes
+cover encryption and chunks.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 from typing import Any
+
+from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.bucket.keeper import (
@@ -30,12 +33,7 @@ from kvp2p.core.bucket.keeper_state import (
 )
 from kvp2p.core.data.bucket_row import epoch_folder, object_name, object_names
 from kvp2p.core.data.operations import Operation, Outcome, Put, refused, unknown
-from kvp2p.core.data.row import (
-    ValueObject,
-    decode_object,
-    encode_object,
-    make_object_id,
-)
+from kvp2p.core.data.row import ValueObject, decode_object, encode_object, make_object_id
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged
 from kvp2p.core.ids import Now, version_ms
 from kvp2p.core.member.events import Notice
@@ -85,8 +83,12 @@ class KeeperHost:
         settings: KeeperSettings,
         random: Random,
     ) -> None:
-        self.cluster, self.host, self.weather, self.promises = cluster, host, weather, promises
-        self.settings, self.random = settings, random
+        self.cluster = cluster
+        self.host = host
+        self.weather = weather
+        self.promises = promises
+        self.settings = settings
+        self.random = random
         self.machine: BucketKeeper | None = None
         self.waiting = 0  # writes without an outcome
         self._life = 0  # of the member's process
@@ -98,7 +100,8 @@ class KeeperHost:
 
     def rest(self) -> None:
         """Restart with the settings of a real node. So the next sweep comes after the run."""
-        self.settings, self.machine = KeeperSettings(), None
+        self.settings = KeeperSettings()
+        self.machine = None
 
     def now(self) -> Now:
         return Now(self.host.now().mono_ns, self.cluster.estimated_clock_ms(self.host))
@@ -111,7 +114,8 @@ class KeeperHost:
         host = self.host
         is_down = self.weather.keeps_down(host)
         if is_down or not host.is_alive or host.life != self._life:
-            self.machine, self._life = None, host.life
+            self.machine = None
+            self._life = host.life
         is_busy = False
         if host.is_alive and not host.is_paused and not is_down:
             self.machine = self.machine or self.new_machine()
@@ -151,7 +155,9 @@ class KeeperHost:
             def answer(result: ActionResult) -> None:
                 results[at] = result
                 if len(results) == len(request.actions):
-                    event = KeeperResults(request.number, [results[one] for one in sorted(results)])
+                    event = KeeperResults(
+                        request.number, [results[index] for index in sorted(results)]
+                    )
                     self._after(0, lambda: self._handle(machine, event))
 
             return answer
@@ -181,7 +187,7 @@ class KeeperHost:
             if isinstance(result, ArchiveError):
                 answer(result)
             else:
-                moved = result if isinstance(result, Put) else put._replace(value=result)
+                moved = result if isinstance(result, Put) else structs.replace(put, value=result)
                 self.promises.on_move(moved)
                 self.write(moved, answer)
 
@@ -196,7 +202,9 @@ class KeeperHost:
         """Upload the value of a put. Answer with the put that names its object."""
         clock_ms = self.cluster.estimated_clock_ms(self.host)
         with self.host.disk.store.read() as txn:
-            row, cluster, epoch = bucket_of(txn), txn.identity.cluster, txn.epoch.id
+            row = bucket_of(txn)
+            cluster = txn.identity.cluster
+            epoch = txn.epoch.id
             uploaded_ms = max(clock_ms, version_ms(txn.position), row.cutoff_ms if row else 0)
             chunks = chunks_of_put(put)
             contents = (
@@ -212,7 +220,9 @@ class KeeperHost:
 
         def arrive() -> Put:
             self.promises.bucket.put(object_name(cluster, epoch, object_id), content)
-            return put._replace(value=value, to_bucket=False, is_chunked=False, is_object=True)
+            return structs.replace(
+                put, value=value, to_bucket=False, is_chunked=False, is_object=True
+            )
 
         self._send(arrive, answer, writes=True)
 

@@ -1,9 +1,10 @@
-"""Judges a run by `kvp2p/docs/bucket.md`. It knows nothing of cutoffs, lists and counted time.
+"""Judges a run by `explanation/object-stores.md`. It uses none of the keeper's state.
 
 Keeps true: it reports a violation unless all of this holds.
 * B2: the bucket has the object of each row when that row is committed.
 * B3: an object is deleted only after no row has named it for the whole hold, in true time.
-* B4: an epoch changes only its own folder. Once it shows `is_copied`, that has all its objects.
+* B4: an epoch changes only its own folder. Once it shows `is_copied`, the folder has all its
+  objects.
 * B10: a move keeps the value, the metadata and the expiry that its key has at that moment. A local
   namespace that is not moving has no objects.
 * B11: an object stays for the time that a backup or an archive with its row has stated. Only a
@@ -88,7 +89,8 @@ class BucketPromises:
     def __init__(self, stage: Stage, history_ms: int) -> None:
         self.bucket = MemoryBucket()
         self.counts = Counter[str]()
-        self._cluster, self._chunks = stage.cluster, stage.uploaded
+        self._cluster = stage.cluster
+        self._chunks = stage.uploaded
         self._history_ms = history_ms
         self._moves: set[tuple[RowKey, bytes]] = set()  # the values that keepers have sent
         self._uploaded_ns: dict[bytes, int] = {}  # by id
@@ -96,7 +98,7 @@ class BucketPromises:
 
     def on_move(self, put: Put) -> None:
         """Note a put of a keeper. No client writes a value that is this long twice."""
-        self._moves.add((put[:2], put.value))
+        self._moves.add((put.row_key, put.value))
 
     def on_upload(self, object_id: bytes, chunks: list[bytes]) -> None:
         self._uploaded_ns[object_id] = self._cluster.schedule.now_ns
@@ -106,7 +108,8 @@ class BucketPromises:
         """Note the time that a backup states. It counts in true time, whatever the clocks show."""
         if epoch := self._epochs.get(epoch_folder(txn.identity.cluster, txn.epoch.id)):
             rows = (row for stored in namespaces_in(txn) for _, row in txn.rows(stored.namespace))
-            now_ns, keep_ns = self._cluster.schedule.now_ns, values_kept_until_ms(txn, 0) * MS
+            now_ns = self._cluster.schedule.now_ns
+            keep_ns = values_kept_until_ms(txn, 0) * MS
             promise = _CopyPromise("a backup", txn.position, now_ns, keep_ns)
             epoch.promise(map(row_object_id, filter(is_object, rows)), promise)
 
@@ -145,14 +148,16 @@ class BucketPromises:
 
     def on_applied(self, host: Host, txn: ReadTransaction) -> None:
         """Look at a store that has applied a batch."""
-        bucket, now_ns = bucket_of(txn), self._cluster.schedule.now_ns
+        bucket = bucket_of(txn)
+        now_ns = self._cluster.schedule.now_ns
         if bucket is None or not txn.bootstrapped or txn.uncovered != VERSION_ZERO:
             return
         folder = epoch_folder(txn.identity.cluster, txn.epoch.id)
         epoch = self._epochs.setdefault(folder, _EpochState())
         if txn.position <= epoch.position or self._cluster.recorder.ledger.may_branch(txn.epoch.id):
             return
-        archive, namespaces = archive_of(txn), namespaces_in(txn)
+        archive = archive_of(txn)
+        namespaces = namespaces_in(txn)
         keep_s = max(bucket.keep_s, archive.retention_s if archive else 0)
         has_past = epoch.position != VERSION_ZERO
         archived = _CopyPromise("the archive", epoch.position, now_ns, epoch.retention_ns)
@@ -162,9 +167,9 @@ class BucketPromises:
             epoch.held_until_ns[epoch.hold_ns] = now_ns
         epoch.position, epoch.hold_ns = txn.position, keep_s * SECOND + self._history_ms * MS
         rows = {
-            (one.namespace, key): row
-            for one in namespaces
-            for key, row in txn.rows(one.namespace)
+            (stored.namespace, key): row
+            for stored in namespaces
+            for key, row in txn.rows(stored.namespace)
             if not is_tombstone(row)
         }
         # A row that this store has lost is still one of the epoch.
@@ -172,7 +177,11 @@ class BucketPromises:
             at: row for at, row in epoch.rows.items() if is_lost(txn, *at) and not txn.row(*at)
         }
         is_copied = bucket_progress_of(txn, bucket).is_copied
-        local = {one.namespace for one in namespaces if not (one.bucket_threshold or one.is_moving)}
+        local = {
+            stored.namespace
+            for stored in namespaces
+            if not (stored.bucket_threshold or stored.is_moving)
+        }
         for row_key, row in rows.items():
             if has_past and row != epoch.rows.get(row_key):
                 self._check_new_row(host, epoch, row_key, row)
@@ -190,7 +199,8 @@ class BucketPromises:
         epoch.named_until_ns.update(dict.fromkeys(epoch.named - named, now_ns))
         is_changed = archived.keep_ns != epoch.retention_ns
         epoch.promise(epoch.named if is_changed else epoch.named - named, archived)
-        epoch.rows, epoch.named = rows, named
+        epoch.rows = rows
+        epoch.named = named
 
     def _check_new_row(self, host: Host, epoch: _EpochState, row_key: RowKey, row: bytes) -> None:
         if (row_key, decode_row(*row_key, row).value) not in self._moves:

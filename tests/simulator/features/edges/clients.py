@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
+from msgspec import structs
+
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.data.row import ChunkId, is_value, row_version
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
@@ -54,12 +56,11 @@ class EdgeClients:
     def __init__(self, inspector: Inspector, namespaces: list[NamespaceId], random: Random) -> None:
         self.is_stopped = False
         self.waiting = self.acked = 0
-        self._inspector, self._mesh, self._cluster = (
-            inspector,
-            inspector.mesh,
-            inspector.mesh.cluster,
-        )
-        self._namespaces, self._random = namespaces, random
+        self._inspector = inspector
+        self._mesh = inspector.mesh
+        self._cluster = inspector.mesh.cluster
+        self._namespaces = namespaces
+        self._random = random
         self._tokens: dict[str, Token] = {}  # by their text; also the revoked ones
         self._writes = _WRITES_FROM
         self._last_acked = VERSION_ZERO
@@ -72,7 +73,8 @@ class EdgeClients:
         if self.is_stopped:
             return
         self.start()
-        random, chance = self._random, self._random.random()
+        random = self._random
+        chance = self._random.random()
         edge = random.choice(self._mesh.edges)
         if chance < 0.15 or not self._tokens:
             self._change_tokens()
@@ -85,7 +87,8 @@ class EdgeClients:
         random, cluster = self._random, self._cluster
         if not (cluster.alive() and self._namespaces):
             return
-        host, recent = random.choice(cluster.alive()), list(self._tokens.values())[-_TOKENS_MAX:]
+        host = random.choice(cluster.alive())
+        recent = list(self._tokens.values())[-_TOKENS_MAX:]
         if len(recent) > 1 and random.random() < 0.4:
             cluster.write(
                 host, Delete(SYSTEM_NAMESPACE, token_key(random.choice(recent).token_hash))
@@ -96,14 +99,23 @@ class EdgeClients:
         namespaces = (
             None if random.random() < 0.6 else frozenset(random.choices(self._namespaces, k=2))
         )
-        names = (hash_token(text), hash_token(text).hex()[:16], text, cluster.account)
-        token = self._tokens[text] = Token(*names, frozenset({permission}), namespaces, 0, 0)
+        token = self._tokens[text] = Token(
+            token_hash=hash_token(text),
+            token_id=hash_token(text).hex()[:16],
+            name=text,
+            account=cluster.account,
+            permissions=frozenset({permission}),
+            namespaces=namespaces,
+            expires_at=0,
+            created_ms=0,
+        )
         cluster.write(host, Put(SYSTEM_NAMESPACE, *encode_token(token)))
 
     # --- reads
 
     def _read(self, edge: EdgeHost) -> None:
-        version, deadline_ns = self._last_acked, edge.now().mono_ns + 2_000 * MS
+        version = self._last_acked
+        deadline_ns = edge.now().mono_ns + 2_000 * MS
 
         def ended(outcome: Outcome | None) -> None:
             self.waiting -= 1
@@ -112,8 +124,8 @@ class EdgeClients:
             with edge.store.read() as txn:
                 visible = visible_namespaces(txn)  # a read of any other one gets an error
                 is_behind = txn.position < version or any(
-                    one.version <= version and one.namespace in visible
-                    for one in txn.pending_rows()
+                    pending.version <= version and pending.namespace in visible
+                    for pending in txn.pending_rows()
                 )
             if is_behind and not self._cluster.recorder.ledger.may_fork:
                 problem = Problem("I3", "lets a reader go on before it shows an acknowledged write")
@@ -134,7 +146,8 @@ class EdgeClients:
             titles = {namespace: title for title, namespace in titles_in(txn).items()}
         namespace = random.choice(held if held and random.random() < 0.9 else self._namespaces)
         self._writes += 1
-        value, chance = b"%d through an edge " % self._writes, random.random()
+        value = b"%d through an edge " % self._writes
+        chance = random.random()
         title = titles.get(namespace, "") if self._writes % 2 else ""
         put = Put(namespace, b"key %d" % random.randrange(6), value, by_title=title)
         operations: tuple[Put | Delete, ...] = (put,)
@@ -142,14 +155,16 @@ class EdgeClients:
             operations = (Delete(namespace, put.key, by_title=title),)
         elif chance < 0.35:
             other = Put(namespace, b"key 7", value + b"too", is_atomic=True)
-            operations = (put._replace(is_atomic=True), other)
+            operations = (structs.replace(put, is_atomic=True), other)
         elif chance < 0.5:
-            operations = (put._replace(value=value + random.randbytes(2_000), is_chunked=True),)
+            operations = (
+                structs.replace(put, value=value + random.randbytes(2_000), is_chunked=True),
+            )
         text = random.choice(list(self._tokens)[-_TOKENS_MAX:])
         if random.random() < 0.1:  # what a thief finds on the disk of an edge, or no token
             text = random.choice((hash_token(text).hex(), ""))
         write = _Write(self._writes, edge, operations, text, self._inspector.least_position())
-        split = [split_in_chunks(one) for one in operations]
+        split = [split_in_chunks(operation) for operation in operations]
         chunks = [chunk for _, listed in split for chunk in listed]
         deadline_ms = random.choice((300, WRITE_DEADLINE_MS, WRITE_DEADLINE_MS))
         latest_ms = deadline_ms + (_UPLOAD_MS if chunks else 0)
@@ -158,7 +173,7 @@ class EdgeClients:
         cluster.history.append(
             Invoked(cluster.schedule.now_ns, write.number, 0, edge.name, requested, latest_ms)
         )
-        self._send(write, tuple(one for one, _ in split), chunks, deadline_ms)
+        self._send(write, tuple(operation for operation, _ in split), chunks, deadline_ms)
 
     def _send(
         self,
@@ -179,7 +194,8 @@ class EdgeClients:
         if chunks:
             edge.request(lambda number: StageChunk(number, write.number, *chunks[0]), staged)
             return
-        deadline_ns, token = edge.now().mono_ns + deadline_ms * MS, write.text.encode()
+        deadline_ns = edge.now().mono_ns + deadline_ms * MS
+        token = write.text.encode()
         edge.request(
             lambda number: CallerWrite(number, sent, deadline_ns, token=token),
             lambda outcome: self._end(write, outcome),
@@ -187,13 +203,17 @@ class EdgeClients:
 
     def _end(self, write: _Write, outcome: Outcome | None) -> None:
         self.waiting -= 1
-        edge, history, now_ns = write.edge, self._cluster.history, self._cluster.schedule.now_ns
+        edge = write.edge
+        history = self._cluster.history
+        now_ns = self._cluster.schedule.now_ns
         if outcome is None:
             history.append(
                 Ended(now_ns, write.number, "lost", "", (), visible=False, covered=False)
             )
             return
-        if any(isinstance(one, Put) and one.is_chunked for one in write.operations):
+        if any(
+            isinstance(operation, Put) and operation.is_chunked for operation in write.operations
+        ):
             edge.deliver(EndUpload(write.number))
         versions: tuple[Version, ...] = ()
         if outcome.ending is Ending.ACKED and outcome.version is not None:
@@ -201,23 +221,36 @@ class EdgeClients:
             self.acked += 1
             self._last_acked = max(self._last_acked, outcome.version)
             self._inspector.alarm(edge.name, self._check_rights(write, outcome.version))
-        ending = (outcome.ending.name.lower(), outcome.code, tuple(one.hex() for one in versions))
         is_shown = bool(versions) and self._is_shown(write, versions[-1])
-        history.append(Ended(now_ns, write.number, *ending, outcome.visible, is_shown))
+        history.append(
+            Ended(
+                at_ns=now_ns,
+                write=write.number,
+                ending=outcome.ending.name.lower(),
+                code=outcome.code,
+                versions=tuple(version.hex() for version in versions),
+                visible=outcome.visible,
+                covered=is_shown,
+            )
+        )
 
     @staticmethod
     def _is_shown(write: _Write, version: Version) -> bool:
         with write.edge.store.read() as txn:
-            rows = [shown_row(txn, one.namespace, one.key) for one in write.operations]
+            rows = [
+                shown_row(txn, operation.namespace, operation.key) for operation in write.operations
+            ]
             return txn.position >= version and all(
-                one is None or row_version(one) >= version for one in rows
+                row is None or row_version(row) >= version for row in rows
             )
 
     def _check_rights(self, write: _Write, version: Version) -> Iterator[Problem]:
         """A member judges by its own store, which may be behind."""
-        token, namespace = self._tokens.get(write.text), write.operations[0].namespace
+        token = self._tokens.get(write.text)
+        namespace = write.operations[0].namespace
         has_old_disk = any(host.disk.generation for host in self._cluster.hosts)
-        first, log = VERSION_ZERO if has_old_disk else write.known, self._inspector.log
+        first = VERSION_ZERO if has_old_disk else write.known
+        log = self._inspector.log
         states = [log.states[first], *(state for _, state in log.between(first, version))]
         if self._cluster.recorder.ledger.may_fork:
             states = list(log.states.values())

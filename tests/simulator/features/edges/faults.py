@@ -71,7 +71,9 @@ class EdgeNemesis:
     """Strikes with some kinds of faults and lies. `fired` counts them."""
 
     def __init__(self, inspector: Inspector, kinds: Sequence[str], random: Random) -> None:
-        self.inspector, self.mesh, self.cluster = inspector, inspector.mesh, inspector.mesh.cluster
+        self.inspector = inspector
+        self.mesh = inspector.mesh
+        self.cluster = inspector.mesh.cluster
         self.random = random
         self.fired: Counter[str] = Counter()
         self.liars: dict[EdgeHost, Liar] = {}
@@ -127,7 +129,11 @@ class EdgeNemesis:
             EDGE_FAULTS[kind](self, edge)
             return
         # A lie does most harm at an edge that others depend on. At most a third of the edges lie.
-        relays = [one for one in self.mesh.edges if one.is_alive and _has_subscriber(one)]
+        relays = [
+            candidate
+            for candidate in self.mesh.edges
+            if candidate.is_alive and _has_subscriber(candidate)
+        ]
         is_enough = 3 * len(self.liars) >= len(self.mesh.edges)
         edge = self.random.choice(list(self.liars) if is_enough else relays or [edge])
         self.inspector.liars.add(edge.name)
@@ -171,14 +177,14 @@ class EdgeNemesis:
         if leader is not None and self.cluster.recorder.ledger.may_fork:
             value = self.cluster.epoch_of(leader).hex().encode()
             # A permission holds only for the forks before it, so each refusal needs a new one.
-            refusals = (one.summary().enrolment.refusal for one in self.mesh.edges)
-            is_waiting = any(one.startswith(messages.BEYOND_FORK) for one in refusals)
+            refusals = (edge.summary().enrolment.refusal for edge in self.mesh.edges)
+            is_waiting = any(refusal.startswith(messages.BEYOND_FORK) for refusal in refusals)
             if is_waiting or not (self.mesh.system_row(REWIND_KEY) or b"").endswith(value):
                 self.cluster.write(leader, Put(SYSTEM_NAMESPACE, REWIND_KEY, value))
 
 
 def _has_subscriber(edge: EdgeHost) -> bool:
-    return any(one.subscribed_at is not None for one in edge.machine.state.links.values())
+    return any(link.subscribed_at is not None for link in edge.machine.state.links.values())
 
 
 def _has_twin(nemesis: EdgeNemesis, edge: EdgeHost) -> bool:
@@ -194,9 +200,9 @@ def crash_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
 def cut_power(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Kill all edges of a site."""
-    for one in nemesis.mesh.edges:
-        if one.lan == edge.lan and one.is_alive:
-            crash_edge(nemesis, one)
+    for neighbour in nemesis.mesh.edges:
+        if neighbour.lan == edge.lan and neighbour.is_alive:
+            crash_edge(nemesis, neighbour)
 
 
 def kill_links(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
@@ -227,7 +233,7 @@ def congest(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
 
 def move_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Start an edge at another address. One that others need for their tunnels stays."""
-    if all(one.has_uplink for one in nemesis.mesh.edges if one.lan == edge.lan):
+    if all(neighbour.has_uplink for neighbour in nemesis.mesh.edges if neighbour.lan == edge.lan):
         edge.crash(nemesis.mesh.edges, is_silent=True)
         del nemesis.mesh.network.listeners[edge.url]
         edge.url = edge.url.replace("//", f"//life-{edge.life}.")
@@ -255,7 +261,9 @@ def damage_edge_store(_nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
 def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Flip some bits in the store of an edge. It restarts when it or a scrub has met them."""
-    store, random, schedule = edge.store, nemesis.random, nemesis.cluster.schedule
+    store = edge.store
+    random = nemesis.random
+    schedule = nemesis.cluster.schedule
     if store.file is not None:
         return
     file = store.move_to_file(
@@ -286,21 +294,24 @@ def change_caching(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
 def break_bucket(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
     """Let the bucket fail or hang."""
-    faults, fault = nemesis.mesh.around.bucket_faults, nemesis.random.choice(("fails", "hangs"))
+    faults = nemesis.mesh.around.bucket_faults
+    fault = nemesis.random.choice(("fails", "hangs"))
     faults.append(fault)
     nemesis.repair_later(lambda: faults.remove(fault))
 
 
 def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Run a second edge from a copy of the directory."""
-    edges, random = nemesis.mesh.edges, Random(nemesis.random.random())
+    edges = nemesis.mesh.edges
+    random = Random(nemesis.random.random())
     if _has_twin(nemesis, edge):
         return
     twin = type(edge)(
         edge.around, edge.name, edge.lan, edge.place, edge.store.copy(), edge.secret, random
     )
     twin.url = edge.url.replace("//", "//copy.")
-    twin.tls_key, twin.has_uplink = edge.tls_key, edge.has_uplink
+    twin.tls_key = edge.tls_key
+    twin.has_uplink = edge.has_uplink
     twin.clock_offset_ms = edge.clock_offset_ms
     if (edge, edge.life + 1) in nemesis.inspector.blind:
         nemesis.inspector.blind |= {(twin, life) for life in range(50)}
@@ -335,13 +346,14 @@ def remove_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
 def replace_signing_key(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
     """Replace the signing key. For a while, a removed member answers at the address of a member."""
-    mesh, row = nemesis.mesh, nemesis.mesh.system_row(SIGNING_KEY)
+    mesh = nemesis.mesh
+    row = nemesis.mesh.system_row(SIGNING_KEY)
     present = mesh.signing_row()
     if row is None or present is None:
         return
     new = next_signing_row(mesh.cluster.cluster, CLUSTER_KEY, nemesis.random.randbytes(32), present)
     put = Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(new))
-    nemesis.write(put._replace(condition=Condition.VERSION_IS, if_version=row_version(row)))
+    nemesis.write(structs.replace(put, condition=Condition.VERSION_IS, if_version=row_version(row)))
     nemesis.loot.old_keys.append(
         (present.keys[-1].generation, PrivateKey(CLUSTER_KEY, present.salt))
     )
@@ -359,8 +371,22 @@ def replace_signing_key(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
 EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
     fault.__name__: fault
     for fault in (
-        *(crash_edge, cut_power, kill_links, cut_site, cut_edge, congest, move_edge),
-        *(fill_edge_disk, set_edge_clock, damage_edge_store, flip_edge_bits, copy_edge),
-        *(change_edge, remove_edge, replace_signing_key, change_caching, break_bucket),
+        crash_edge,
+        cut_power,
+        kill_links,
+        cut_site,
+        cut_edge,
+        congest,
+        move_edge,
+        fill_edge_disk,
+        set_edge_clock,
+        damage_edge_store,
+        flip_edge_bits,
+        copy_edge,
+        change_edge,
+        remove_edge,
+        replace_signing_key,
+        change_caching,
+        break_bucket,
     )
 }

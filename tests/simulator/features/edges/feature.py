@@ -1,6 +1,6 @@
 """Edges as a feature of a run: a mesh beside the members, with its own clients and faults.
 
-Decides: what a seed makes of the mesh, and what must become true after the faults.
+Decides: which sites and edges a seed gets, and what must become true after the faults.
 Keeps true: it reports a violation of L unless, in this order,
 1. the edges of a site that is cut off become equal,
 2. all honest edges become current while the liars go on lying, and can read the values that
@@ -18,7 +18,11 @@ from msgspec import structs
 from kvp2p.core.data.edges import REVOKED_PREFIX
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import CreateNamespace, Put
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.row import (
+    ROW_HEAD_BYTES,
+    ROW_VERSION,
+    is_value,
+)
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import CACHE_WAIT_SECONDS
@@ -76,11 +80,14 @@ class Edges(Feature):
 
     def boot(self) -> None:
         """Let the edges join and start."""
-        mesh, cluster, random = self.mesh, self.cluster, self._random
+        mesh = self.mesh
+        cluster = self.cluster
+        random = self._random
         mesh.create_signing_key()
         cluster.commit(CreateNamespace(_KEPT, cluster.account, "kept"))
         for number, size in enumerate(random.choice(_SITES)):
-            site, patterns = f"site{number}" if size > 1 else None, random.choice(_PATTERNS[:2])
+            site = f"site{number}" if size > 1 else None
+            patterns = random.choice(_PATTERNS[:2])
             for _ in range(size):
                 name = f"e{len(mesh.edges) + 1}"
                 cluster.commit(mesh.join(name, site, patterns, is_writable=random.random() < 0.8))
@@ -164,12 +171,13 @@ class Edges(Feature):
         An edge whose signing key was lost with an abandoned epoch must join again. An edge without
         an uplink needs a relay that does not lie.
         """
-        admitted, signing = self._last_state().edges, self.mesh.signing_row()
+        admitted = self._last_state().edges
+        signing = self.mesh.signing_row()
         assert signing is not None, "it was written before all faults"
-        edges = [one for one in self.mesh.edges if one.name in admitted and one.lie is None]
-        edges = [one for one in edges if one.machine.state.enrolment.key in signing.keys]
-        gates = {one.lan for one in edges if one.has_uplink}
-        return [one for one in edges if one.lan in gates]
+        edges = [edge for edge in self.mesh.edges if edge.name in admitted and edge.lie is None]
+        edges = [edge for edge in edges if edge.machine.state.enrolment.key in signing.keys]
+        gates = {edge.lan for edge in edges if edge.has_uplink}
+        return [edge for edge in edges if edge.lan in gates]
 
     def _behind(self) -> Iterator[str]:
         state = self._last_state()
@@ -198,20 +206,22 @@ class Edges(Feature):
 
     def _extra_uplinks(self) -> Iterator[str]:
         for group in self._groups():
-            upstreams = [(one.name, one.machine.state.upstream) for one in group]
+            upstreams = [(edge.name, edge.machine.state.upstream) for edge in group]
             roots = [name for name, link in upstreams if link is None or link.is_member]
             if len(roots) != 1:
                 yield f"the roots of {group[0].lan} are {roots}"
 
     def _converge_without_uplink(self, attempts: int = 5) -> None:
         """Let one edge of a site miss a write. Then cut the uplink, and let this edge return."""
-        group, network = max(self._groups(), key=len, default=[]), self.mesh.network
+        group = max(self._groups(), key=len, default=[])
+        network = self.mesh.network
         leaves = [
             x for x in group if not any(y.subscribed_at for y in x.machine.state.links.values())
         ]
         if len(group) < 2 or not leaves:
             return
-        late, others = leaves[0], [one for one in group if one is not leaves[0]]
+        late = leaves[0]
+        others = [edge for edge in group if edge is not leaves[0]]
         late.crash(self.mesh.edges, is_silent=True)
         version = self.cluster.commit(
             Put(_KEPT, b"before the cut", b"one edge misses this")
@@ -219,10 +229,10 @@ class Edges(Feature):
 
         def lacking(edges: list[EdgeHost]) -> Iterator[str]:
             assert version is not None, "the write was acknowledged"
-            return (one.name for one in edges if one.machine.state.store.position < version)
+            return (edge.name for edge in edges if edge.machine.state.store.position < version)
 
         def snapshots() -> int:
-            return sum(one.machine.state.counters.snapshots for one in others)
+            return sum(edge.machine.state.counters.snapshots for edge in others)
 
         before = snapshots()
         self._reach_none("a write spreads", CURRENT_S_MAX, lambda: lacking(others))
@@ -247,7 +257,7 @@ def _live_rows(txn: ReadTransaction, held: set[NamespaceId] | None) -> dict[RowK
     for namespace, key, row in txn.all_rows():
         is_token = namespace == SYSTEM_NAMESPACE and key.startswith(TOKEN_PREFIX)
         if is_value(row) and (held is None or _is_held(held, namespace, key, row)):
-            found[namespace, key] = row[12:32] if is_token else row
+            found[namespace, key] = row[ROW_VERSION] if is_token else row
     return found
 
 

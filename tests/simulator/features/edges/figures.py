@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from typing import ClassVar, Final, NamedTuple
+
+from msgspec import structs
 
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
@@ -76,7 +77,7 @@ class _SharingEdge(EdgeHost):
 
     def summary(self) -> EdgeSummary:
         summary = super().summary()
-        identity = replace(summary.identity, name=self.name)
+        identity = structs.replace(summary.identity, name=self.name)
         self._state = summary.state
         return summary._replace(identity=identity, enrolment=self._enrolment or summary.enrolment)
 
@@ -112,17 +113,18 @@ class Measurement:
     """Runs the steps one after the other. `on_step` is told what happens next."""
 
     def __init__(self, edges: int, seed: int, on_step: Callable[[str], None]) -> None:
-        seeds, self._on_step = Seeds(seed).child("figures"), on_step
+        seeds = Seeds(seed).child("figures")
+        self._on_step = on_step
         self._random = seeds.random("measurement")
         profile = NetworkProfile(delay_ms=0.01, jitter_ms=0.1)
         plan = ClusterPlan(nodes=MEMBERS, voters=MEMBERS, sync_ms=1.0, network=profile)
         self.cluster = Cluster(seeds, plan)
         self.mesh = _SharingMesh(self.cluster, seeds, _SharingEdge)
         self.mesh.around.is_traced = False
-        publishers = {host.node: one for host, one in self.mesh.publishers.items()}
+        publishers = {host.node: publisher for host, publisher in self.mesh.publishers.items()}
         self.cluster.network.distances_ms = {
-            (one, other): delay_ms(publishers[one], publishers[other])
-            for one in publishers
+            (node, other): delay_ms(publishers[node], publishers[other])
+            for node in publishers
             for other in publishers
         }
         self._count = edges
@@ -150,8 +152,10 @@ class Measurement:
             self.cluster.commit(CreateNamespace(namespace, cluster.account, f"menu-{number}"))
             self.cluster.commit(self._put(namespace))
         puts = [
-            mesh.join(f"till-{one}", f"shop-{one // SITE_EDGES}", ("menu-*",), is_writable=False)
-            for one in range(self._count)
+            mesh.join(
+                f"till-{number}", f"shop-{number // SITE_EDGES}", ("menu-*",), is_writable=False
+            )
+            for number in range(self._count)
         ]
         for first in range(0, len(puts), _ADMITTED_AT_ONCE):
             self.cluster.commit(*puts[first : first + _ADMITTED_AT_ONCE])
@@ -164,7 +168,7 @@ class Measurement:
     def _seconds_until(self, is_done: Callable[[EdgeHost], bool]) -> float:
         """Return how long it takes until something is true of each running edge."""
         began_ns, waiting = self.cluster.schedule.now_ns, self.mesh.edges
-        while waiting := [one for one in waiting if one.is_alive and not is_done(one)]:
+        while waiting := [edge for edge in waiting if edge.is_alive and not is_done(edge)]:
             if self.cluster.schedule.now_ns > began_ns + _WAIT_S_MAX * SECOND:
                 return float("inf")
             self.cluster.run_for(0.05)
@@ -172,8 +176,8 @@ class Measurement:
 
     def _uplinks(self) -> Counter[str]:
         """Return how many edges each member feeds."""
-        links = (one.machine.state.upstream for one in self.mesh.edges if one.is_alive)
-        return Counter(one.name for one in links if one is not None and one.is_member)
+        links = (edge.machine.state.upstream for edge in self.mesh.edges if edge.is_alive)
+        return Counter(link.name for link in links if link is not None and link.is_member)
 
     def _start_all(self) -> Iterator[Figure]:
         self._on_step("all edges start at once")
@@ -185,16 +189,18 @@ class Measurement:
         for edge in self.mesh.edges:
             edge.crash((), is_silent=False)
         version = self.cluster.commit(self._put(self._namespaces[0])).version or VERSION_ZERO
-        before = {one: one.accepted for one in self.mesh.publishers.values()}
+        before = {publisher: publisher.accepted for publisher in self.mesh.publishers.values()}
         for edge in self.mesh.edges:
             edge.start()
         seconds = self._seconds_until(lambda edge: edge.machine.state.store.position >= version)
         yield Figure("all return at once: until all are current", seconds, None, "s")
         self.cluster.run_for(SETTLE_S)
         uplinks = self._uplinks()
-        for one, accepted in before.items():
-            fed = f"connections; it then feeds {uplinks[one.member.name]} sites"
-            yield Figure(f"  {one.member.name} gets", one.accepted - accepted, None, fed)
+        for publisher, accepted in before.items():
+            fed = f"connections; it then feeds {uplinks[publisher.member.name]} sites"
+            yield Figure(
+                f"  {publisher.member.name} gets", publisher.accepted - accepted, None, fed
+            )
 
     def _write(self) -> Iterator[Figure]:
         self._on_step(f"{WRITES} writes")
@@ -206,7 +212,7 @@ class Measurement:
         reached: dict[EdgeHost, int] = dict.fromkeys(mesh.edges, 0)
         times_ms: list[float] = []
         ratios: list[float] = []
-        shortest_ms = {one: delay_ms(mesh.publishers[leader], one) for one in mesh.edges}
+        shortest_ms = {till: delay_ms(mesh.publishers[leader], till) for till in mesh.edges}
 
         def on_sent(end: End, message: EdgeMessage) -> None:
             if isinstance(message, Push):
@@ -228,18 +234,16 @@ class Measurement:
         with leader.disk.store.read() as txn:
             first = txn.position
         unwatched = (mesh.network.on_sent, mesh.on_applied, mesh.around.on_stored)
-        mesh.network.on_sent, mesh.on_applied, mesh.around.on_stored = (
-            on_sent,
-            on_applied,
-            on_stored,
-        )
+        mesh.network.on_sent = on_sent
+        mesh.on_applied = on_applied
+        mesh.around.on_stored = on_stored
         for _ in range(WRITES):
             cluster.write(leader, self._put(self._random.choice(self._namespaces)))
             cluster.run_for(self._random.expovariate(WRITES_PER_SECOND))
         is_lost = self._seconds_until(lambda edge: reached[edge] == WRITES) == float("inf")
         cluster.run_for(3.0)
         mesh.network.on_sent, mesh.on_applied, mesh.around.on_stored = unwatched
-        sites = len({one.lan for one in mesh.edges})
+        sites = len({till.lan for till in mesh.edges})
         yield Figure(
             "copies of a write for each edge", copies.total() / WRITES / len(reached), 1.05
         )
@@ -257,7 +261,7 @@ class Measurement:
         for edge in edges:
             edge.traffic_bytes = 0
         self.cluster.run_for(IDLE_S)
-        rates = [one.traffic_bytes / IDLE_S for one in edges]
+        rates = [edge.traffic_bytes / IDLE_S for edge in edges]
         yield Figure("idle traffic of an edge, mean", sum(rates) / len(rates), 200, "B/s")
         yield Figure("  of the busiest relay", max(rates), None, "B/s")
 

@@ -11,7 +11,7 @@ Keeps true: it raises an alarm unless all of this holds.
   relay passes those on.
 * E5. Its lag is not less than the age of the first write that it lacks.
 * C1. An edge finds no difference between its state hash and a member's.
-* I9. No node takes an honest one for a liar, whatever the liars send to that one.
+* I9. No node rejects an honest node as a liar, whatever liars have sent to the honest node.
 * I11. An edge drops its data for a new epoch only after an administrator has allowed that.
 """
 
@@ -75,7 +75,11 @@ def visible_namespaces(txn: ReadTransaction) -> set[NamespaceId]:
     """Return the namespaces for which an edge answers reads."""
     named = {namespace_of_key(key) for key, _ in txn.rows(SYSTEM_NAMESPACE)}
     hidden = txn.edge_progress.loading
-    return {one for one in named if one and one not in hidden} if txn.bootstrapped else set()
+    return (
+        {namespace for namespace in named if namespace and namespace not in hidden}
+        if txn.bootstrapped
+        else set()
+    )
 
 
 class Inspector:
@@ -84,7 +88,8 @@ class Inspector:
     """
 
     def __init__(self, mesh: Mesh, log: CommittedLog) -> None:
-        self.mesh, self.log = mesh, log
+        self.mesh = mesh
+        self.log = log
         self.blind: set[tuple[EdgeHost, int]] = set()
         self.liars: set[str] = set()  # the names of the edges that have ever lied
         self.checks_lag = True
@@ -112,7 +117,10 @@ class Inspector:
         if isinstance(batch, RewindBatch):
             self._seen.pop(edge, None)
             allowed = (SYSTEM_NAMESPACE, REWIND_KEY), batch.epoch.id.hex().encode()
-            if not any((one[:2], one[2][ROW_HEAD_BYTES:]) == allowed for one in self.log.rows):
+            if not any(
+                ((namespace, key), row[ROW_HEAD_BYTES:]) == allowed
+                for namespace, key, row in self.log.rows
+            ):
                 self.alarm(edge.name, [Problem("I11", "drops its data without an administrator")])
         elif not isinstance(batch, HashBatch | EnrolmentBatch):
             with edge.store.read() as txn:
@@ -127,11 +135,14 @@ class Inspector:
             return
         if not self.mesh.cluster.recorder.ledger.is_exact:
             return  # an epoch began with rows of which its log knows nothing
-        for one in stored:
-            if one not in self.log.rows and not one[1].startswith(TOKEN_PREFIX):
-                yield Problem("E1", f"stores a row at {_name(one[:2])} that was never committed")
+        for keyed_row in stored:
+            if keyed_row not in self.log.rows and not keyed_row[1].startswith(TOKEN_PREFIX):
+                yield Problem(
+                    "E1", f"stores a row at {_name(keyed_row[:2])} that was never committed"
+                )
                 return
-        ledger, seen = self.mesh.cluster.recorder.ledger, self._seen.get(edge)
+        ledger = self.mesh.cluster.recorder.ledger
+        seen = self._seen.get(edge)
         if (
             seen
             and ledger.may_branch(version_epoch(head))
@@ -150,16 +161,21 @@ class Inspector:
     ) -> Iterator[Problem]:
         if txn.position < seen.position:
             yield Problem("E1", f"went back from {show_version(seen.position)}")
-        seen.position, visible = txn.position, visible_namespaces(txn)
+        seen.position = txn.position
+        visible = visible_namespaces(txn)
         rows = {
-            one[:2]: one[2] for one in stored if one[0] in visible and not is_lost(txn, *one[:2])
+            (namespace, key): row
+            for namespace, key, row in stored
+            if namespace in visible and not is_lost(txn, namespace, key)
         }
         # During a snapshot, each key may be as it was at any position up to the head.
         states = [
             self.log.states[txn.position],
             *(x for _, x in self.log.between(seen.position, head)),
         ]
-        for row_key in rows.keys() | {one for one in states[0].rows if one[0] in visible}:
+        for row_key in rows.keys() | {
+            expected_key for expected_key in states[0].rows if expected_key[0] in visible
+        }:
             row = rows.get(row_key)
             if not any(_is_as_in(state, row_key, row) for state in states) and not is_lost(
                 txn, *row_key
@@ -181,8 +197,8 @@ class Inspector:
             if version < seen.versions.get(row_key, version):
                 yield Problem("E1", f"shows {_name(row_key)} in an older version than before")
             seen.versions[row_key] = version
-            contents = {one: txn.chunk(one) for one in row_chunks(shown)}
-            if any(content and chunk_id(content) != one for one, content in contents.items()):
+            contents = {chunk: txn.chunk(chunk) for chunk in row_chunks(shown)}
+            if any(content and chunk_id(content) != chunk for chunk, content in contents.items()):
                 yield Problem("E1", f"shows {_name(row_key)} with a wrong chunk")
             # During a repair, a read of a lost chunk fails.
             if not (all(contents.values()) or caching.covers(row_key[0]) or txn.recount):
@@ -231,11 +247,14 @@ class Inspector:
             concerned = [namespace] if namespace != SYSTEM_NAMESPACE else _concerned(key, row)
             if not concerned:
                 yield Problem("E3", f"gets the system row {key[:32]!r}")
-            for one in concerned:
-                if one not in limits:
-                    limits[one] = self.log.allowed_upto(name, one)
-                is_leaked = limits[one] > VERSION_ZERO and (name, (namespace, key, row)) in leaked
-                if row_version(row) > limits[one] and not is_leaked:
+            for concerned_namespace in concerned:
+                if concerned_namespace not in limits:
+                    limits[concerned_namespace] = self.log.allowed_upto(name, concerned_namespace)
+                is_leaked = (
+                    limits[concerned_namespace] > VERSION_ZERO
+                    and (name, (namespace, key, row)) in leaked
+                )
+                if row_version(row) > limits[concerned_namespace] and not is_leaked:
                     yield Problem("E3", f"gets {_name((namespace, key))}, but may not have it")
 
     # --- lag
@@ -265,7 +284,8 @@ class Inspector:
 
     def _check_lag(self, edge: EdgeHost) -> Iterator[Problem]:
         """The lag counts from when all members had a write. Their own lag is not judged here."""
-        lag_ms, state = edge.lag_ms(), edge.machine.state
+        lag_ms = edge.lag_ms()
+        state = edge.machine.state
         if (edge, edge.life) in self.blind and not state.clock.is_known:
             return
         with edge.store.read() as txn:
@@ -274,15 +294,21 @@ class Inspector:
             # An old row may have entered the stream later, by a change of its title or of the edge.
             pending = [
                 max(
-                    one.version,
-                    row_version(rows.get((SYSTEM_NAMESPACE, namespace_key(one.namespace)), b"")),
+                    queued.version,
+                    row_version(rows.get((SYSTEM_NAMESPACE, namespace_key(queued.namespace)), b"")),
                     row_version(rows.get((SYSTEM_NAMESPACE, edge_key(edge.name)), b"")),
                 )
-                for one in txn.pending_rows()
-                if not is_lost(txn, one.namespace, one.key)  # readers get an error, not an old row
+                for queued in txn.pending_rows()
+                if not is_lost(
+                    txn, queued.namespace, queued.key
+                )  # readers get an error, not an old row
             ]
             later = self.log.between(txn.position, max(self._everywhere_ns, default=VERSION_ZERO))
-        missed = [at for at, one in later if one.written is not None and one.written[0] in visible]
+        missed = [
+            at
+            for at, later_state in later
+            if later_state.written is not None and later_state.written[0] in visible
+        ]
         first = min((*pending, *missed[:1]), default=None)
         if visible and first in self._everywhere_ns:
             true_ms = (self.mesh.cluster.schedule.now_ns - self._everywhere_ns[first]) // MS
@@ -293,7 +319,8 @@ class Inspector:
     def _unseen_jump_ms(self, edge: EdgeHost) -> int:
         """Return how far the cluster's clock has jumped ahead since the edge has learned it.
 
-        It jumps when a member with a later clock is elected. `docs/edges.md` names this exception.
+        It jumps when a member with a later clock is elected. `explanation/nodes.md` names this
+        exception.
         """
         cluster, clock = self.mesh.cluster, edge.machine.state.clock
         if not (clock.is_known and self._clock_offsets_ms):

@@ -1,0 +1,205 @@
+"""Turns the rows of journals into files for `kvp2p import`, and into the commands to run next.
+
+Decides: the file of each key. If a key has several rows from one epoch, the last one wins. Rows
+whose order is unknown all go to the file of conflicts. The operator chooses among them.
+Keeps true:
+* A command that needs a decision of the operator is printed as a comment.
+* File names and commands contain only the letters, digits and underscores of a title.
+* The keys are in memory, as in an import. The values wait in a spool [I9].
+In and out: rows in, in any order; files out, which only their owner can read. Raises OSError.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import shlex
+import time
+from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple, TextIO
+
+import msgspec
+
+from kvp2p.cli.commands.import_formats import BulkFile
+from kvp2p.cli.output import say, shown
+from kvp2p.cli.spool import Spool, SpooledValue
+from kvp2p.cli.standard_streams import utf8_text
+from kvp2p.client.admin_documents import JournalRow, JournalValue
+from kvp2p.client.status.wording import counted
+from kvp2p.core.data.system_rows import TOKEN_PREFIX
+from kvp2p.core.ids import EpochId, Version, version_epoch
+from kvp2p.store.atomic_file import replace_atomically, sync_directory
+
+COLUMNS: Final = ("TIME", "NAMESPACE", "KEY", "WRITE", "NOTE")
+_BY_HAND_FILE: Final = "by-hand.tsv"
+_TITLE_CHARS_MAX: Final = 40  # in the name of a file; guess
+_TOKEN_KEY: Final = re.compile(TOKEN_PREFIX.decode() + "([0-9a-f]+)")
+
+
+def cells_of(row: JournalRow) -> tuple[str, ...]:
+    """Return the cells of a row for COLUMNS."""
+    written = "unknown"
+    if row.time_ms is not None:
+        written = time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(row.time_ms // 1_000))
+    return (
+        written,
+        row.namespace or (row.namespace_id or "")[:8] or "(cluster)",
+        row.key or f"(the namespace {row.namespace_id})",
+        "delete" if row.deleted else "put",
+        "; ".join(filter(None, ("conflict" if row.conflict else "", row.note))),
+    )
+
+
+class _Write(NamedTuple):
+    row: JournalRow  # without its value
+    value: SpooledValue | None
+
+
+# The last write of a key in each epoch. A delete with an unknown time is stored under None, because
+# it cannot be ordered.
+_LastWrites = dict[EpochId | None, _Write]
+
+
+class JournalExport:
+    """Collects rows. After `write`, `files` has the number of entries of each file.
+
+    `taken` has the titles and ids of the namespaces that the cluster's own account has.
+    """
+
+    def __init__(self, directory: Path, spool: Spool, taken: set[str]) -> None:
+        self._taken = set(taken)
+        self._directory = directory
+        self._spool = spool
+        # By namespace and key. System rows have no namespace, and a namespace's own row has no key.
+        self._writes: dict[str | None, dict[str | None, _LastWrites]] = {}
+        self._by_hand: list[JournalRow] = []
+        self.files: dict[str, int] = {}
+        self.commands: list[str] = []
+
+    def add(self, row: JournalRow) -> None:
+        """Keep a row, unless a later write of the same log has replaced it."""
+        writes = self._writes.setdefault(row.namespace_id, {}).setdefault(row.key, {})
+        epoch = None if row.time_ms is None else version_epoch(Version(bytes.fromhex(row.version)))
+        if known := writes.get(epoch):
+            row.conflict = known.row.conflict = row.conflict or known.row.conflict
+            # Of two journals with the same row, only one may have its whole value.
+            if (known.row.version, bool(known.value)) >= (row.version, bool(row.value)):
+                return
+        value = None if row.value is None else self._spool.add(msgspec.json.encode(row.value))
+        writes[epoch] = _Write(msgspec.structs.replace(row, value=None), value)
+
+    def write(self) -> None:
+        """Write all files durably."""
+        for writes in self._writes.pop(None, {}).values():
+            for row, _ in _by_time(writes):
+                self._by_hand.append(row)
+                if row.deleted and (token := _TOKEN_KEY.fullmatch(row.key or "")):
+                    self._suggest(f"token revoke {token[1]}", is_certain=not row.conflict)
+        for keys in self._writes.values():
+            self._write_namespace(keys)
+        if self._by_hand:
+            self._write_by_hand()
+        sync_directory(self._directory)
+        sync_directory(self._directory.parent)
+
+    def _write_namespace(self, keys: dict[str | None, _LastWrites]) -> None:
+        own_rows = [write.row for write in _by_time(keys.pop(None, {}))]
+        self._by_hand += own_rows
+        # The journal may have a delete for each key of a namespace that its epoch has deleted.
+        was_deleted = any(row.deleted for row in own_rows)
+        plain: list[_Write] = []
+        conflicts: list[_Write] = []
+        for key in sorted(keys, key=str):
+            for write in _by_time(keys[key]):
+                if write.value is None and not write.row.deleted:
+                    self._by_hand.append(write.row)
+                elif write.row.conflict or was_deleted or len(keys[key]) > 1:
+                    conflicts.append(write)
+                else:
+                    plain.append(write)
+        if plain or conflicts:
+            about = (plain or conflicts)[0].row
+            if own_rows and not about.namespace_exists:
+                about = own_rows[-1]
+            self._write_imports(about, plain, conflicts)
+
+    def _write_imports(
+        self, about: JournalRow, plain: list[_Write], conflicts: list[_Write]
+    ) -> None:
+        """Write the files of the namespace that the row `about` describes."""
+        title = _plain_name(about.namespace or "") or "namespace"
+        target = _plain_name(about.namespace_id or "")
+        stem = f"{title}-{target}"
+        if about.other_account:
+            self.commands.append(f"# With a token of the account {shown(about.other_account)}:")
+        is_certain = bool(plain) and not about.other_account
+        if not about.namespace_exists:
+            # With a title that is taken, the import would overwrite keys of another namespace.
+            if title in self._taken or about.other_account:
+                title += f"-{target[:8]}"
+            self._taken.add(target := title)
+            self.commands.append(f"# The cluster lacks the namespace {about.namespace or stem!r}:")
+            self._suggest(f"namespace create {target}", is_certain=is_certain)
+        if plain:
+            path = self._write_bulk_file(f"{stem}.json", plain)
+            self._suggest(f"import {target} {path}", is_certain=is_certain)
+        if conflicts:
+            path = self._write_bulk_file(f"{stem}.conflicts.json", conflicts)
+            count = counted(len(conflicts), "conflict")
+            self.commands.append(f"# {count}. First remove the entries that you do not want:")
+            self._suggest(f"import {target} {path}", is_certain=False)
+
+    def _write_bulk_file(self, name: str, writes: list[_Write]) -> str:
+        """Write a file for `kvp2p import`, and return its path for a shell."""
+        with self._file(name, len(writes)) as stream:
+            bulk = BulkFile(stream)
+            for row, spooled in writes:
+                assert row.key is not None
+                if spooled is None:
+                    bulk.add_delete(row.key)
+                    continue
+                value = msgspec.json.decode(spooled.read(), type=JournalValue)
+                bulk.add(
+                    row.key,
+                    b64decode(value.base64),
+                    metadata=None if value.metadata is None else json.loads(value.metadata),
+                    expires_at=value.expires_at,
+                    headers=value.headers,
+                    delete_if_expired=value.expires_at is not None,
+                )
+            bulk.end()
+        return shlex.quote(str(self._directory / name))
+
+    def _write_by_hand(self) -> None:
+        with self._file(_BY_HAND_FILE, len(self._by_hand)) as stream:
+            for cells in (COLUMNS, *map(cells_of, self._by_hand)):
+                stream.write("\t".join(map(shown, cells)) + "\n")
+        count = counted(len(self._by_hand), "change")
+        path = self._directory / _BY_HAND_FILE
+        self.commands.append(f"# Repeat by hand, if you want: {count} in {shown(str(path))}")
+        if missing := sum(row.kind == "key" for row in self._by_hand):
+            say(f"Warning: {counted(missing, 'value')} could not be read; see {_BY_HAND_FILE}.")
+
+    def _suggest(self, command: str, *, is_certain: bool) -> None:
+        self.commands.append(f"kvp2p {command}" if is_certain else f"# kvp2p {command}")
+
+    @contextmanager
+    def _file(self, name: str, entries: int) -> Iterator[TextIO]:
+        with replace_atomically(self._directory / name, is_secret=True) as raw:
+            stream = utf8_text(raw)
+            yield stream
+            stream.detach()
+        self.files[name] = entries
+
+
+def _by_time(writes: _LastWrites) -> list[_Write]:
+    """Return the writes of a key with the latest at the end, where it wins in an import."""
+    return sorted(writes.values(), key=lambda write: write.row.time_ms or math.inf)
+
+
+def _plain_name(text: str) -> str:
+    return "-".join(re.findall(r"[A-Za-z0-9_]+", text))[:_TITLE_CHARS_MAX]

@@ -1,0 +1,201 @@
+"""The bodies of the requests to /admin/v1. `admin_documents.py` has those of the responses.
+
+Each body is declared only here. The client and the command line send these types, the api process
+parses them (`http/api/admin/bodies.py`), and /openapi.json shows their schemas and docstrings.
+A type has the limits of single fields. The handler of the route checks all other rules.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import UNSET, Meta, UnsetType, field, structs
+
+from kvp2p.core import limits
+from kvp2p.core.data.admission import JOIN_TOKEN_SECONDS
+from kvp2p.core.data.edges import Patterns
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.formats import MapStruct, between, length
+
+
+def _hex_digits(count: int) -> Meta:
+    return Meta(pattern=rf"^[0-9a-f]{{{count}}}\Z", description=f"{count} lower-case hex digits")
+
+
+_Id = Annotated[str, _hex_digits(32)]
+_TitleOrId = Annotated[str, length(1, limits.NAMESPACE_TITLE_CHARS_MAX)]
+
+
+class AdminRequest(MapStruct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The body of a request. Fields that have their defaults are not sent."""
+
+
+class ChangeRequest(AdminRequest, frozen=True):
+    """A request that changes only the fields that it contains. It needs at least one."""
+
+    def changes(self) -> dict[str, object]:
+        """Return the fields that the request contains."""
+        return {name: value for name, value in structs.asdict(self).items() if value is not UNSET}
+
+
+# --- tokens and accounts
+
+_Namespaces = Annotated[list[_TitleOrId], length(1, limits.NAMESPACES_PER_ACCOUNT_MAX)]
+_Prefix = Annotated[str, length(1, limits.KEY_BYTES_MAX)]
+_Prefixes = Annotated[list[_Prefix], length(1, limits.TOKEN_PREFIXES_MAX)]
+_Addresses = Annotated[list[str], length(1, limits.TOKEN_ADDRESSES_MAX)]
+_ExpiresAt = Annotated[int, between(1, limits.TOKEN_EXPIRES_AT_MAX - 1)]
+_RequestRate = Annotated[int, between(1, limits.TOKEN_REQUESTS_PER_SECOND_MAX)]
+_ByteRate = Annotated[int, between(1, limits.TOKEN_BYTES_PER_SECOND_MAX)]
+_Amount = Annotated[int, between(0, limits.QUOTA_MAX)]
+_TokenCount = Annotated[int, between(0, limits.TOKENS_MAX - limits.TOKENS_RESERVED)]
+_NamespaceCount = Annotated[int, between(0, limits.NAMESPACES_PER_ACCOUNT_MAX)]
+
+
+class TokenRequest(AdminRequest, frozen=True):
+    """A new token. `expires_at` is in unix seconds. A field that is null counts as missing."""
+
+    name: Annotated[str, length(1, limits.TOKEN_NAME_CHARS_MAX)] = field(name="name")
+    permissions: Annotated[list[Permission], Meta(min_length=1)] = field(name="permissions")
+    account: _Id | None = field(name="account", default=None)
+    namespaces: _Namespaces | None = field(name="namespaces", default=None)
+    prefixes: _Prefixes | None = field(name="prefixes", default=None)
+    addresses: _Addresses | None = field(name="addresses", default=None)
+    expires_at: _ExpiresAt | None = field(name="expires_at", default=None)
+    requests_per_second: _RequestRate | None = field(name="requests_per_second", default=None)
+    bytes_per_second: _ByteRate | None = field(name="bytes_per_second", default=None)
+
+
+class AccountRequest(AdminRequest, frozen=True):
+    """A new account."""
+
+    name: Annotated[str, length(1, limits.ACCOUNT_NAME_CHARS_MAX)] = field(name="name")
+
+
+class QuotaRequest(ChangeRequest, frozen=True):
+    """A change of an account's quota. null restores the default of a field."""
+
+    bytes: _Amount | UnsetType | None = field(name="bytes", default=UNSET)
+    keys: _Amount | UnsetType | None = field(name="keys", default=UNSET)
+    tokens: _TokenCount | UnsetType | None = field(name="tokens", default=UNSET)
+    namespaces: _NamespaceCount | UnsetType | None = field(name="namespaces", default=UNSET)
+
+
+# --- members and edges
+
+_VoterCount = Annotated[int, between(1, limits.VOTERS_MAX)]
+_VoterIds = Annotated[list[_Id], length(1, limits.VOTERS_MAX)]
+_ReplaceAfter = Annotated[int, between(1, limits.REPLACE_VOTER_S_MAX)]
+_KeepDeleted = Annotated[int, between(0, limits.KEEP_DELETED_S_MAX)]
+_ForgetAfter = Annotated[int, between(0, limits.EDGE_JOIN_TOKEN_SECONDS_MAX)]
+
+
+class SettingsRequest(ChangeRequest, frozen=True):
+    """A change of the cluster's settings. `voters` is their number, or their node ids."""
+
+    voters: _VoterCount | _VoterIds | UnsetType = field(name="voters", default=UNSET)
+    acknowledge: Literal["majority", "all"] | UnsetType = field(name="acknowledge", default=UNSET)
+    replace_after_s: _ReplaceAfter | UnsetType = field(name="replace_after_s", default=UNSET)
+    keep_deleted_s: _KeepDeleted | UnsetType = field(name="keep_deleted_s", default=UNSET)
+
+
+class NodeRequest(AdminRequest, frozen=True):
+    """The member that shall lead, or whose epoch the node shall rejoin."""
+
+    node_id: _Id = field(name="node_id")
+
+
+class JoinTokenRequest(AdminRequest, frozen=True):
+    """A new join token. Its limits depend on whether it admits members or edges."""
+
+    uses: int = field(name="uses", default=1)
+    expires_in: int = field(name="expires_in", default=JOIN_TOKEN_SECONDS)
+    no_vote: bool = field(name="no_vote", default=False)
+    edge: bool = field(name="edge", default=False)
+    namespaces: tuple[str, ...] = field(name="namespaces", default=())
+    writable: bool = field(name="writable", default=False)
+    forget_after_s: int = field(name="forget_after_s", default=0)
+
+
+class RotationRequest(AdminRequest, frozen=True):
+    """How the names of the new authority differ from those of the present one."""
+
+    add_names: tuple[str, ...] = field(name="add_names", default=())
+    remove_names: tuple[str, ...] = field(name="remove_names", default=())
+
+
+class EdgeChangeRequest(ChangeRequest, frozen=True):
+    """A change of an edge. With `forget_after_s` 0, the cluster never forgets it."""
+
+    namespaces: Patterns | UnsetType = field(name="namespaces", default=UNSET)
+    writable: bool | UnsetType = field(name="writable", default=UNSET)
+    forget_after_s: _ForgetAfter | UnsetType = field(name="forget_after_s", default=UNSET)
+
+
+class EpochRequest(AdminRequest, frozen=True):
+    """The present epoch. The request fails if the node is in another one."""
+
+    epoch: Annotated[str, _hex_digits(8)] = field(name="epoch")
+
+
+class ForgetRequest(EpochRequest, frozen=True):
+    """Removes the journal's rows up to the version `upto`, if the node is still in this epoch."""
+
+    upto: Annotated[str, _hex_digits(40)] = field(name="upto")
+
+
+# --- namespaces
+
+_NewTitle = Annotated[_TitleOrId, Meta(extra={"error_code": "bad_namespace"})]
+_Threshold = Annotated[
+    int, between(limits.BUCKET_THRESHOLD_BYTES_MIN, limits.BUCKET_THRESHOLD_BYTES_MAX)
+]
+
+
+class TitleRequest(AdminRequest, frozen=True):
+    """The title of an undeleted namespace. By default, it keeps its title."""
+
+    title: _NewTitle | UnsetType = field(name="title", default=UNSET)
+
+
+class FlagsRequest(AdminRequest, frozen=True):
+    """Whether the values of a namespace are feature flags."""
+
+    has_flags: bool = field(name="has_flags")
+
+
+class StorageRequest(AdminRequest, frozen=True):
+    """Where a namespace stores its values. Only `bucket` has `threshold_bytes`."""
+
+    storage: Literal["local", "bucket"] = field(name="storage")
+    threshold_bytes: _Threshold | None = field(name="threshold_bytes", default=None)
+
+
+# --- object stores
+
+_Keep = Annotated[int, between(limits.BUCKET_KEEP_SECONDS_MIN, limits.BUCKET_KEEP_SECONDS_MAX)]
+_ArchiveKey = Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}\Z", description="64 hex digits")]
+_Retention = Annotated[
+    int, between(limits.ARCHIVE_RETENTION_SECONDS_MIN, limits.ARCHIVE_RETENTION_SECONDS_MAX)
+]
+
+
+class BucketRequest(AdminRequest, frozen=True):
+    """The settings of the bucket."""
+
+    url: str = field(name="url")
+    keep_s: _Keep | None = field(name="keep_s", default=None)
+    may_shorten: bool = field(name="may_shorten", default=False)
+
+
+class ArchiveRequest(AdminRequest, frozen=True):
+    """The settings of the archive."""
+
+    url: str = field(name="url")
+    key: _ArchiveKey = field(name="key")
+    retention_s: _Retention | None = field(name="retention_s", default=None)
+    is_append_only: bool | None = field(name="is_append_only", default=None)
+    key_place: Annotated[str, Meta(max_length=limits.URL_CHARS_MAX)] = field(
+        name="key_place", default=""
+    )
+    may_shorten: bool = field(name="may_shorten", default=False)

@@ -1,0 +1,103 @@
+"""The messages with which a new machine joins. `joining.py` shows their order.
+
+Decides: their fields and limits. They are arrays in CBOR. Their tags differ from those of
+`members/handshake.py`, because both use the mesh port.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from kvp2p.core.data.edges import NAME_PATTERN, EdgeName, Key32
+from kvp2p.core.formats import (
+    AccountField,
+    ArrayStruct,
+    ClusterField,
+    NodeField,
+    Unsigned,
+    exact_length,
+    length,
+)
+from kvp2p.core.wire.array_codec import ArrayCodec
+from kvp2p.net.members.handshake import KEY_BYTES, WordField
+
+SECRET_BYTES: Final = 32
+ANSWER_BYTES_MAX: Final = 65_536  # the authority with its predecessors has a few KB
+REASON_CHARS_MAX: Final = 400
+
+_Secret = Annotated[bytes, exact_length(SECRET_BYTES)]
+_Reason = Annotated[str, length(0, REASON_CHARS_MAX)]
+
+
+class AskAuthority(ArrayStruct, frozen=True, tag=5):
+    """The first message of a new machine."""
+
+    protocol: WordField
+    wire_version: Unsigned
+
+
+class AuthorityAnswer(ArrayStruct, frozen=True, tag=6):
+    """The certificate of the cluster's authority, in PEM."""
+
+    certificate: str
+
+
+class JoinAsMember(ArrayStruct, frozen=True, tag=7):
+    """Ask the cluster to admit a member. `secret` is that of a join token."""
+
+    secret: _Secret
+    node: NodeField
+    public_key: Annotated[bytes, length(1, 256)]  # a key on the curve P-256 has 91
+
+
+class JoinAsEdge(ArrayStruct, frozen=True, tag=10):
+    """Ask the cluster to admit an edge. `site` is "" if it has none."""
+
+    secret: _Secret
+    name: EdgeName
+    site: Annotated[str, Meta(pattern=rf"^\Z|{NAME_PATTERN}")]
+    public_key: Key32
+
+
+class Welcome(ArrayStruct, frozen=True, tag=8):
+    """What a new member needs to know. `authority` is the value of the authority row."""
+
+    cluster: ClusterField
+    account: AccountField
+    cluster_key: Annotated[bytes, exact_length(KEY_BYTES)]
+    authority: bytes
+
+
+class EdgeWelcome(ArrayStruct, frozen=True, tag=12):
+    """What a new edge needs to know. `enrolment` is an `Enrolment` in JSON. Nothing is secret."""
+
+    cluster: ClusterField
+    account: AccountField
+    enrolment: bytes
+
+
+class JoinRefusal(ArrayStruct, frozen=True, tag=9):
+    """The cluster does not admit the machine."""
+
+    reason: _Reason
+
+
+class JoinLater(ArrayStruct, frozen=True, tag=11):
+    """The member cannot admit the machine now."""
+
+    reason: _Reason
+
+
+JoinMessage = (
+    AskAuthority
+    | AuthorityAnswer
+    | JoinAsMember
+    | JoinAsEdge
+    | Welcome
+    | EdgeWelcome
+    | JoinRefusal
+    | JoinLater
+)
+JOIN_CODEC: Final = ArrayCodec[JoinMessage](JoinMessage, "a join message")

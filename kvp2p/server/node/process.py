@@ -1,0 +1,196 @@
+"""What the node processes of members and edges share: their start, and their periodic checks.
+
+In and out: the settings in; an open store, a clock and an audit log out. The results of the checks
+go into the documents of `status.py`.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Final
+
+import structlog
+import trio
+
+from kvp2p.client.admin_documents import (
+    EncryptionStatus,
+    NodeStatus,
+)
+from kvp2p.core.data.admission import Credentials
+from kvp2p.core.errors import ConfigError, KvError
+from kvp2p.net.clocks import WallClock
+from kvp2p.net.tls.names import advice_on_missing
+from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.child_process import ChildProcess, Drain
+from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
+from kvp2p.runtime.listeners import has_lost_address
+from kvp2p.runtime.log_output import logged_problems, problem_samples
+from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
+from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauges
+from kvp2p.store.encryption.master_key import restart_problem, setting_of
+from kvp2p.store.encryption.whole_store import encryption_state, key_ring
+from kvp2p.store.lmdb_store import LmdbStore
+
+CHECK_SECONDS: Final = 1.0  # how often `StoreEncryption` checks the master key
+# How often the store looks for read transactions of dead processes, and removes them. As long as a
+# read transaction exists, the store cannot reuse the pages that were freed after it began.
+_READER_CHECK_S = 10.0
+# How long a busy Python thread may run before another thread runs. Each write switches
+# several times between the store thread and the event loop. With Python's default, each switch
+# could take 5 ms.
+_SWITCH_INTERVAL_S = 0.0005
+_OWN_COUNTERS = 0  # the number under which this process reports. Connections begin with 1
+log = structlog.get_logger("kvp2p.node")
+
+
+@contextmanager
+def node_process(
+    config: NodeConfig, process: ChildProcess, *, is_edge: bool = False
+) -> Iterator[ProcessFacts]:
+    """Prepare the node process of a member or an edge, and open its store and its audit log."""
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    # The tuples of a large write are freed without the collector. By default it would visit them
+    # several times, which takes a tenth of the time of a bulk write (measured).
+    gc.set_threshold(10_000)
+    with LmdbStore.open(STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
+        store.reader_check()
+        store.history_bytes_max = config.store.history_bytes_max
+        store.backlog_bytes_max = config.store.backlog_bytes_max
+        salvage_if_damaged(store)
+        with store.read() as txn:
+            name = txn.identity.name
+            if is_edge != (txn.enrolment is not None):
+                raise ConfigError("the store could not be read at the start; start the node again")
+        if config.store.cached_namespaces and not is_edge:
+            raise ConfigError(
+                "cached_namespaces is only for edges, and this node is a member; remove the "
+                "setting, and use `kvp2p namespace set-storage` to keep values in a bucket"
+            )
+        process.show_in_ps(name)
+        with closing(AuditLog(config.audit, config.directory, name)) as audit:
+            yield ProcessFacts(config, store, audit)
+
+
+class ProcessFacts:
+    """The parts that the node processes of members and edges share, such as store and clock."""
+
+    def __init__(self, config: NodeConfig, store: LmdbStore, audit: AuditLog) -> None:
+        self.config = config
+        self.store = store
+        self.audit = audit
+        self._first_commit = store.last_commit
+        self.counters = CounterSums()
+        self.clock = WallClock(config.clock_offset_ms)
+        self._encryption = StoreEncryption(store)
+        if self._encryption.problem:
+            log.warning("master_key_problem", check=self._encryption.problem)
+        if self.clock.is_adjustable:
+            log.warning(
+                "clock_is_adjustable",
+                offset_ms=self.clock.offset_ms,
+                check="use --clock-offset-ms for tests only",
+            )
+
+    async def run(self, process: ChildProcess, drain: Drain) -> None:
+        """Check for damage, the master key and the readers of the store, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(end_at_damage, self.store, self._first_commit, process, drain)
+            nursery.start_soon(self._encryption.run)
+            while True:
+                await trio.sleep(_READER_CHECK_S)
+                self.check_readers()
+
+    def check_readers(self) -> None:
+        """End the read transactions of dead processes."""
+        if freed := self.store.reader_check():
+            log.info("reader_slots_freed", slots=freed)
+
+    def _sums(self) -> dict[str, float]:
+        own = self.audit.samples() | problem_samples()
+        self.counters.report(_OWN_COUNTERS, tuple(own.items()))
+        return self.counters.sums()
+
+    def status(self, status: NodeStatus, credentials: Credentials) -> NodeStatus:
+        """Complete the status document that a machine has begun."""
+        config = self.config
+        sums = self._sums()
+        if has_lost_address(config.host):
+            status.problems.append(
+                f"this machine does not have the address {config.host} any more. Unless `host` in "
+                'kvp2p.toml is "auto", correct it, and restart the node'
+            )
+        uses_authority = credentials.authority and config.http.certificate_file is None
+        if uses_authority and (missing := config.names_missing_in(credentials.names)):
+            status.problems.append(advice_on_missing(missing))
+        status.certificate_expires_at = credentials.expires_at
+        status.plain_http = config.answers_plain_http_to_others
+        status.audit_log = audit_log_problem(sums)
+        status.logged_problems = logged_problems(sums)
+        for name in status.cache.__struct_fields__:
+            metric = f"kvp2p_cache_{name}"
+            setattr(status.cache, name, int(sums.get(metric, sums.get(f"{metric}_total", 0))))
+        status.encryption = self._encryption.status()
+        status.store_bytes = self.store.used_bytes()
+        status.disk_free_bytes = self.store.free_bytes()
+        return status
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics of the other processes, of the logs and of the store."""
+        return {**self._sums(), **store_gauges(self.store), **self._encryption.gauges()}
+
+
+class StoreEncryption:
+    """Whether this node's store is encrypted, and whether the node could start again.
+
+    `problem` says what is wrong with the setting `master_key` or with the key, or is "". The event
+    loop never reads the master key or `kvp2p.toml`, because they may be on a slow network disk. A
+    thread reads them every CHECK_SECONDS.
+    """
+
+    def __init__(self, store: LmdbStore) -> None:
+        self._store = store
+        self.problem = _master_key_problem(store)
+
+    async def run(self) -> None:
+        """Update `problem` until cancelled."""
+        while True:
+            await trio.sleep(CHECK_SECONDS)
+            self.problem = await trio.to_thread.run_sync(
+                _master_key_problem, self._store, abandon_on_cancel=True
+            )
+
+    def status(self) -> EncryptionStatus:
+        """Return the field `encryption` of the status document."""
+        with self._store.read() as reader:
+            state = encryption_state(reader)
+        return EncryptionStatus(
+            is_encrypted=state.is_encrypted, bytes_left=state.bytes_left, problem=self.problem
+        )
+
+    def gauges(self) -> dict[str, int]:
+        status = self.status()
+        return {
+            "kvp2p_node_store_encrypted": int(status.is_encrypted),
+            "kvp2p_node_encryption_left_bytes": status.bytes_left,
+            "kvp2p_node_master_key_lost": int(status.is_encrypted and self.problem != ""),
+        }
+
+
+def _master_key_problem(store: LmdbStore) -> str:
+    ring = key_ring(store)
+    directory = store.directory.parent
+    if ring is not None:
+        reason = restart_problem(ring.fingerprints(), directory)
+        return f"the node works, but could not start again: {reason}" if reason else ""
+    try:
+        is_set = setting_of(directory) is not None
+    except KvError:
+        return ""  # the settings were changed, and will be checked at the next start
+    return (
+        "kvp2p.toml has a master key, but the store is not encrypted; run `kvp2p encrypt`"
+        if is_set
+        else ""
+    )

@@ -1,0 +1,107 @@
+"""The export of journals: which file gets each key, and which commands are printed."""
+
+import json
+from base64 import b64encode
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from kvp2p.cli.commands.journal_export import JournalExport
+from kvp2p.cli.spool import open_spool
+from kvp2p.client.admin_documents import JournalRow, JournalValue
+from kvp2p.core.ids import EpochId, first_stamp_at, make_version
+
+ID = "ab" * 16
+
+
+def lost(ms: int, text: str | None, term: int = 1, epoch: bytes = b"lost") -> JournalRow:
+    """Return a put of the key `k`, or without a text its delete."""
+    encoded = b64encode((text or "").encode()).decode()
+    value = JournalValue(base64=encoded, metadata=None, headers={}, expires_at=None)
+    return JournalRow(
+        kind="key",
+        key="k",
+        version=make_version(term, first_stamp_at(ms), EpochId(epoch)).hex(),
+        time_ms=ms,
+        deleted=text is None,
+        conflict=False,
+        namespace_id=ID,
+        namespace="s",
+        namespace_exists=True,
+        value=None if text is None else value,
+    )
+
+
+def export(directory: Path, *rows: JournalRow) -> JournalExport:
+    with open_spool() as spool:
+        made = JournalExport(directory, spool, taken={"s"})
+        for row in rows:
+            made.add(replace(row))
+        made.write()
+    return made
+
+
+CASES = {
+    "later write": ([lost(1, "a"), lost(2, None)], "json", [None]),
+    "later term with a slow clock": ([lost(2, "a"), lost(1, "b", term=2)], "json", ["b"]),
+    "one complete copy": ([lost(1, "a"), replace(lost(1, "a"), value=None)], "json", ["a"]),
+    "one node doubts": (
+        [replace(lost(1, "a"), conflict=True), lost(2, "b")],
+        "conflicts.json",
+        ["b"],
+    ),
+    "two lost epochs": ([lost(1, "a", 5, b"else"), lost(2, "b")], "conflicts.json", ["a", "b"]),
+    "purged delete": (
+        [replace(lost(1, None), time_ms=None), lost(2, "a")],
+        "conflicts.json",
+        ["a", None],
+    ),
+    "deleted namespace": (
+        [lost(1, None), replace(lost(2, None), kind="namespace", key=None)],
+        "conflicts.json",
+        [None],
+    ),
+}
+
+
+@pytest.mark.parametrize(("rows", "suffix", "values"), CASES.values(), ids=CASES)
+def test_rows_give_the_same_file_in_any_order(
+    tmp_path: Path, rows: list[JournalRow], suffix: str, values: list[str | None]
+) -> None:
+    for order in permutations(rows):
+        export(tmp_path, *order)
+        (file,) = tmp_path.glob("*.json")
+        assert file.name == f"s-{ID}.{suffix}"
+        assert [entry.get("value") for entry in json.loads(file.read_text())] == values
+
+
+def test_missing_value_is_neither_a_delete_nor_replaced_by_an_older_one(tmp_path: Path) -> None:
+    made = export(tmp_path, lost(1, "a"), replace(lost(2, "b"), value=None))
+    assert made.files == {"by-hand.tsv": 1}
+
+
+@pytest.mark.parametrize(
+    ("title", "name"), [("../x\n$(y)", "x-y"), ("--", "namespace"), ("a" * 512, "a" * 40)], ids=len
+)
+def test_title_reaches_neither_a_path_nor_a_shell(tmp_path: Path, title: str, name: str) -> None:
+    made = export(tmp_path, replace(lost(1, "a"), namespace=title, namespace_exists=False))
+    file = tmp_path / f"{name}-{ID}.json"
+    assert made.commands[1:] == [
+        f"kvp2p namespace create {name}",
+        f"kvp2p import {name} {file}",
+    ]
+    assert made.commands[0].isprintable()
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
+def test_commands_for_another_account_are_comments(tmp_path: Path) -> None:
+    made = export(tmp_path, replace(lost(1, "a"), other_account="cd", namespace_exists=False))
+    assert made.commands[0] == "# With a token of the account cd:"
+    assert all(command.startswith("# ") for command in made.commands)
+
+
+def test_missing_namespace_does_not_take_the_title_of_another(tmp_path: Path) -> None:
+    made = export(tmp_path, replace(lost(1, "a"), namespace_exists=False))
+    assert made.commands[1] == "kvp2p namespace create s-abababab"

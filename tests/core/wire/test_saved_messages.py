@@ -1,0 +1,85 @@
+"""Saved bytes of each kind of message, so that no format changes by accident.
+
+A line of `saved_messages.txt` has a protocol, the bytes in hex, and the message that they mean.
+After renaming a field, change only the last column. If bytes change, raise WIRE_VERSION.
+"""
+
+import re
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, get_args
+
+import pytest
+
+from kvp2p.core.data.messages import Message
+from kvp2p.core.data.operations import Operation
+from kvp2p.core.edges import messages as edges
+from kvp2p.core.edges.signatures import SIGNATURE_BYTES
+from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
+from kvp2p.core.wire.mesh_format import LinkMessage
+from kvp2p.net.join_messages import JOIN_CODEC, JoinMessage
+from kvp2p.net.members.handshake import HANDSHAKE_CODEC, HandshakeMessage
+from kvp2p.runtime.ipc.messages import LocalDecoder, LocalMessage, encode_local
+
+
+class Format(NamedTuple):
+    kinds: tuple[type, ...]
+    encode: Callable[[Any], bytes]
+    decode: Callable[[bytes], object]
+
+
+def signed(kind: type) -> Format:
+    return Format(
+        (kind,), edges.encode, lambda body: edges.decode_signed(bytes(SIGNATURE_BYTES) + body, kind)
+    )
+
+
+FORMATS = {
+    "mesh": Format(
+        get_args(Message | LinkMessage | Operation),
+        encode_message,
+        lambda data: unpack_link(pack([data]))[0],
+    ),
+    "socket": Format(
+        get_args(LocalMessage),
+        lambda message: encode_local([message]),
+        lambda data: LocalDecoder().feed(data)[0],
+    ),
+    "handshake": Format(
+        get_args(HandshakeMessage),
+        HANDSHAKE_CODEC.encode,
+        partial(HANDSHAKE_CODEC.decode, bytes_max=HANDSHAKE_BYTES_MAX),
+    ),
+    "join": Format(
+        get_args(JoinMessage),
+        JOIN_CODEC.encode,
+        partial(JOIN_CODEC.decode, bytes_max=HANDSHAKE_BYTES_MAX),
+    ),
+    "edge": Format(get_args(edges.EdgeMessage), edges.encode, edges.decode_message),
+    "delta": signed(edges.Delta),
+    "range": signed(edges.RangeDelta),
+    "certificate": signed(edges.EdgeCertificate),
+    "report": signed(edges.EdgeReport),
+}
+
+
+def saved(protocol: str) -> dict[bytes, str]:
+    lines = Path(__file__).with_name("saved_messages.txt").read_text().splitlines()
+    columns = (line.split(" ", 2) for line in lines)
+    return {bytes.fromhex(data): meaning for name, data, meaning in columns if name == protocol}
+
+
+@pytest.mark.parametrize("protocol", FORMATS)
+def test_saved_bytes_keep_their_meaning(protocol: str) -> None:
+    for data, meaning in saved(protocol).items():
+        message = FORMATS[protocol].decode(data)
+        assert repr(message) == meaning
+        assert FORMATS[protocol].encode(message) == data
+
+
+@pytest.mark.parametrize("protocol", FORMATS)
+def test_each_kind_of_message_has_saved_bytes(protocol: str) -> None:
+    names = set(re.findall(r"(\w+)\(", " ".join(saved(protocol).values())))
+    assert {kind.__name__ for kind in FORMATS[protocol].kinds} <= names

@@ -1,0 +1,374 @@
+"""Each kind of stored record has the bytes in `saved_records.txt`, and is read back from them.
+
+If a test here fails, a format has changed. Raise the version of the store, the archive or the
+backup, and replace the line in that file. System rows also travel on the wire and into archives.
+No field of an example has its default, so the saved bytes have every name and position.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import is_dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+
+from kvp2p.core.archive.objects import RowPart, Segment, SnapshotManifest, StoreOrigin
+from kvp2p.core.data import admission, edges, system_rows
+from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow
+from kvp2p.core.data.bucket_row import BucketProgress, BucketRow
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import LogEntry, Purge
+from kvp2p.core.data.messages import Member
+from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.row import ChunkId
+from kvp2p.core.data.system_rows import Permission, decode_value, encode_value
+from kvp2p.core.data.voters import VoterId
+from kvp2p.core.errors import ObjectDamaged
+from kvp2p.core.formats import ArrayStruct, MapStruct
+from kvp2p.core.ids import (
+    AccountId,
+    ClusterId,
+    DiskId,
+    EpochId,
+    NamespaceId,
+    NodeId,
+    Stamp,
+    Version,
+)
+from kvp2p.core.state.store_port import Identity, LostRange, Purged
+from kvp2p.runtime.objects import object_store
+from kvp2p.server.offline.backup import Manifest, StoredFile, decode_manifest
+from kvp2p.store.encryption.data_keys import KeyRing, decode_ring
+from kvp2p.store.encryption.whole_store import EncryptionProgress
+from kvp2p.store.tables import meta
+
+
+class Example(NamedTuple):
+    record: Any
+    encode: Callable[[Any], bytes]
+    decode: Callable[[bytes], object]
+
+
+def system_row(record: MapStruct, id_in_key: bytes | None = None) -> Example:
+    return Example(
+        record, encode_value, partial(decode_value, kind=type(record), id_in_key=id_in_key)
+    )
+
+
+def meta_value(field: meta.Field[Any], record: object) -> Example:
+    return Example(record, field.encode, field.decode)
+
+
+def archive_object(record: object) -> Example:
+    """It is saved in hex, without compression and encryption."""
+    return Example(
+        record,
+        lambda content: msgspec.msgpack.encode(content).hex().encode(),
+        lambda saved: msgspec.msgpack.decode(bytes.fromhex(saved.decode()), type=type(record)),
+    )
+
+
+ACCOUNT, CLUSTER, NODE = AccountId(b"a" * 16), ClusterId(b"c" * 16), NodeId(b"n" * 16)
+SPACE, OTHER_SPACE = NamespaceId(b"s" * 16), NamespaceId(b"t" * 16)
+EARLIER, LATER = Version(b"1" * 20), Version(b"2" * 20)
+VOTER, OTHER_VOTER = VoterId(NODE), VoterId(NodeId(b"o" * 16), DiskId(b"new disk"))
+KEY = b"k" * 32
+PROVENANCE = Provenance(created_by=("creator",), changed_by=("changer",))
+SUCCESSION = edges.Succession(generation=1, public_key=KEY, signature=b"s" * 64)
+PURGE = Purge(horizon=EARLIER, expired_upto=b"e" * 24)
+ROW, CHUNK = (SPACE, b"key", b"r" * 48), (ChunkId(b"i" * 32), b"chunk")
+
+SYSTEM_ROWS = {
+    "namespace": system_row(
+        system_rows.StoredNamespace(
+            namespace=SPACE,
+            account=ACCOUNT,
+            title="Tür",
+            created_ms=1,
+            jurisdiction="eu",
+            mode="instant",
+            bucket_threshold=2,
+            is_moving=True,
+            has_flags=True,
+        ),
+        id_in_key=SPACE,
+    ),
+    "token": system_row(
+        system_rows.Token(
+            token_hash=KEY,
+            token_id=KEY.hex()[:16],
+            name="web",
+            account=ACCOUNT,
+            permissions=frozenset(Permission),
+            namespaces=frozenset({OTHER_SPACE, SPACE}),
+            expires_at=1,
+            created_ms=2,
+            requests_per_second=3,
+            bytes_per_second=4,
+            addresses=("10.0.0.0/8",),
+            ancestors=(system_rows.Ancestor("a" * 16, requests_per_second=5, bytes_per_second=6),),
+            prefixes=(b"web/",),
+        ),
+        id_in_key=KEY,
+    ),
+    "account": system_row(
+        system_rows.Account(
+            ACCOUNT, "shop", system_rows.Quota(bytes=1, keys=2, tokens=3, namespaces=4)
+        ),
+        id_in_key=ACCOUNT,
+    ),
+    "settings": system_row(
+        system_rows.ClusterSettings((NODE,), Acknowledge.ALL, replace_after_s=1, keep_deleted_s=2)
+    ),
+    "leader": Example(NODE, partial(system_rows.encode_leader, term=3), system_rows.decode_leader),
+    "voters": Example(
+        (frozenset({OTHER_VOTER, VOTER}), frozenset({VOTER})),
+        lambda sets: system_rows.encode_voters(*sets),
+        lambda saved: system_rows.decode_voters(saved, LATER).sets,
+    ),
+    "removed": system_row(system_rows._RemovedRow("n2", removed_ms=1)),
+    "authority": system_row(
+        admission.Authority(
+            certificate="newest",
+            sealed_key=b"key",
+            bridges=("bridge",),
+            previous=("older",),
+            names=("new.example",),
+            lasting_names=("old.example",),
+        )
+    ),
+    "admitted": system_row(admission.AdmittedRow("ab", no_vote=True, provenance=PROVENANCE)),
+    "join": system_row(
+        admission.JoinTerms(
+            parent="a" * 64,
+            authority="b" * 64,
+            uses=3,
+            used=2,
+            no_vote=True,
+            edge=edges.EdgeTerms(("menu-*",), is_writable=True, forget_after_s=4),
+        )
+    ),
+    "edge": system_row(
+        edges.EdgeRow(
+            public_key=KEY,
+            namespaces=("menu-*",),
+            site="shop",
+            url="wss://till",
+            is_writable=True,
+            forget_after_s=1,
+            generation=2,
+            provenance=PROVENANCE,
+        )
+    ),
+    "signing": system_row(edges.SigningRow(KEY, (SUCCESSION,), occasion=b"occasion", withheld=1)),
+    "archive": system_row(
+        ArchiveRow(
+            url="s3://archive",
+            sealed_key="aa",
+            retention_s=1,
+            key_place="file:key",
+            uploader="bb",
+            progress=ArchiveProgress(
+                epoch="cc",
+                position="3" * 40,
+                data_hash="dd",
+                gap_since_ms=2,
+                gaps=((3, 4),),
+                floor="1" * 40,
+                earliest_ms=5,
+                snapshot="2" * 40,
+                snapshot_bytes=6,
+                replay_bytes=7,
+                stored_bytes=8,
+                problem="slow",
+            ),
+            provenance=PROVENANCE,
+            is_append_only=True,
+        )
+    ),
+    "bucket": system_row(
+        BucketRow(
+            url="s3://values",
+            keep_s=1,
+            cutoff_ms=2,
+            progress=BucketProgress(
+                epoch="aa",
+                is_copied=True,
+                copied_objects=3,
+                moved_values=4,
+                moved_bytes=5,
+                swept_ms=6,
+                objects=7,
+                stored_bytes=8,
+                unused_objects=9,
+                unused_bytes=10,
+                problem="slow",
+                counted_ms=11,
+                last_sweep_ms=12,
+                lists=("1" * 12 + "-" + "2" * 16,),
+                removed_ms=13,
+            ),
+            marker="marker",
+            is_used=True,
+            provenance=PROVENANCE,
+        )
+    ),
+}
+META_VALUES = {
+    "identity": meta_value(meta.IDENTITY, Identity(CLUSTER, ACCOUNT, NODE, "n1")),
+    "members": meta_value(
+        meta.MEMBERS,
+        (Member(node=NODE, incarnation=1, name="n1", mesh_url="wss://n1", data_url="http://n1"),),
+    ),
+    "lost_ranges": meta_value(
+        meta.LOST_RANGES,
+        (LostRange(SPACE, start=b"a", end=b"z", state_hash=1 << 127, is_refilled=True),),
+    ),
+    "credentials": meta_value(
+        meta.CREDENTIALS,
+        admission.Credentials(
+            cluster_key=KEY,
+            private_key="key",
+            certificate="chain",
+            expires_at=1,
+            names=("host",),
+            authority=b"{}",
+        ),
+    ),
+    "enrolment": meta_value(
+        meta.ENROLMENT,
+        edges.Enrolment(
+            key=SUCCESSION,
+            members=(edges.Address(name="n1", url="wss://n1"),),
+            relays=("wss://hub",),
+            certificate=b"signed",
+            neighbours=(edges.Address(name="till", url="wss://till"),),
+            refusal="removed",
+        ),
+    ),
+    "edge_progress": meta_value(
+        meta.EDGE_PROGRESS,
+        edges.EdgeProgress(
+            holding=b"hash",
+            is_complete=True,
+            loading=(SPACE,),
+            current_ms=1,
+            purges=(PURGE,),
+            caching=edges.Caching(
+                patterns=("*",),
+                namespaces=(SPACE,),
+                converting=(OTHER_SPACE,),
+                converted_upto=b"key",
+            ),
+        ),
+    ),
+    "data_keys": Example(
+        KeyRing(current=1, hashes={1: "hash"}, wrapped={1: {"master": b"key"}}, has_plain=True),
+        KeyRing.encode,
+        decode_ring,
+    ),
+    "encryption": Example(
+        EncryptionProgress(
+            stage="encrypt",
+            table="rows",
+            after=b"key",
+            pages=1,
+            bytes_done=2,
+            bytes_total=3,
+            has_remains=True,
+        ),
+        EncryptionProgress.encode,
+        msgspec.json.Decoder(EncryptionProgress).decode,
+    ),
+}
+COPIES = {
+    "segment": archive_object(
+        Segment(
+            entries=[
+                LogEntry(
+                    after=EARLIER,
+                    position=LATER,
+                    positions=((Stamp(1), 0),),
+                    rows=(ROW,),
+                    purge=PURGE,
+                )
+            ],
+            chunks=[CHUNK],
+            data_hash="aa",
+        )
+    ),
+    "part": archive_object(
+        RowPart(after=(SPACE, b"a"), upto=(SPACE, b"z"), rows=[ROW], chunks=[CHUNK])
+    ),
+    "snapshot": archive_object(
+        SnapshotManifest(
+            origin=StoreOrigin(
+                cluster=CLUSTER,
+                account=ACCOUNT,
+                cluster_key=KEY,
+                epoch=Epoch(id=EpochId(b"eeee"), forks=(EARLIER,)),
+                gc_horizon=EARLIER,
+                purged=Purged(position=LATER, expired_s=1),
+            ),
+            parts=[("part", 2)],
+            data_hash="aa",
+        )
+    ),
+    "backup": Example(
+        Manifest(
+            backup_format=2,
+            made_by="0.1.0",
+            made_at="2026-01-02T03:04:05Z",
+            cluster_id=CLUSTER.hex(),
+            node_id=NODE.hex(),
+            name="n1",
+            state_hash="a" * 32,
+            other_members=1,
+            files=dict.fromkeys(("kvp2p.toml", "store.mdb"), StoredFile(bytes=3, blake2b="b" * 64)),
+            values_kept_until_ms=4,
+        ),
+        lambda manifest: b"".join(manifest.encode().split()),
+        partial(decode_manifest, where="saved"),
+    ),
+}
+EXAMPLES = SYSTEM_ROWS | META_VALUES | COPIES
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_record_has_its_saved_bytes(name: str) -> None:
+    lines = Path(__file__).with_name("saved_records.txt").read_text().splitlines()
+    saved = dict(line.split(" ", 1) for line in lines)[name].encode()
+    example = EXAMPLES[name]
+    assert example.encode(example.record) == saved
+    assert example.decode(saved) == example.record
+
+
+def faults_in(value: object) -> Iterator[str]:
+    """Find the parts of an example whose format is not declared, or not saved."""
+    kind = type(value).__name__
+    if isinstance(value, ArrayStruct | MapStruct):
+        for field in msgspec.structs.fields(value):
+            if getattr(value, field.name) == field.default:
+                yield f"{kind}.{field.name} has its default"
+            yield from faults_in(getattr(value, field.name))
+    elif isinstance(value, msgspec.Struct) or is_dataclass(value):
+        yield f"{kind} is neither an ArrayStruct nor a MapStruct"
+    elif isinstance(value, tuple | list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from faults_in(item)
+
+
+def test_examples_are_declared_structs_and_use_each_field() -> None:
+    assert list(faults_in([example.record for example in EXAMPLES.values()])) == []
+
+
+def test_archive_object_of_another_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its MessagePack may be valid, although the system rows in it are not."""
+    with monkeypatch.context() as patch:
+        patch.setattr(object_store, "_FORMAT", b"\xff")
+        sealed = object_store.seal(KEY, "part", EXAMPLES["part"].record)
+    with pytest.raises(ObjectDamaged, match="another release"):
+        object_store.unseal(KEY, "part", sealed, RowPart)

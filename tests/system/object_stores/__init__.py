@@ -1,1 +1,0 @@
-"""Real nodes with Azurite, Garage and MinIO."""
