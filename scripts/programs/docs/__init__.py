@@ -1,0 +1,1 @@
+"""Builds a site from the documents: `scripts/docs`."""
