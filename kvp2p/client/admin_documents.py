@@ -515,3 +515,4 @@ class JournalStep(Struct, kw_only=True):
     epoch: str
     journal_rows: int
     last: str
+    left_at: str  # the member's last position in the epoch that it has lost; zeros if none

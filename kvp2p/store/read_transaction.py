@@ -227,6 +227,10 @@ class StoreReadTransaction:
         return self._fact(meta.JOURNAL_FORK)
 
     @property
+    def left_at(self) -> Version:
+        return self._fact(meta.LEFT_AT)
+
+    @property
     def journal_size(self) -> int:
         return self.tables.count(layout.JOURNAL)
 

@@ -463,6 +463,9 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_journal_fork(self, version: Version) -> None:
         self._set_fact(meta.JOURNAL_FORK, version)
 
+    def set_left_at(self, position: Version) -> None:
+        self._set_fact(meta.LEFT_AT, position)
+
     def set_rejoin_fork(self, position: Version) -> None:
         self._set_fact(meta.REJOIN_FORK, position)
 

@@ -254,7 +254,7 @@ class Handler(BaseHTTPRequestHandler):
         due = [row for row in rows if row["version"] > after]
         step = {"rows": due[:1], "more": len(due) > 1, "journal_rows": len(rows), "epoch": "e"}
         upto, last = (due[0]["version"], due[-1]["version"]) if due else ("", "")
-        self.answer(200, {**step, "upto": upto, "last": last})
+        self.answer(200, {**step, "upto": upto, "last": last, "left_at": "0" * 40})
 
     def status(self) -> dict[str, Any]:
         self.node.statuses_made += 1

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from kvp2p.cli.commands.journal_export import JournalExport
 from kvp2p.cli.spool import open_spool
 from kvp2p.client.admin_documents import JournalRow, JournalValue
-from kvp2p.core.ids import EpochId, first_stamp_at, make_version
+from kvp2p.core.ids import VERSION_ZERO, EpochId, first_stamp_at, make_version
 
 ID = "ab" * 16
 
@@ -36,9 +36,8 @@ def lost(ms: int, text: str | None, term: int = 1, epoch: bytes = b"lost") -> Jo
 
 def export(directory: Path, *rows: JournalRow) -> JournalExport:
     with open_spool() as spool:
-        made = JournalExport(directory, spool, taken={"s"})
-        for row in rows:
-            made.add(replace(row))
+        made = JournalExport(directory, spool, taken={"s"}, has_all_journals=True)
+        made.add_journal(map(replace, rows), VERSION_ZERO)
         made.write()
     return made
 
@@ -75,6 +74,22 @@ def test_rows_give_the_same_file_in_any_order(
         (file,) = tmp_path.glob("*.json")
         assert file.name == f"s-{ID}.{suffix}"
         assert [entry.get("value") for entry in json.loads(file.read_text())] == values
+
+
+@pytest.mark.parametrize(
+    ("left_at_ms", "epoch", "suffix"),
+    [(3, b"lost", "conflicts.json"), (1, b"lost", "json"), (3, b"else", "json")],
+    ids=["ahead", "behind", "in another epoch"],
+)
+def test_put_is_a_conflict_if_a_member_that_was_ahead_has_purged_its_key(
+    tmp_path: Path, left_at_ms: int, epoch: bytes, suffix: str
+) -> None:
+    with open_spool() as spool:
+        made = JournalExport(tmp_path, spool, taken={"s"}, has_all_journals=True)
+        made.add_journal([lost(2, "a")], make_version(1, first_stamp_at(2), EpochId(b"lost")))
+        made.add_journal([], make_version(1, first_stamp_at(left_at_ms), EpochId(epoch)))
+        made.write()
+    assert made.files == {f"s-{ID}.{suffix}": 1}
 
 
 def test_missing_value_is_neither_a_delete_nor_replaced_by_an_older_one(tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ import json
 import os
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -32,8 +31,11 @@ STYLED = {
 
 
 def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
-    run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    run_command: Callable[..., Any],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
+    folder = tmp_path_factory.mktemp("lost")
     large = os.urandom(400_000) + bytes(1_000_000)  # some of its chunks are equal
     with running_cluster(has_faults=True) as cluster:
         cli = Cli(cluster, run_command, monkeypatch)
@@ -84,8 +86,12 @@ def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
         assert "has n3; n3 leads." in shown.err
         assert cluster.metric("n3", "kvp2p_node_other_epoch_peers") == 2
 
-        for name in ("n2", "n1"):
-            assert "Its journal has" in run("n3", f"leader rejoin {name} --with n3 --yes").err
+        assert "Its journal has" in run("n3", "leader rejoin n2 --with n3 --yes").err
+        early = run("n3", f"leader journal --export {tmp_path_factory.mktemp('early')}")
+        assert "the export lacks the writes of n1" in early.err
+        assert b"\n# kvp2p import" in early.out
+        assert b"\nkvp2p" not in b"\n" + early.out
+        assert "Its journal has" in run("n3", "leader rejoin n1 --with n3 --yes").err
         trio.run(until_equal, cluster)
         assert run("n1", "get things deleted").out == b"before"
         assert "The journal of n1 has" in cli("status").err
@@ -94,14 +100,14 @@ def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
         trio.run(until, lambda: cli("status").status == 0)
         assert "the journal of n2 has" in cli("member", "remove", "n2", "--yes", node="n3").err
         trio.run(until, lambda: time.time() > expired_at)
-        commands = run("n3", f"leader journal --export {tmp_path}").out.decode().splitlines()
-        assert "is not empty" in cli("leader", "journal", "--export", str(tmp_path)).err
-        conflicts, plain = sorted(tmp_path.glob("things-*"))
+        commands = run("n3", f"leader journal --export {folder}").out.decode().splitlines()
+        assert "is not empty" in cli("leader", "journal", "--export", str(folder)).err
+        conflicts, plain = sorted(folder.glob("things-*"))
         assert json.loads(conflicts.read_text()) == [
             {"key": "kept-later", "value": "first"},
             {"key": "lost-later", "value": "second"},
         ]
-        assert (tmp_path / "by-hand.tsv").read_text().count("\ttoken/") == 2
+        assert (folder / "by-hand.tsv").read_text().count("\ttoken/") == 2
         # This value expires between the export and the import.
         plain.write_text(plain.read_text().replace(str(EXPIRING["expiration"]), "1"))
         planned = run("n3", f"import things {plain} --dry-run --json").document

@@ -10,9 +10,8 @@ from __future__ import annotations
 import json
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from itertools import chain
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -30,6 +29,7 @@ from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client.admin_documents import JournalRow, JournalStep, MemberInfo
 from kvp2p.client.admin_requests import ForgetRequest
 from kvp2p.client.status.wording import counted, listed
+from kvp2p.core.ids import Version
 
 STEP_TIMEOUT_S: Final = 120.0  # a step may carry a value of 25 MiB, and some smaller ones
 _PATH: Final = "/leader/journal"
@@ -104,28 +104,51 @@ def _export(session: Session, journals: list[_Journal], directory: Path) -> None
         namespaces = client.namespaces(linearizable=True)
     taken = {name for namespace in namespaces for name in (namespace.id, namespace.title)}
     total = sum(source.first.journal_rows for source in journals)
+    empty, unread = _other_journals(session, journals, epoch)
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if any(directory.iterdir()):
             usage(f"{directory} is not empty; choose a new directory")
         with exiting_on_signals(), open_spool() as spool:
-            export = JournalExport(directory, spool, taken)
+            export = JournalExport(directory, spool, taken, has_all_journals=not unread)
             with count_progress("exporting", total) as advance:
-                for source in journals:
-                    for row in chain.from_iterable(source.slices(f"{_PATH}/export")):
-                        export.add(row)
-                        advance()
+                for source in (*journals, *empty):
+                    left_at = Version(bytes.fromhex(source.first.left_at))
+                    export.add_journal(source.exported_rows(advance), left_at)
             export.write()
     except OSError as error:
         raise not_written(directory, error) from error
     commands = [*export.commands, "# When you have all that you want:"]
     names = (shlex.quote(shown(source.name)) for source in journals)
     commands += [f"# kvp2p leader journal {name} --discard" for name in names]
+    if unread:
+        say(
+            f"Warning: the export lacks the writes of {listed(unread)}, so its files may bring "
+            "back replaced or deleted values. Start and rejoin all members, or remove those that "
+            "are gone. Then export all journals again. Until then, each command is a comment."
+        )
     if session.as_json:
-        print_json({"files": export.files, "commands": commands})
+        print_json({"files": export.files, "commands": commands, "unread_members": unread})
     else:
         say(f"Wrote {counted(len(export.files), 'file')}. The cluster is unchanged. Next:")
         sys.stdout.writelines(f"{command}\n" for command in commands)
+
+
+def _other_journals(
+    session: Session, journals: list[_Journal], epoch: str
+) -> tuple[list[_Journal], list[str]]:
+    """Return the empty journals, and the names of the other members that may have lost writes."""
+    exported = {source.node_id for source in journals}
+    empty, unread = [], []
+    for member in ask_members(session):
+        if member.node_id in exported:
+            continue
+        status = member.status
+        if status and status.epoch == epoch and status.bootstrapped and not status.journal_rows:
+            empty.append(_Journal(session, member))
+        else:
+            unread.append(member.name)
+    return empty, unread
 
 
 def _discard(session: Session, journals: list[_Journal], *, yes: bool) -> None:
@@ -143,6 +166,7 @@ class _Journal:
 
     def __init__(self, session: Session, member: MemberInfo) -> None:
         self.name = member.name
+        self.node_id = member.node_id
         self._session = session_with(replace(session, timeout_s=STEP_TIMEOUT_S), member)
         self.first = self._session.ask(JournalStep, "GET", _PATH)
 
@@ -158,6 +182,13 @@ class _Journal:
             yield step.rows
             query = f"?after={step.upto}"
             has_more = step.more
+
+    def exported_rows(self, advance: Callable[[], None]) -> Iterator[JournalRow]:
+        """Yield all rows with their values. Call `advance` after each."""
+        for rows in self.slices(f"{_PATH}/export"):
+            for row in rows:
+                yield row
+                advance()
 
     def forget(self) -> None:
         """Remove the rows that `first` has counted, unless the member has left its epoch since."""

@@ -1,7 +1,8 @@
 """Turns the rows of journals into files for `kvp2p import`, and into the commands to run next.
 
 Decides: the file of each key. If a key has several rows from one epoch, the last one wins. Rows
-whose order is unknown all go to the file of conflicts. The operator chooses among them.
+whose order is unknown all go to the file of conflicts. The operator chooses among them. So does
+a put that a member had got past, if the journal of this member lacks its key.
 Keeps true:
 * A command that needs a decision of the operator is printed as a comment.
 * File names and commands contain only the letters, digits and underscores of a title.
@@ -17,7 +18,7 @@ import re
 import shlex
 import time
 from base64 import b64decode
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
@@ -67,20 +68,34 @@ _LastWrites = dict[EpochId | None, _Write]
 class JournalExport:
     """Collects rows. After `write`, `files` has the number of entries of each file.
 
-    `taken` has the titles and ids of the namespaces that the cluster's own account has.
+    `taken` has the titles and ids of the namespaces that the cluster's own account has. Unless
+    the export `has_all_journals`, each command is a comment: a later write may be missing.
     """
 
-    def __init__(self, directory: Path, spool: Spool, taken: set[str]) -> None:
+    def __init__(
+        self, directory: Path, spool: Spool, taken: set[str], *, has_all_journals: bool
+    ) -> None:
         self._taken = set(taken)
+        self._has_all_journals = has_all_journals
         self._directory = directory
         self._spool = spool
         # By namespace and key. System rows have no namespace, and a namespace's own row has no key.
         self._writes: dict[str | None, dict[str | None, _LastWrites]] = {}
+        # For each journal: the position at which its member left the lost epoch, and its keys.
+        self._journals: list[tuple[Version, set[tuple[str | None, str | None]]]] = []
         self._by_hand: list[JournalRow] = []
         self.files: dict[str, int] = {}
         self.commands: list[str] = []
 
-    def add(self, row: JournalRow) -> None:
+    def add_journal(self, rows: Iterable[JournalRow], left_at: Version) -> None:
+        """Add the journal of one member, also an empty one."""
+        keys = set()
+        for row in rows:
+            self._add(row)
+            keys.add((row.namespace_id, row.key))
+        self._journals.append((left_at, keys))
+
+    def _add(self, row: JournalRow) -> None:
         """Keep a row, unless a later write of the same log has replaced it."""
         writes = self._writes.setdefault(row.namespace_id, {}).setdefault(row.key, {})
         epoch = None if row.time_ms is None else version_epoch(Version(bytes.fromhex(row.version)))
@@ -117,7 +132,7 @@ class JournalExport:
             for write in _by_time(keys[key]):
                 if write.value is None and not write.row.deleted:
                     self._by_hand.append(write.row)
-                elif write.row.conflict or was_deleted or len(keys[key]) > 1:
+                elif was_deleted or len(keys[key]) > 1 or self._is_conflict(write.row):
                     conflicts.append(write)
                 else:
                     plain.append(write)
@@ -126,6 +141,19 @@ class JournalExport:
             if own_rows and not about.namespace_exists:
                 about = own_rows[-1]
             self._write_imports(about, plain, conflicts)
+
+    def _is_conflict(self, row: JournalRow) -> bool:
+        """Return whether the surviving epoch or the lost one may have replaced a row."""
+        if row.conflict or row.deleted:
+            return row.conflict
+        # A member that had got past a put, and lacks its key, has purged a later delete or expiry.
+        version = Version(bytes.fromhex(row.version))
+        return any(
+            version_epoch(left_at) == version_epoch(version)
+            and left_at >= version
+            and (row.namespace_id, row.key) not in keys
+            for left_at, keys in self._journals
+        )
 
     def _write_imports(
         self, about: JournalRow, plain: list[_Write], conflicts: list[_Write]
@@ -185,7 +213,8 @@ class JournalExport:
             say(f"Warning: {counted(missing, 'value')} could not be read; see {_BY_HAND_FILE}.")
 
     def _suggest(self, command: str, *, is_certain: bool) -> None:
-        self.commands.append(f"kvp2p {command}" if is_certain else f"# kvp2p {command}")
+        mark = "" if is_certain and self._has_all_journals else "# "
+        self.commands.append(f"{mark}kvp2p {command}")
 
     @contextmanager
     def _file(self, name: str, entries: int) -> Iterator[TextIO]:

@@ -483,8 +483,10 @@ class _BatchApplier:
             txn.note_history_gap(max(position, txn.uncovered))
             if not txn.bootstrapped:
                 txn.set_rejoin_fork(min(txn.rejoin_fork, last_shared))
-            elif txn.gc_horizon > fork:
-                txn.set_rejoin_fork(min(position, last_shared))
+            else:
+                txn.set_left_at(position)
+                if txn.gc_horizon > fork:
+                    txn.set_rejoin_fork(min(position, last_shared))
             txn.set_bootstrapped(False)
             txn.set_uncovered(fork)  # the snapshot must come from a peer that has got this far
             txn.set_log_start(VERSION_ZERO)

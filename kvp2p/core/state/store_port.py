@@ -305,6 +305,10 @@ class ReadTransaction(Protocol):
     def journal_fork(self) -> Version:
         """The earliest fork at which the journal's rows left this log. VERSION_ZERO if unknown."""
 
+    @property
+    def left_at(self) -> Version:
+        """The position at which the node last left an epoch with a loss. VERSION_ZERO if none."""
+
     def backlog(self, after: Version) -> Iterator[LogEntry]:
         """Iterate over the entries of the backlog that end after a position. It may have holes."""
 
@@ -432,6 +436,8 @@ class WriteTransaction(ReadTransaction, Protocol):
         """Add a row to the journal. Return False if the journal has it already."""
 
     def set_journal_fork(self, version: Version) -> None: ...
+
+    def set_left_at(self, position: Version) -> None: ...
 
     def delete_journal_row(self, keyed_row: KeyedRow) -> None: ...
 

@@ -58,6 +58,7 @@ _REPLACEABLE: Final = (
     meta.CURRENT_AT,
     meta.HISTORY_TOTALS,
     meta.JOURNAL_FORK,  # without it, more rows of the journal count as conflicts
+    meta.LEFT_AT,  # it only adds conflicts to an export of journals
     meta.LOG_START,
     meta.MEMBERS,
     meta.RECOUNT,

@@ -161,6 +161,7 @@ PURGED: Final[Field[Purged]] = Field(
     Purged(),
 )
 JOURNAL_FORK: Final = _version_field(b"journal_fork")
+LEFT_AT: Final = _version_field(b"left_at")
 REJOIN_FORK: Final = _version_field(b"rejoin_fork")
 # An encrypted store encrypts its totals. These two values contain totals, so they are secret too.
 RECOUNT: Final[Field[Recount | None]] = Field(
@@ -208,6 +209,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "gc_horizon": GC_HORIZON,
     "purged": PURGED,
     "journal_fork": JOURNAL_FORK,
+    "left_at": LEFT_AT,
     "rejoin_fork": REJOIN_FORK,
     "recount": RECOUNT,
     "lost_ranges": LOST_RANGES,

@@ -244,6 +244,7 @@ def test_delete_that_the_lost_epoch_has_purged_is_in_the_journal(is_interrupted:
     lost.delete(b"deleted")
     lost.purge(before_s=expires_at)
     kept.put(b"new")
+    left_at = state(store).tail.position
     if is_interrupted:
         (shared,) = state(store).epoch.forks
         apply_all(store, JournalBatch(shared))
@@ -252,7 +253,7 @@ def test_delete_that_the_lost_epoch_has_purged_is_in_the_journal(is_interrupted:
     with store.read() as txn:
         ((_, key, row),) = txn.journal_rows()
         assert (key, is_tombstone(row), row_version(row)) == (b"deleted", True, deleted)
-        assert txn.rejoin_fork == VERSION_ZERO
+        assert (txn.rejoin_fork, txn.left_at) == (VERSION_ZERO, left_at)
 
 
 @pytest.mark.parametrize(("at", "shared"), [(2, 2), (3, 0)])

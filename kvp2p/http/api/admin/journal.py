@@ -128,6 +128,7 @@ class JournalRoutes:
                 epoch=txn.epoch.id.hex(),
                 journal_rows=txn.journal_size,
                 last=last.hex(),
+                left_at=txn.left_at.hex(),
             )
         return step, rows
 
