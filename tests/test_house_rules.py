@@ -210,7 +210,7 @@ def loop_variable_without_a_name(path: str, text: str) -> Iterator[str]:
 def offset_outside_its_module(path: str, text: str) -> Iterator[str]:
     """Find offsets of rows and versions outside the two modules that define these layouts."""
     if path.startswith("kvp2p/") and path not in ("kvp2p/core/data/row.py", "kvp2p/core/ids.py"):
-        for found in re.finditer(r"\[(4:12|12:\w*|16:32|32:48)\]", text):
+        for found in re.finditer(r"\[(4:12|12:\w*|16:32|32:48|ROW_HEAD_BYTES:)\]", text):
             yield f"{path}:{line_of(text, found)}: use a name from row.py or ids.py"
 
 
@@ -477,6 +477,7 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (loop_variable_without_a_name, "a.py", "for one in [one for _, one in a]: pass\n", 2),
     (loop_variable_without_a_name, "a.py", "for row in rows: pass  # for one in ten\n", 0),
     (offset_outside_its_module, "kvp2p/store/a.py", "row[12:32], row[ROW_VERSION]\n", 1),
+    (offset_outside_its_module, "kvp2p/store/a.py", "row[ROW_HEAD_BYTES:], row_body(row)\n", 1),
     (offset_outside_its_module, "kvp2p/core/data/row.py", "row[12:32]\n", 0),
     (file_too_long, "kvp2p/a.py", "pass\n" * (FILE_LINES_MAX + 1), 1),
     (file_too_long, "kvp2p/a.py", "pass\n" * FILE_LINES_MAX, 0),

@@ -43,7 +43,7 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveProgress, ArchiveRow, archive_put
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Ending, Outcome, Put
-from kvp2p.core.data.row import row_value_at, row_version
+from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.errors import BucketError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms, version_stamp
 from kvp2p.core.limits import ARCHIVE_GAPS_MAX, ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
@@ -280,7 +280,7 @@ class ArchiveUploader:
 
     def _is_time_to_claim(self, jitter_ms: float) -> bool:
         row = self._txn.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY)
-        leader = row and system_rows.decode_leader(row[row_value_at(row) :])
+        leader = row and system_rows.decode_leader(row_body(row))
         is_first = leader == self._txn.identity.node and not self._has_resigned
         settings = self.settings
         is_vacant = not (self._archive.uploader and self.progress.position)

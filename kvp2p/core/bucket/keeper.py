@@ -29,7 +29,7 @@ from kvp2p.core.bucket.placement import InheritedCopy, NamespaceMove, moving_nam
 from kvp2p.core.bucket.sweep import sweep_regularly
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Outcome
-from kvp2p.core.data.row import row_value_at
+from kvp2p.core.data.row import row_body
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
 from kvp2p.core.member.events import Notice
@@ -86,7 +86,7 @@ class BucketKeeper:
             return []
         state.begin_step(txn, now, bucket)
         row = txn.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY)
-        leads = row and system_rows.decode_leader(row[row_value_at(row) :]) == txn.identity.node
+        leads = row and system_rows.decode_leader(row_body(row)) == txn.identity.node
         self._serve((row, txn.epoch.id, txn.disk, bucket.url) if leads else None)
         self._effects = []
         state.notices = []

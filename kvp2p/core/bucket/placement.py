@@ -32,13 +32,12 @@ from kvp2p.core.data.bucket_row import object_names
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.operations import Condition, Ending, Outcome, Put
 from kvp2p.core.data.row import (
-    ROW_HEAD_BYTES,
     decode_object,
     decode_row,
     is_chunked,
     is_object,
+    row_body,
     row_expires_at,
-    row_value_at,
     row_value_bytes,
     row_version,
 )
@@ -185,13 +184,13 @@ class InheritedCopy(_RowWork):
         txn = self._state.txn
         return (
             is_object(row)
-            and decode_object(row[row_value_at(row) :]).epoch != txn.epoch.id
+            and decode_object(row_body(row)).epoch != txn.epoch.id
             and not is_namespace_deleted(txn, namespace)
         )
 
     def _action(self, row_key: RowKey, row: bytes) -> CopyObject:
         txn = self._state.txn
-        stored = decode_object(row[row_value_at(row) :])
+        stored = decode_object(row_body(row))
         own, *earlier = object_names(txn.identity.cluster, txn.epoch, stored)
         return CopyObject(earlier, own)
 
@@ -204,7 +203,7 @@ def moving_namespace(key: bytes, row: bytes) -> StoredNamespace | None:
     if b"is_moving" not in row or not system_rows.shows_namespace(row):  # decoding takes longer
         return None
     try:
-        found = system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+        found = system_rows.decode_namespace(key, row_body(row))
     except RemoteProtocolError:
         return None
     return found if found.is_moving else None

@@ -15,7 +15,7 @@ from msgspec import Meta, field
 
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.system_rows import decode_value, encode_value
 from kvp2p.core.formats import MapStruct
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
@@ -86,7 +86,7 @@ def decode_archive_row(row: bytes | None) -> ArchiveRow | None:
     """Decode the stored row. Return None if it is missing, a tombstone or invalid."""
     if row is None or not is_value(row):
         return None
-    return decode_value(row[ROW_HEAD_BYTES:], ArchiveRow)
+    return decode_value(row_body(row), ArchiveRow)
 
 
 def archive_put(archive: ArchiveRow, replaced: Version | None) -> Put:

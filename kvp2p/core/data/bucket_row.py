@@ -21,7 +21,7 @@ from msgspec import Meta, field
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
-from kvp2p.core.data.row import ROW_HEAD_BYTES, ValueObject, is_value
+from kvp2p.core.data.row import ValueObject, is_value, row_body
 from kvp2p.core.data.system_rows import decode_value, encode_value
 from kvp2p.core.formats import MapStruct
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, Version, version_epoch
@@ -92,7 +92,7 @@ def decode_bucket_row(row: bytes | None) -> BucketRow | None:
     """Decode the stored row. Return None if it is missing, a tombstone or invalid."""
     if row is None or not is_value(row):
         return None
-    return decode_value(row[ROW_HEAD_BYTES:], BucketRow)
+    return decode_value(row_body(row), BucketRow)
 
 
 def bucket_put(bucket: BucketRow, replaced: Version | None) -> Put:

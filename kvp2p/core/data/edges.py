@@ -26,7 +26,7 @@ from msgspec import Meta, field, structs
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
 from kvp2p.core.formats import ArrayStruct, MapStruct
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, EpochId, NamespaceId, NodeId, Version
@@ -221,7 +221,7 @@ class EdgeProgress(MapStruct, frozen=True):
 
 def decode_row_value(row: bytes | None, kind: type[_T]) -> _T | None:
     """Return the value of a whole row, or None if the row is missing, deleted or invalid."""
-    return None if row is None or not is_value(row) else decode_value(row[ROW_HEAD_BYTES:], kind)
+    return None if row is None or not is_value(row) else decode_value(row_body(row), kind)
 
 
 def edge_key(name: str) -> bytes:

@@ -172,6 +172,7 @@ def row_header_lines(row: bytes) -> bytes:
 
 # The head of each row that has only a value: no metadata, no expiry and no chunks.
 PLAIN_HEAD = bytes([_VALUE]) + bytes(_HEAD_BYTES - 1)
+PLAIN_VALUE = slice(ROW_HEAD_BYTES, None)  # the value of such a row
 
 
 def encode_plain_row(value: bytes, version: Version) -> bytes:
@@ -252,7 +253,7 @@ def decode_object(body: bytes) -> ValueObject:
 
 def listed_chunks(row: bytes) -> ChunkList:
     """Return the chunks of a value in chunks or in an object. Raises RemoteProtocolError."""
-    body = row[row_value_at(row) :]
+    body = row_body(row)
     return decode_object(body).chunks if row[0] == _OBJECT else decode_chunk_list(body)
 
 
@@ -279,6 +280,11 @@ def object_uploaded_ms(object_id: bytes) -> int:
 def row_value_at(row: bytes) -> int:
     """Return the offset of the value, or of the chunk list, in a row."""
     return ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big")
+
+
+def row_body(row: bytes) -> bytes:
+    """Return the body of a row: its value, or the list of its chunks."""
+    return row[ROW_HEAD_BYTES + int.from_bytes(row[2:4], "big") :]
 
 
 def row_chunks(row: bytes) -> tuple[ChunkId, ...]:

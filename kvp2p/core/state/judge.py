@@ -54,7 +54,6 @@ from kvp2p.core.data.operations import (
     title_changed,
 )
 from kvp2p.core.data.row import (
-    ROW_HEAD_BYTES,
     Kind,
     decode_chunk_list,
     decode_object,
@@ -63,8 +62,8 @@ from kvp2p.core.data.row import (
     is_tombstone,
     is_value,
     object_uploaded_ms,
+    row_body,
     row_expires_at,
-    row_value_at,
     row_version,
 )
 from kvp2p.core.errors import RemoteProtocolError
@@ -271,7 +270,7 @@ class _Judge:
         key = increment.key.decode(errors="replace")
         count: int | None = 0
         if row is not None and _is_visible(row, self._group.wall_ms):
-            count = decode_counter(row[row_value_at(row) :]) if is_value(row) else None
+            count = decode_counter(row_body(row)) if is_value(row) else None
             put = structs.replace(put, expires_at=row_expires_at(row), expires_in=0)
         elif put.expires_in:  # rounded up, each window of a busy counter would be a second too long
             put = structs.replace(
@@ -540,7 +539,7 @@ class _Judge:
         if not operation.is_undoable or self._namespace(operation.namespace) is None:
             return 0
         row = self._row(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY) or b""
-        keep_s = system_rows.decode_settings(row[ROW_HEAD_BYTES:]).keep_deleted_s
+        keep_s = system_rows.decode_settings(row_body(row)).keep_deleted_s
         return keep_s and _seconds_after(self._group.wall_ms, keep_s)
 
     def _displaced_by(self, operation: Operation) -> list[DeleteNamespace]:
@@ -633,7 +632,7 @@ class _Judge:
                 key = system_rows.namespace_key(operation.namespace)
                 row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
                 if until_s := self._hidden_until_s(operation):
-                    text = (self._row(namespace, key) or b"")[ROW_HEAD_BYTES:]
+                    text = row_body(self._row(namespace, key) or b"")
                     row = encode_row(Kind.VALUE, text, None, until_s, version)
             case CreateNamespace():
                 made = system_rows.StoredNamespace(
@@ -732,7 +731,7 @@ def _decode_if_valid(key: bytes, row: bytes) -> system_rows.StoredNamespace | No
     Operators can write system rows directly, so a row may be invalid.
     """
     try:
-        return system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+        return system_rows.decode_namespace(key, row_body(row))
     except RemoteProtocolError:
         return None
 

@@ -31,6 +31,7 @@ from kvp2p.core.data.row import (
     is_tombstone,
     is_value,
     listed_value_bytes,
+    row_body,
 )
 from kvp2p.core.data.system_rows import DEFAULT_QUOTA, NAMESPACE_PREFIX, TOKEN_PREFIX, Quota
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
@@ -59,7 +60,7 @@ def owner_in(row: bytes | None) -> AccountId | None:
     """Return the account in the row of a namespace or a token, if that exists and is valid."""
     if row is None or not is_value(row):
         return None
-    return system_rows.decode_owner(row[ROW_HEAD_BYTES:])
+    return system_rows.decode_owner(row_body(row))
 
 
 # Each group and each batch needs the rows of its namespaces and accounts, which seldom change.
@@ -162,7 +163,7 @@ class QuotaJudge:
     def quota(self, account: AccountId) -> Quota:
         """Return the quota of an account."""
         row = self._row(SYSTEM_NAMESPACE, system_rows.account_key(account))
-        return DEFAULT_QUOTA if row is None else _decode_quota(row[ROW_HEAD_BYTES:])
+        return DEFAULT_QUOTA if row is None else _decode_quota(row_body(row))
 
     def is_of_cluster(self, tokens: Tokens) -> bool:
         """Return whether a write comes from a token of the first account, or from a node itself."""

@@ -15,7 +15,7 @@ from kvp2p.core.data.admission import ADMITTED_PREFIX, AUTHORITY_KEY, admitted_n
 from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketProgress, BucketRow, decode_bucket_row
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, signing_occasion
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.row import is_value, row_value_at, row_version
+from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, NamespaceId, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
@@ -61,7 +61,7 @@ def voters_of(txn: ReadTransaction) -> Voters:
 
 def voters_in(row: bytes) -> Voters:
     """Return the voters that a row with the key `voters` names."""
-    return system_rows.decode_voters(row[row_value_at(row) :], row_version(row))
+    return system_rows.decode_voters(row_body(row), row_version(row))
 
 
 def settings_of(txn: ReadTransaction) -> system_rows.ClusterSettings:
@@ -69,7 +69,7 @@ def settings_of(txn: ReadTransaction) -> system_rows.ClusterSettings:
     row = txn.row(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY)
     if row is None or not is_value(row):
         return system_rows.ClusterSettings()
-    return system_rows.decode_settings(row[row_value_at(row) :])
+    return system_rows.decode_settings(row_body(row))
 
 
 def bucket_of(txn: ReadTransaction) -> BucketRow | None:
@@ -109,7 +109,7 @@ def occasion_for_new_signing_key(txn: ReadTransaction) -> bytes | None:
         return None
     if removed & {txn.identity.node, *voters_of(txn).nodes()}:
         return None
-    occasion = signing_occasion(authority[row_value_at(authority) :], removed)
+    occasion = signing_occasion(row_body(authority), removed)
     return None if occasion == present.occasion else occasion
 
 

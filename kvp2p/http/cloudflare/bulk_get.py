@@ -30,8 +30,8 @@ import trio
 from kvp2p.core.data.row import (
     is_chunked,
     is_value,
+    row_body,
     row_expires_at,
-    row_value_at,
     row_value_bytes,
 )
 from kvp2p.core.errors import KvError, RequestError, StoreError, ValueUnavailable
@@ -330,7 +330,7 @@ class BulkValues:
 
     def _decoded(self, row: bytes) -> Iterator[str]:
         if is_value(row):
-            yield row[row_value_at(row) :].removeprefix(codecs.BOM_UTF8).decode("utf-8", "replace")
+            yield row_body(row).removeprefix(codecs.BOM_UTF8).decode("utf-8", "replace")
             return
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         yield from map(decoder.decode, self._pieces(row))
@@ -345,7 +345,7 @@ class BulkValues:
 
     def _contents(self, row: bytes) -> Iterator[bytes]:
         if is_value(row) or row in self._fetched:
-            yield self._fetched.get(row) or row[row_value_at(row) :]
+            yield self._fetched.get(row) or row_body(row)
             return
         chunks = chunk_list_of(row)
         for index in range(len(chunks.ids)):

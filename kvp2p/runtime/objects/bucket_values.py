@@ -29,7 +29,7 @@ from kvp2p.core.data.row import (
     decode_chunk_list,
     decode_object,
     make_object_id,
-    row_value_at,
+    row_body,
 )
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
 from kvp2p.core.ids import VERSION_ZERO, version_ms, version_term
@@ -152,7 +152,7 @@ class BucketObjects:
         Raises BucketError and ObjectDamaged. The caller must compare the chunks with their hashes:
         edges know the key, too.
         """
-        stored = decode_object(row[row_value_at(row) :])
+        stored = decode_object(row_body(row))
         with self._store.read() as txn:
             found = bucket_of(txn)
             names = object_names(txn.identity.cluster, txn.epoch, stored)
@@ -184,7 +184,7 @@ class BucketObjects:
     def checked_chunks(self, row: bytes) -> list[bytes]:
         """Return all chunks of a row's object, after they have matched their hashes."""
         contents = [content for content, _ in self.download(row)]
-        if tuple(map(chunk_id, contents)) != decode_object(row[row_value_at(row) :]).chunks.ids:
+        if tuple(map(chunk_id, contents)) != decode_object(row_body(row)).chunks.ids:
             raise ObjectDamaged("was changed")
         return contents
 

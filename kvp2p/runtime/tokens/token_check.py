@@ -25,7 +25,7 @@ from urllib.parse import unquote
 import structlog
 
 from kvp2p.core.data.operations import Tokens
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.system_rows import (
     ALL_KEYS,
     NAMESPACE_PREFIX,
@@ -166,7 +166,7 @@ class TokenChecker:
             holder = Holder(token.token_hash)
             if token.account != view.transaction.identity.account:
                 row = view.transaction.row(SYSTEM_NAMESPACE, account_key(token.account)) or b""
-                quota = decode_quota(row[ROW_HEAD_BYTES:])
+                quota = decode_quota(row_body(row))
                 holder = Holder(token.token_hash, token.account, quota.bytes)
             self._holders[authorization] = holder
         return holder
@@ -379,7 +379,7 @@ class TokenChecker:
                 if not shows_namespace(row):
                     continue
                 try:
-                    namespace = known.get(key + row) or decode_namespace(key, row[ROW_HEAD_BYTES:])
+                    namespace = known.get(key + row) or decode_namespace(key, row_body(row))
                 except RemoteProtocolError as error:
                     # Skip the invalid row, so that the other namespaces can still be served.
                     _LOG.error("namespace_row_unreadable", reason=str(error))
@@ -419,7 +419,7 @@ def member_required(view: View) -> RequestError:
 
 def _decoded_token(key: bytes, row: bytes) -> Token:
     try:
-        return decode_token(key, row[ROW_HEAD_BYTES:])
+        return decode_token(key, row_body(row))
     except RemoteProtocolError as error:
         raise RequestError(
             "unauthorized", "the row of this token is damaged; create another token"

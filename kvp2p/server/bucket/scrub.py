@@ -34,7 +34,7 @@ from kvp2p.core.data.row import (
     decode_object,
     is_object,
     object_uploaded_ms,
-    row_value_at,
+    row_body,
     row_value_bytes,
 )
 from kvp2p.core.errors import BucketRefused, ObjectDamaged
@@ -131,7 +131,7 @@ class BucketScrub:
         with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
             for keyed_row in self._rows():
                 _, _, row = keyed_row
-                stored = decode_object(row[row_value_at(row) :])
+                stored = decode_object(row_body(row))
                 if self._rate:
                     time.sleep(max(0.0, due - time.monotonic()))
                     due = max(due, time.monotonic() - 1) + stored.chunks.value_bytes / self._rate

@@ -42,7 +42,7 @@ from kvp2p.core.data.edges import (
 )
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, Tokens, refused
 from kvp2p.core.data.provenance import Provenance
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.system_rows import decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
@@ -223,7 +223,7 @@ class Admissions:
             return ()
         row = txn.row(SYSTEM_NAMESPACE, token_key(token_hash))
         try:
-            parent = decode_token(token_key(token_hash), (row or b"")[ROW_HEAD_BYTES:])
+            parent = decode_token(token_key(token_hash), row_body(row or b""))
         except RemoteProtocolError as error:
             raise RequestError("unauthorized", _PARENT_ENDED) from error
         if 0 < parent.expires_at <= self._clock.now_ms() / 1_000:
@@ -240,7 +240,7 @@ class Admissions:
 def _fingerprint(txn: ReadTransaction) -> bytes:
     """Return the fingerprint of the cluster's authority, or b"" if this node lacks its row."""
     row = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY) or b""
-    authority = decode_authority(row[ROW_HEAD_BYTES:])
+    authority = decode_authority(row_body(row))
     return b"" if authority is None else fingerprint_of(authority.certificate)
 
 

@@ -44,7 +44,7 @@ from kvp2p.core.data.operations import (
     Put,
     Tokens,
 )
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
+from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import StoreError, StoreFormatError
@@ -370,4 +370,4 @@ def _has_rows(txn: ReadTransaction) -> bool:
 def _authority_row(txn: ReadTransaction) -> bytes:
     """Return the stored authority, still encoded. b"" if this node lacks the row."""
     row = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
-    return b"" if row is None or not is_value(row) else row[ROW_HEAD_BYTES:]
+    return b"" if row is None or not is_value(row) else row_body(row)

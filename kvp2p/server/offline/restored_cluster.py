@@ -30,7 +30,7 @@ from kvp2p.core.data.admission import (
 )
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, signing_occasion
 from kvp2p.core.data.operations import Delete, Ending, Operation, Put
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, SYSTEM_NAMESPACE, DiskId, EpochId
@@ -59,7 +59,7 @@ def found_restored_cluster(
     cluster = txn.identity.cluster
     node = txn.identity.node
     authority_row = txn.row(SYSTEM_NAMESPACE, AUTHORITY_KEY) or b""
-    old_authority = decode_authority(authority_row[ROW_HEAD_BYTES:])
+    old_authority = decode_authority(row_body(authority_row))
     old_signing = decode_row_value(txn.row(SYSTEM_NAMESPACE, SIGNING_KEY), SigningRow)
     if (
         old_authority is None

@@ -40,8 +40,8 @@ from kvp2p.core.data.row import (
     decode_object,
     is_chunked,
     is_object,
+    row_body,
     row_object_key,
-    row_value_at,
     row_value_bytes,
 )
 from kvp2p.core.errors import RemoteProtocolError, StoreCorrupt, ValueUnavailable
@@ -96,7 +96,7 @@ class ValueCipher:
             key = blake2b(row, digest_size=32, person=b"kvp2p cache").digest()
             return cls(chunk_list_of(row), key)
         try:
-            stored = decode_object(row[row_value_at(row) :])
+            stored = decode_object(row_body(row))
         except RemoteProtocolError as error:
             raise StoreCorrupt(f"the row of an object is damaged: {error}") from error
         return cls(stored.chunks, stored.key)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from io import BytesIO
 
-from kvp2p.core.data.row import ChunkList, chunk_id, decode_chunk_list, row_value_at
+from kvp2p.core.data.row import ChunkList, chunk_id, decode_chunk_list, row_body
 from kvp2p.core.errors import RemoteProtocolError, StoreCorrupt
 from kvp2p.core.state.store_port import ReadTransaction
 
@@ -22,7 +22,7 @@ from kvp2p.core.state.store_port import ReadTransaction
 def chunk_list_of(row: bytes) -> ChunkList:
     """Return the list of chunks in a chunked row. Raises StoreCorrupt if the list is damaged."""
     try:
-        return decode_chunk_list(row[row_value_at(row) :])
+        return decode_chunk_list(row_body(row))
     except RemoteProtocolError as error:
         raise StoreCorrupt(f"the chunk list of a row is damaged: {error}") from error
 

@@ -37,16 +37,16 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import (
     PLAIN_HEAD,
-    ROW_HEAD_BYTES,
+    PLAIN_VALUE,
     ROW_START,
     ChunkList,
     Kind,
     decode_headers,
     is_chunked,
     is_object,
+    row_body,
     row_expires_at,
     row_header_lines,
-    row_value_at,
     row_value_bytes,
     row_version,
 )
@@ -399,7 +399,7 @@ class Replica:
                     if row is None:
                         return None
                     if PLAIN_HEAD <= row < _PLAIN_HEAD_END:
-                        return row[ROW_HEAD_BYTES:]
+                        return row[PLAIN_VALUE]
             finally:
                 transaction.abort()
                 del transaction
@@ -491,7 +491,7 @@ class Replica:
         if is_chunked(row):
             assert reader is not None, "chunks need the transaction of their row"
             return row, None if needs_cache(reader, row) else read_whole_value(reader, row)
-        return row, None if is_object(row) else row[row_value_at(row) :]
+        return row, None if is_object(row) else row_body(row)
 
     # --- lists
 
@@ -646,7 +646,7 @@ class KnownNamespaces:
     def read(cls, transaction: ReadTransaction, account: AccountId) -> KnownNamespaces:
         """Read the namespaces. Only those of `account` can be found by their titles."""
         namespaces = tuple(
-            decode_namespace(key, row[ROW_HEAD_BYTES:])
+            decode_namespace(key, row_body(row))
             for key, row in system_rows_under(transaction, NAMESPACE_PREFIX)
             if shows_namespace(row)
         )

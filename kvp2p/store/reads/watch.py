@@ -23,7 +23,13 @@ from typing import Final, NamedTuple
 from xxhash import xxh32_digest
 
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, RowKey
-from kvp2p.core.data.row import is_tombstone, is_value, row_expires_at, row_value_at, row_version
+from kvp2p.core.data.row import (
+    is_tombstone,
+    is_value,
+    row_body,
+    row_expires_at,
+    row_version,
+)
 from kvp2p.core.data.system_rows import namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (
@@ -296,7 +302,7 @@ class Event(NamedTuple):
     @property
     def small_value(self) -> bytes | None:
         """The value of a `put`, if its row has it. The rows of an atomic write always do."""
-        return self.row[row_value_at(self.row) :] if self.row and is_value(self.row) else None
+        return row_body(self.row) if self.row and is_value(self.row) else None
 
 
 class EventGroup(NamedTuple):

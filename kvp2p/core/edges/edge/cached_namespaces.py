@@ -17,7 +17,7 @@ from msgspec import structs
 
 from kvp2p.core.data.edges import Caching, matches
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.row import ROW_HEAD_BYTES, ChunkId, row_chunks
+from kvp2p.core.data.row import ChunkId, row_body, row_chunks
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
 from kvp2p.core.limits import CHUNKS_SWEPT_MAX
 from kvp2p.core.state.chunk_rows import ChunkRows
@@ -30,7 +30,7 @@ def follow_patterns(txn: WriteTransaction, patterns: tuple[str, ...]) -> None:
     if not (patterns or before.patterns or before.namespaces):
         return
     named = [
-        decode_namespace(key, row[ROW_HEAD_BYTES:])
+        decode_namespace(key, row_body(row))
         for key, row in system_rows_under(txn, NAMESPACE_PREFIX)
     ]
     cached = {

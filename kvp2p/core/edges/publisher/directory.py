@@ -23,7 +23,7 @@ from kvp2p.core.data.edges import (
     stream_of,
 )
 from kvp2p.core.data.log_entry import PURGE_MARK
-from kvp2p.core.data.row import ROW_HEAD_BYTES, row_version
+from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     TOKEN_PREFIX,
@@ -89,7 +89,7 @@ class Directory:
             self._read_edge(key.removeprefix(EDGE_PREFIX).decode("ascii", "replace"), row)
         elif key.startswith(NAMESPACE_PREFIX):
             try:
-                value = row[ROW_HEAD_BYTES:] if shows_namespace(row) else b""
+                value = row_body(row) if shows_namespace(row) else b""
                 self.namespaces[key] = decode_namespace(key, value)
             except RemoteProtocolError:
                 self.namespaces.pop(key, None)

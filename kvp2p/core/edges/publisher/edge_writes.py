@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from kvp2p.core.data.operations import Delete, Operation, Outcome, Put, chunks_of, not_applied
-from kvp2p.core.data.row import ROW_HEAD_BYTES, ChunkId, chunk_id
+from kvp2p.core.data.row import ChunkId, chunk_id, row_body
 from kvp2p.core.data.system_rows import (
     Permission,
     Token,
@@ -181,7 +181,7 @@ def _writable(holding: Holding | None) -> Holding:
 def _token_of(txn: ReadTransaction, text: bytes, clock_ms: int) -> Token:
     key = token_key(hash_token(text.decode("utf-8", "surrogateescape")))
     try:
-        token = decode_token(key, (txn.row(SYSTEM_NAMESPACE, key) or b"")[ROW_HEAD_BYTES:])
+        token = decode_token(key, row_body(txn.row(SYSTEM_NAMESPACE, key) or b""))
     except RemoteProtocolError as error:
         raise RequestError("unauthorized", "unknown or revoked token") from error
     if 0 < token.expires_at * 1_000 <= clock_ms:

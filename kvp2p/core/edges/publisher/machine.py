@@ -19,7 +19,7 @@ from msgspec import structs
 
 from kvp2p.core.data.edges import REWIND_KEY, Address, SigningRow, StreamId, edge_put
 from kvp2p.core.data.log_entry import KeyedRow
-from kvp2p.core.data.row import ROW_HEAD_BYTES, row_version
+from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import (
     HANDSHAKE_NS,
@@ -494,7 +494,7 @@ class PublisherMachine:
         )
         neighbours = self.directory.neighbours_of(session.name, self._random)
         rewind = txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b""
-        is_for_this_epoch = rewind[ROW_HEAD_BYTES:] == txn.epoch.id.hex().encode()
+        is_for_this_epoch = row_body(rewind) == txn.epoch.id.hex().encode()
         renewal = messages.Renewal(
             certificate=certificate,
             members=members,

@@ -22,10 +22,10 @@ from msgspec import structs
 from kvp2p.core.data.edges import REVOKED_PREFIX, matches
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey
 from kvp2p.core.data.row import (
-    ROW_HEAD_BYTES,
     Kind,
     encode_row,
     is_tombstone,
+    row_body,
     row_expires_at,
     row_version,
 )
@@ -99,7 +99,7 @@ def _system_row(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
         # A tombstone does not say which namespaces the token concerned. So send only its id.
         return SYSTEM_NAMESPACE, key[:_TOKEN_ID_KEY_BYTES], row
     try:
-        token = decode_token(key, row[ROW_HEAD_BYTES:])
+        token = decode_token(key, row_body(row))
     except RemoteProtocolError:
         return None
     held = None if token.namespaces is None else token.namespaces & holding.namespaces

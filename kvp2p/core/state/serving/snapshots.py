@@ -27,7 +27,7 @@ from kvp2p.core.data.row import (
     decode_chunk_list,
     is_chunked,
     is_value,
-    row_value_at,
+    row_body,
 )
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, namespace_key, namespace_of_key
 from kvp2p.core.errors import RowsLost
@@ -161,7 +161,7 @@ def runs_after(txn: ReadTransaction, after: RowKey | None) -> tuple[Run, ...]:
 
 def _small_chunk(txn: ReadTransaction, row: bytes) -> tuple[ChunkId, bytes] | None:
     """Return the chunk of a value that has only one, if it fits into a message beside its row."""
-    listed = decode_chunk_list(row[row_value_at(row) :])
+    listed = decode_chunk_list(row_body(row))
     if len(listed.ids) > 1 or listed.value_bytes > _SENT_VALUE_BYTES_MAX:
         return None
     content = txn.chunk(listed.ids[0])

@@ -21,7 +21,7 @@ from kvp2p.client.admin_documents import AccountInfo, AccountList
 from kvp2p.client.admin_requests import AccountRequest, QuotaRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Condition, Put
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
+from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.system_rows import DEFAULT_QUOTA, Account, Permission, Quota
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId
@@ -118,13 +118,13 @@ def find_account(view: View, account: AccountId) -> Account | None:
     row = view.stored_row(SYSTEM_NAMESPACE, key)
     if row is None or not is_value(row):
         return None
-    return system_rows.decode_account(key, bytes(row[ROW_HEAD_BYTES:]))
+    return system_rows.decode_account(key, bytes(row_body(row)))
 
 
 def all_accounts(view: View) -> list[Account]:
     """Return all accounts, ordered by id."""
     return [
-        system_rows.decode_account(key, bytes(row[ROW_HEAD_BYTES:]))
+        system_rows.decode_account(key, bytes(row_body(row)))
         for key, row in system_rows_under(view.transaction, system_rows.ACCOUNT_PREFIX)
         if is_value(row)
     ]

@@ -19,7 +19,7 @@ from kvp2p.client.admin_documents import AuthorityInfo
 from kvp2p.client.admin_requests import RotationRequest
 from kvp2p.core.data.admission import AUTHORITY_KEY, Authority, decode_authority, encode_authority
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_version
+from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
@@ -92,7 +92,7 @@ class AdminAuthority:
 def authority_of(view: View) -> tuple[Authority, Version]:
     """Return the authority, and the version of its row. Raises RequestError `not_ready`."""
     row = view.stored_row(SYSTEM_NAMESPACE, AUTHORITY_KEY)
-    authority = None if row is None or not is_value(row) else decode_authority(row[ROW_HEAD_BYTES:])
+    authority = None if row is None or not is_value(row) else decode_authority(row_body(row))
     if row is None or authority is None:
         raise RequestError(
             "not_ready",

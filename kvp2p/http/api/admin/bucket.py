@@ -27,7 +27,7 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import MARKER_PREFIX, BucketRow, epoch_folder
 from kvp2p.core.data.operations import Operation
 from kvp2p.core.data.provenance import Provenance
-from kvp2p.core.data.row import ROW_HEAD_BYTES, row_version
+from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import ArchiveError, BucketError, RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
@@ -135,7 +135,7 @@ def _namespace(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredName
     row = txn.row(SYSTEM_NAMESPACE, key)
     if not system_rows.shows_namespace(row):
         raise RequestError("namespace_not_found", f"there is no namespace {namespace.hex()}")
-    return system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:]), row_version(row)
+    return system_rows.decode_namespace(key, row_body(row)), row_version(row)
 
 
 def _with_storage(

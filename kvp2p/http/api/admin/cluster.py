@@ -29,7 +29,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
 )
-from kvp2p.core.data.row import row_value_at, row_version
+from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
@@ -287,7 +287,7 @@ def parse_hex(value: object, count: int, what: str) -> bytes:
 def last_leader(transaction: ReadTransaction) -> NodeId | None:
     """Return the node that the row `leader` names, or None if the row is missing or invalid."""
     row = transaction.row(SYSTEM_NAMESPACE, system_rows.LEADER_KEY) or b""
-    return system_rows.decode_leader(row[row_value_at(row) :]) if row else None
+    return system_rows.decode_leader(row_body(row)) if row else None
 
 
 def listed_members(transaction: ReadTransaction) -> list[ListedMember]:

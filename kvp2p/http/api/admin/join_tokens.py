@@ -24,7 +24,7 @@ from kvp2p.client.admin_requests import JoinTokenRequest
 from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms, join_token_creation, join_token_id
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value, matches
 from kvp2p.core.data.operations import Acknowledge, Delete
-from kvp2p.core.data.row import ROW_HEAD_BYTES, row_expires_at
+from kvp2p.core.data.row import row_body, row_expires_at
 from kvp2p.core.data.system_rows import Permission, decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -137,7 +137,7 @@ def usable_join_tokens(view: View) -> Iterator[JoinTokenInfo]:
             parent_key = token_key(bytes.fromhex(terms.parent))
             parent_row = txn.row(SYSTEM_NAMESPACE, parent_key) or b""
             try:
-                parent = decode_token(parent_key, parent_row[ROW_HEAD_BYTES:])
+                parent = decode_token(parent_key, row_body(parent_row))
             except RemoteProtocolError:
                 continue  # it is revoked
             expires_at = min(expires_at, parent.expires_at or expires_at)

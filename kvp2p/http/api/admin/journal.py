@@ -29,8 +29,8 @@ from kvp2p.core.data.row import (
     is_object,
     is_tombstone,
     listed_chunks,
+    row_body,
     row_expires_at,
-    row_value_at,
     row_value_bytes,
     row_version,
 )
@@ -150,7 +150,7 @@ class JournalRoutes:
                 described.note = "the node lacks a part of this large value"
                 return
         else:
-            parts = [row[row_value_at(row) :]]
+            parts = [row_body(row)]
         found = stored_value(row, b"".join(parts))
         described.value = JournalValue(
             base64=b64encode(found.value).decode(),
@@ -244,7 +244,7 @@ def _namespace_in(namespace: NamespaceId, row: bytes | None) -> StoredNamespace 
         return None
     try:
         key = system_rows.namespace_key(namespace)
-        return system_rows.decode_namespace(key, row[row_value_at(row) :])
+        return system_rows.decode_namespace(key, row_body(row))
     except RemoteProtocolError:
         return None
 

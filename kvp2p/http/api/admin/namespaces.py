@@ -19,7 +19,12 @@ from kvp2p.client.admin_requests import FlagsRequest, TitleRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.flags import why_not_a_flag
 from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_expires_at, row_value_at, row_version
+from kvp2p.core.data.row import (
+    is_value,
+    row_body,
+    row_expires_at,
+    row_version,
+)
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, version_ms
@@ -78,7 +83,7 @@ class AdminNamespaces:
             require_namespace(txn, namespace)
             key = system_rows.namespace_key(namespace)
             row = txn.row(SYSTEM_NAMESPACE, key) or b""
-            found = system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+            found = system_rows.decode_namespace(key, row_body(row))
             if has_flags and (found.bucket_threshold or found.is_moving):
                 message = "flags cannot be in the bucket; first set the storage to local"
                 raise RequestError("bad_namespace", message)
@@ -90,7 +95,7 @@ class AdminNamespaces:
             with replica.view() as view:
                 rows = flag_rows(view.transaction, namespace, system_rows.ALL_KEYS, replica.now)
             for key, row in rows.items():
-                if why := why_not_a_flag(key, row[row_value_at(row) :] if is_value(row) else None):
+                if why := why_not_a_flag(key, row_body(row) if is_value(row) else None):
                     raise RequestError("bad_flag", f"{why}. First correct or delete it")
                 await trio.lowlevel.checkpoint()
         await write_rows(request, replica, self._node, lambda txn: [changed(txn)])
@@ -131,7 +136,7 @@ def _require_admin(token: Token) -> None:
 def _administered(token: Token, key: bytes, row: bytes) -> StoredNamespace | None:
     """Return the namespace of a system row, if the row is valid and the token may delete it."""
     with suppress(RemoteProtocolError):
-        found = system_rows.decode_namespace(key, row[ROW_HEAD_BYTES:])
+        found = system_rows.decode_namespace(key, row_body(row))
         if token.allows(Permission.ADMIN, found.namespace, found.account):
             return found
     return None

@@ -35,7 +35,7 @@ from kvp2p.core.data.operations import (
     Tokens,
     unknown,
 )
-from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
@@ -102,7 +102,7 @@ def all_tokens(view: View) -> Iterator[Token]:
     """Yield all tokens, including expired tokens."""
     for key, row in system_rows_under(view.transaction, system_rows.TOKEN_PREFIX):
         if is_value(row):
-            yield system_rows.decode_token(key, bytes(row[ROW_HEAD_BYTES:]))
+            yield system_rows.decode_token(key, bytes(row_body(row)))
 
 
 def new_token(

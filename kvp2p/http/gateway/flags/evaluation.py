@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec.json import encode
 
 from kvp2p.core.data.flags import parse_flag
-from kvp2p.core.data.row import is_value, row_value_at
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import FLAGS_CACHED_BYTES_MAX, FLAGS_CACHED_SECONDS
 from kvp2p.http.gateway.flags.rule_values import RuleFailed, RuleRun, value_of
@@ -110,7 +110,7 @@ class FlagCache:
     def flag(self, key: bytes, row: bytes) -> Flag:
         cached = self._flags.get((key, row))
         if cached is None:
-            flag = Flag(key, row[row_value_at(row) :] if is_value(row) else b"")
+            flag = Flag(key, row_body(row) if is_value(row) else b"")
             cached = _Cached(flag, len(key) + len(row) + flag.memory_bytes())
             if self._bytes + cached.memory_bytes > FLAGS_CACHED_BYTES_MAX:
                 self._flags = {}

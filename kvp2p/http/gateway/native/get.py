@@ -15,7 +15,7 @@ from typing import Final
 from urllib.parse import quote
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.row import is_value, row_value_at, row_version
+from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId
@@ -156,7 +156,7 @@ class GetHandler:
                 continue
             members = row_members(row)
             if is_value(row) and room > 0:
-                members += value_members(row[row_value_at(row) :], preview)
+                members += value_members(row_body(row), preview)
                 room -= len(row)
             name = ascii_json(key.decode("utf-8", "replace"))
             version = hexlify(row_version(row))

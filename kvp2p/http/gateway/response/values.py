@@ -20,8 +20,8 @@ from kvp2p.core.data.row import (
     FLAG_METADATA,
     ROW_FLAGS,
     is_value,
+    row_body,
     row_header_lines,
-    row_value_at,
     row_value_bytes,
     row_version,
 )
@@ -101,7 +101,7 @@ class ValueResponses:
         if is_value(row):
             if span is None:
                 return value_format.response(row)
-            value = row[row_value_at(row) :]
+            value = row_body(row)
             head = partial_head(value_format.response(row, len(value)), span, len(value))
             return head + value[span.start : span.stop]
         view = self.view.open()

@@ -21,7 +21,7 @@ import trio
 
 from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, ResponseInvalid
 from kvp2p.client.steps import ConnectionLost, Response
-from kvp2p.core.data.row import row_value_at
+from kvp2p.core.data.row import row_body
 from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -82,7 +82,7 @@ class Freshness:
     def _leader_url(self) -> str | None:
         transaction = self._current_view.open().transaction
         row = transaction.row(SYSTEM_NAMESPACE, LEADER_KEY)
-        leader = None if row is None else decode_leader(row[row_value_at(row) :])
+        leader = None if row is None else decode_leader(row_body(row))
         if leader == transaction.identity.node:
             return None
         return next(
