@@ -106,7 +106,7 @@ from kvp2p.core.state.apply import apply_batch, summarize, write_alone
 from kvp2p.core.state.batches import Batch, BatchResult
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.judge import judge
-from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.last_writer_wins import state_hash_seed
 from kvp2p.core.state.row_runs import hash_runs
 from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.serving.snapshots import next_snapshot_request

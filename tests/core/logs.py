@@ -29,7 +29,7 @@ from kvp2p.core.state.batches import (
     StoreState,
 )
 from kvp2p.core.state.judge import WriteGroup, judge
-from kvp2p.core.state.row_join import RowJoiner
+from kvp2p.core.state.last_writer_wins import RowJoiner
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,

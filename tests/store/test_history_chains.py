@@ -10,7 +10,7 @@ import pytest
 from kvp2p.core.data.row import encode_plain_row, row_version
 from kvp2p.core.ids import LAST_POSITION, Stamp
 from kvp2p.core.limits import HISTORY_LINKS_MAX
-from kvp2p.core.state.row_join import RowJoiner
+from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.tables import history

@@ -49,7 +49,7 @@ from kvp2p.core.ids import (
     version_ms,
     with_stamp,
 )
-from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.last_writer_wins import state_hash_seed
 from kvp2p.core.state.serving.snapshots import rows_of_snapshot
 from kvp2p.core.state.store_port import Purged, ReadTransaction
 from kvp2p.core.state.whole_state import why_rows_are_not_whole

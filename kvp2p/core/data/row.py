@@ -1,8 +1,7 @@
-"""Rows: their byte layout, which only this module knows, and the join of two rows.
+"""Rows: their byte layout, which only this module knows.
 
-Decides: the byte layout and the checksum of a row, the number that it adds to the state hash, the
-ids of chunks, and which of two rows with the same key is kept.
-Keeps true: I1: `join_rows` is commutative, associative and idempotent.
+Decides: the byte layout and the checksum of a row, the number that it adds to the state hash, and
+the ids of chunks.
 In and out: a `DecodedRow` in, the bytes of its row out, and the reverse. The layout is the same in
 the store and on the wire.
 
@@ -26,9 +25,6 @@ the content. So equal chunks are stored once, and a wrong chunk from a peer is a
 The body of a value in an object: such a list of chunks ‖ the epoch that has uploaded it (4) ‖ the
 id of the object (16) ‖ its key (32). No store has these chunks. An id is the time of the upload in
 unix milliseconds (6) ‖ random bytes (10).
-
-Source: last-writer-wins register of Shapiro et al., *Conflict-free Replicated Data Types* (2011).
-In kvp2p, no two writes have the same version.
 """
 
 from __future__ import annotations
@@ -391,19 +387,6 @@ def _content_of(row: bytes) -> tuple[bytes, bytes, tuple[ChunkId, ...]]:
     at = row_value_at(row)
     ids = (chunk_id(row[at:]),) if is_value(row) else listed_chunks(row).ids
     return row[1:12], row[ROW_HEAD_BYTES:at], ids
-
-
-def join_rows(stored: bytes | None, received: bytes) -> bytes:
-    """Return the row with the greater version.
-
-    If the versions are equal, return the row with the greater bytes, so that all replicas agree.
-    """
-    if stored is None:
-        return received
-    stored_version, received_version = stored[ROW_VERSION], received[ROW_VERSION]
-    if stored_version != received_version:
-        return stored if stored_version > received_version else received
-    return max(stored, received)
 
 
 def row_state_hash(namespace: NamespaceId, key: bytes, row: bytes, seed: int) -> int:

@@ -75,10 +75,10 @@ from kvp2p.core.state.backlog import (
 from kvp2p.core.state.chunk_rows import pending_of
 from kvp2p.core.state.garbage_collection import apply_purge, trim_log
 from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.lost_ranges import forget_lost_hashes, is_lost, mark_refilled
 from kvp2p.core.state.repair_rows import recount, repair_range
-from kvp2p.core.state.row_join import RowJoiner
 from kvp2p.core.state.serving.snapshots import runs_after
 from kvp2p.core.state.store_port import Purged, ReadTransaction, TermVote, WriteTransaction
 from kvp2p.core.state.system_state import (

@@ -32,8 +32,8 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import LOST_ROWS_WAIT_SECONDS
 from kvp2p.core.state.batches import LogTrim, PurgeLimits
+from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.lost_ranges import forget_lost_hashes
-from kvp2p.core.state.row_join import RowJoiner
 from kvp2p.core.state.store_port import Purged, ReadTransaction, WriteTransaction
 
 

@@ -29,10 +29,10 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.batches import Findings, RecountBatch, RecountStep, Repaired
 from kvp2p.core.state.chunk_rows import shown_of
+from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.lost_ranges import is_lost, mark_refilled
 from kvp2p.core.state.quotas import count_usage
-from kvp2p.core.state.row_join import RowJoiner
 from kvp2p.core.state.serving.snapshots import rows_of_snapshot
 from kvp2p.core.state.store_port import (
     NO_TOTALS,

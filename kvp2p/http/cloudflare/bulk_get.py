@@ -44,7 +44,7 @@ from kvp2p.core.limits import (
     VALUE_BYTES_MAX,
 )
 from kvp2p.http.cloudflare.bulk_items import flag_of
-from kvp2p.http.cloudflare.rules import cache_ttl_of
+from kvp2p.http.cloudflare.parameters import cache_ttl_of
 from kvp2p.http.json_text import JsonCheck, strict_json
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_stream import ValueStream

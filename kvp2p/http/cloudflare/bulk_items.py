@@ -1,7 +1,7 @@
 """The items of Cloudflare's bulk format: `{"key": "...", "value": "...", "base64": true, ...}`.
 
 The REST API and `kvp2p import` share this module. It raises RequestError if a field is invalid.
-It is separate from `rules.py` so that the command line imports less when it starts.
+It is separate from `parameters.py` so that the command line imports less when it starts.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvp2p.core.errors import KvError, RequestError
-from kvp2p.http.cloudflare.rules import cloudflare_text
+from kvp2p.http.cloudflare.parameters import cloudflare_text
 from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.http.json_text import ascii_json
 from kvp2p.runtime.secret_hiding import hide_secrets

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvp2p.core.limits import API_BODY_BYTES_MAX
 from kvp2p.http.cloudflare.errors import GENERIC, CloudflareError
-from kvp2p.http.cloudflare.rules import bounded_metadata
+from kvp2p.http.cloudflare.parameters import bounded_metadata
 
 _MALFORMED: Final = "The body is not valid multipart/form-data"
 _HEAD_BYTES_MAX: Final = 8 * 1024  # the headers of one field; guess

@@ -21,7 +21,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.http.cloudflare.credentials import namespace_of, require_account, token_of
 from kvp2p.http.cloudflare.errors import BAD_LIST_LIMIT, CloudflareError
-from kvp2p.http.cloudflare.rules import (
+from kvp2p.http.cloudflare.parameters import (
     expiry_of,
     list_page,
     metadata_of_field,

@@ -63,9 +63,9 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 from kvp2p.core.state.chunk_rows import may_lack_chunks
+from kvp2p.core.state.last_writer_wins import state_hash_seed
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.quotas import count_usage
-from kvp2p.core.state.row_join import state_hash_seed
 from kvp2p.core.state.store_port import NO_TOTALS, NamespaceTotals, Usage
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import backlog, history, layout

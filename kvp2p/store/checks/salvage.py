@@ -38,8 +38,8 @@ from kvp2p.core.errors import StoreBeyondRepair
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, NamespaceId
 from kvp2p.core.limits import KEY_BYTES_MAX, LOST_RANGES_MAX
 from kvp2p.core.state.batches import RecountBatch
+from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.repair_rows import recount
-from kvp2p.core.state.row_join import RowJoiner
 from kvp2p.core.state.store_port import NO_TOTALS, RECOUNT_DUE, ChunkState, LostRange
 from kvp2p.core.state.system_state import deleted_namespaces_with_rows, live_namespaces
 from kvp2p.store.checks.consistency import tail_before_gap

@@ -28,7 +28,6 @@ from kvp2p.core.data.row import (
     is_tombstone,
     is_valid_plain_row,
     is_value,
-    join_rows,
     row_checksum_holds,
     row_expires_at,
     row_version,
@@ -43,6 +42,7 @@ from kvp2p.core.limits import (
     STAMP_OBSERVED_MAX,
 )
 from kvp2p.core.member.settings import ReplicaSettings
+from kvp2p.core.state.last_writer_wins import join_rows
 from tests.core.harness import ACCOUNT, SPACE, value_row, version
 
 versions = st.builds(version, st.integers(1, 5), st.integers(0, 3))

@@ -12,11 +12,11 @@ from kvp2p.core.data.row import (
     encode_row,
     has_same_content,
     join_metadata,
-    join_rows,
     row_header_lines,
     split_metadata,
 )
 from kvp2p.core.ids import FIRST_EPOCH, LAST_POSITION, VERSION_ZERO, Stamp, make_version
+from kvp2p.core.state.last_writer_wins import join_rows
 
 OLDER, NEWER = (
     encode_row(Kind.VALUE, b"value", None, 0, make_version(1, Stamp(stamp), FIRST_EPOCH))

@@ -9,7 +9,7 @@ from kvp2p.core.data.row import STATE_HASH_MASK, is_tombstone, row_state_hash
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
-from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.last_writer_wins import state_hash_seed
 from tests.simulator.world.host import Host
 from tests.simulator.world.memory_store import MemoryStore
 

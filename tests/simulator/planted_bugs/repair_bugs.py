@@ -6,11 +6,11 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from kvp2p.core.data.row import join_rows
 from kvp2p.core.member.events import Event, Start
 from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import Batch, BatchResult, RepairBatch
+from kvp2p.core.state.last_writer_wins import join_rows
 from kvp2p.core.state.store_port import WriteTransaction
 from tests.simulator.planted_bugs.store_rules import StoreRules
 from tests.simulator.world.host import Host

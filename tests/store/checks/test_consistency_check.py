@@ -21,8 +21,8 @@ from kvp2p.core.data.row import (
 from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, EpochId, NamespaceId
 from kvp2p.core.state.batches import EpochBatch, JournalBatch, NamespaceSweep, SnapshotBatch
+from kvp2p.core.state.last_writer_wins import state_hash_seed
 from kvp2p.core.state.quotas import count_usage
-from kvp2p.core.state.row_join import state_hash_seed
 from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.store_port import NamespaceTotals, Usage
 from kvp2p.store.checks.consistency import Damage, StoreCheck

@@ -31,7 +31,7 @@ from kvp2p.core.state.batches import (
     PurgeLimits,
     SnapshotBatch,
 )
-from kvp2p.core.state.row_join import RowJoiner
+from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.store.reads.key_history import PastKey, deleted_keys, has_chunks, keys_at
 from kvp2p.store.tables import history
 from kvp2p.store.tables.layout import HISTORY, HISTORY_KEYS

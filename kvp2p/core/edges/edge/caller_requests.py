@@ -24,9 +24,9 @@ from kvp2p.core.data.operations import (
     unknown,
 )
 from kvp2p.core.edges.connection import MS, NOT_WRITABLE
+from kvp2p.core.edges.edge.broadcast_tree import STALE_NS
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
-from kvp2p.core.edges.edge.tree import STALE_NS
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.edges.messages import Graft, UploadChunk, UploadEnd, WriteRequest, WriteResponse
 from kvp2p.core.ids import Version

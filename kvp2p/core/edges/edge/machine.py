@@ -15,13 +15,13 @@ from msgspec import structs
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, REPORT_NS, Allowance
+from kvp2p.core.edges.edge.broadcast_tree import STALE_NS, Tree
 from kvp2p.core.edges.edge.caller_requests import CallerRequests
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.repair import EdgeRepair
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.edge.store import CachingBatch, EdgeResult, EdgeSummary, RewindBatch
 from kvp2p.core.edges.edge.transfers import ChunkFetcher, Snapshots
-from kvp2p.core.edges.edge.tree import STALE_NS, Tree
 from kvp2p.core.edges.edge.values import MissFetcher
 from kvp2p.core.edges.events import (
     Arrived,

@@ -19,9 +19,9 @@ from typing import Final
 from msgspec import structs
 
 from kvp2p.core.edges.connection import MS
+from kvp2p.core.edges.edge.broadcast_tree import Tree
 from kvp2p.core.edges.edge.shared_state import EdgeState
 from kvp2p.core.edges.edge.store import EdgeResult
-from kvp2p.core.edges.edge.tree import Tree
 from kvp2p.core.edges.messages import Delta
 from kvp2p.core.state.batches import RecountBatch
 

@@ -19,10 +19,10 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.messages import Run
 from kvp2p.core.data.row import ChunkId, check_row, chunk_id
 from kvp2p.core.edges.connection import MS
+from kvp2p.core.edges.edge.broadcast_tree import Tree
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.edge.store import EdgeResult, PartBatch, SnapshotEnd
-from kvp2p.core.edges.edge.tree import Tree
 from kvp2p.core.edges.messages import (
     Part,
     PartRequest,

@@ -53,7 +53,7 @@ from kvp2p.http.api.json_responses import begin_write
 from kvp2p.http.cloudflare.bulk_get import BulkValues, parse_bulk_get
 from kvp2p.http.cloudflare.bulk_items import value_of
 from kvp2p.http.cloudflare.errors import BAD_BULK_GET, GENERIC, CloudflareError, with_operation
-from kvp2p.http.cloudflare.rules import bounded_metadata, cloudflare_text, expiry_of
+from kvp2p.http.cloudflare.parameters import bounded_metadata, cloudflare_text, expiry_of
 from kvp2p.http.json_text import JSON_STRING, encode_metadata, strict_json
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_stream import ValueStreams

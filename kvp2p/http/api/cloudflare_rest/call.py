@@ -29,7 +29,7 @@ from kvp2p.http.api.json_responses import parse_object
 from kvp2p.http.cloudflare import errors as cloudflare_errors
 from kvp2p.http.cloudflare.credentials import namespace_of, require_account, token_of
 from kvp2p.http.cloudflare.errors import CloudflareError
-from kvp2p.http.cloudflare.rules import read_query, whole_number
+from kvp2p.http.cloudflare.parameters import read_query, whole_number
 from kvp2p.http.consistency import require_local
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.shares import Holder, Shares

@@ -17,7 +17,7 @@ import structlog
 from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outcome
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.http.cloudflare.errors import CloudflareError, failure_body, translate_error
-from kvp2p.http.cloudflare.rules import cloudflare_text
+from kvp2p.http.cloudflare.parameters import cloudflare_text
 from kvp2p.http.error_statuses import ERROR_STATUSES, failure_of
 from kvp2p.http.gateway.flags.evaluation import failure
 from kvp2p.http.gateway.request.exchange import BINDING, EVALUATIONS, REST, Exchange, Route

@@ -29,7 +29,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.http.cloudflare.bulk_get import BulkGet, BulkValues, parse_bulk_get
-from kvp2p.http.cloudflare.rules import (
+from kvp2p.http.cloudflare.parameters import (
     cache_ttl_of,
     expiry_of,
     list_page,

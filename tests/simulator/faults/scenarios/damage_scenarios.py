@@ -15,7 +15,7 @@ from kvp2p.core.data.operations import Delete, Outcome, Put
 from kvp2p.core.data.row import STATE_HASH_MASK, Kind, encode_row, row_state_hash, row_version
 from kvp2p.core.ids import SYSTEM_NAMESPACE, moved_version
 from kvp2p.core.member.events import RepairStore
-from kvp2p.core.state.row_join import state_hash_seed
+from kvp2p.core.state.last_writer_wins import state_hash_seed
 from kvp2p.core.state.store_port import NamespaceTotals
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.tables.layout import ROWS

@@ -1,4 +1,4 @@
-"""Join rows in one write transaction, and update the counts that depend on them.
+"""Last writer wins: join rows into the store, and update the counts that depend on them.
 
 Decides: which of two rows of a key stays, the new totals and state hash of each namespace, and the
 new usage of each account.
@@ -13,6 +13,8 @@ Keeps true
   store notes a gap in its history.
 In and out: rows in; changed rows and totals out. The attributes of `RowJoiner` say what else the
 batch changed, such as the deleted namespaces.
+Source: last-writer-wins register of Shapiro et al., *Conflict-free Replicated Data Types* (2011).
+In kvp2p, no two writes have the same version.
 """
 
 from __future__ import annotations
@@ -37,7 +39,6 @@ from kvp2p.core.data.row import (
     is_chunked,
     is_tombstone,
     is_value,
-    join_rows,
     row_state_hash,
     row_version,
 )
@@ -65,6 +66,19 @@ _SETTINGS: Final = (
 )
 _VALUE: Final = int(Kind.VALUE)
 _NEVER: Final = bytes(8)
+
+
+def join_rows(stored: bytes | None, received: bytes) -> bytes:
+    """Return the row with the greater version.
+
+    If the versions are equal, return the row with the greater bytes, so that all replicas agree.
+    """
+    if stored is None:
+        return received
+    stored_version, received_version = stored[ROW_VERSION], received[ROW_VERSION]
+    if stored_version != received_version:
+        return stored if stored_version > received_version else received
+    return max(stored, received)
 
 
 def state_hash_seed(txn: ReadTransaction) -> int:

@@ -13,7 +13,7 @@ from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CACHED_ROWS_MAX
-from kvp2p.core.state.row_join import RowJoiner
+from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX, META, TABLE_NAMES
 from tests.core.harness import SPACE, all_rows, recounted_hash, version
 from tests.core.logs import state, store_with_space

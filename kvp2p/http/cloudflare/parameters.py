@@ -1,4 +1,4 @@
-"""Rules for requests of Cloudflare's clients.
+"""The parameters that Cloudflare's clients send: of lists, expiry times and metadata.
 
 The Workers binding protocol and the REST API share them.
 
