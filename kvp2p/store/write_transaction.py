@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, TypeVar
 
+from msgspec import structs
+
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
@@ -327,7 +329,7 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def note_history_gap(self, upto: Version) -> None:
         totals = self.history_totals
-        self._set_history(totals._replace(start=max(totals.start, version_stamp(upto))))
+        self._set_history(structs.replace(totals, start=max(totals.start, version_stamp(upto))))
 
     def detach_history(self, full_key: bytes, row: bytes) -> None:
         totals = self.history_totals
@@ -479,7 +481,9 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_sizes(self, history_bytes: int, backlog_bytes: int) -> None:
         """Store the sizes that a salvage has counted."""
         newest = max(self.history_totals.unordered_upto, self.position, self.uncovered)
-        self._set_history(self.history_totals._replace(kept=history_bytes, unordered_upto=newest))
+        self._set_history(
+            structs.replace(self.history_totals, kept=history_bytes, unordered_upto=newest)
+        )
         self._set_fact(meta.BACKLOG_BYTES, backlog_bytes)
 
     def set_bootstrapped(self, bootstrapped: bool) -> None:

@@ -114,7 +114,7 @@ def test_facts_are_visible_to_the_writer_and_to_later_transactions(store: Store)
         with opened() as transaction:
             assert (transaction.position, transaction.log_start) == (position, at(3))
             assert (transaction.uncovered, transaction.gc_horizon) == (at(4), at(5))
-            assert transaction.purged == (at(6), 7)
+            assert transaction.purged == Purged(at(6), 7)
             assert transaction.bootstrapped is False
             assert transaction.disk == b"new disk"
             assert (transaction.epoch, transaction.term_vote) == (epoch, term_vote)

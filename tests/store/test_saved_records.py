@@ -38,12 +38,13 @@ from kvp2p.core.ids import (
     Stamp,
     Version,
 )
-from kvp2p.core.state.store_port import Identity, LostRange, Purged
+from kvp2p.core.state.store_port import Identity, LostRange, Purged, TermVote
 from kvp2p.runtime.objects import object_store
 from kvp2p.server.offline.backup import Manifest, StoredFile, decode_manifest
 from kvp2p.store.encryption.data_keys import KeyRing, decode_ring
 from kvp2p.store.encryption.whole_store import EncryptionProgress
 from kvp2p.store.tables import meta
+from kvp2p.store.tables.history import HistoryTotals
 
 
 class Example(NamedTuple):
@@ -219,6 +220,12 @@ SYSTEM_ROWS = {
 }
 META_VALUES = {
     "identity": meta_value(meta.IDENTITY, Identity(CLUSTER, ACCOUNT, NODE, "n1")),
+    "epoch": meta_value(meta.EPOCH, Epoch(id=EpochId(b"eeee"), forks=(EARLIER,))),
+    "purged": meta_value(meta.PURGED, Purged(position=LATER, expired_s=1)),
+    "history": meta_value(
+        meta.HISTORY_TOTALS, HistoryTotals(kept=1, unordered_upto=LATER, start=Stamp(2))
+    ),
+    "term_vote": meta_value(meta.TERM_VOTE, TermVote(term=1, voted_for=NODE)),
     "members": meta_value(
         meta.MEMBERS,
         (Member(node=NODE, incarnation=1, name="n1", mesh_url="wss://n1", data_url="http://n1"),),

@@ -122,7 +122,8 @@ class SharedState:
         self._stored_ms = store.current_ms  # a time of that clock before this start
         # `raft/election.py` changes the next four. `leader` is the node that leads in `term`, if
         # known.
-        self.term, self.voted_for = store.term_vote
+        self.term = store.term_vote.term
+        self.voted_for = store.term_vote.voted_for
         self.leader: NodeId | None = None
         self.leads = False
         # `membership/route.py` changes the next two: the peer through which this node reaches the

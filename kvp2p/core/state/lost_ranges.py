@@ -8,6 +8,8 @@ In and out: the keys that a peer has sent in; the remaining ranges out.
 
 from __future__ import annotations
 
+from msgspec import structs
+
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import row_version
 from kvp2p.core.ids import NamespaceId
@@ -43,16 +45,19 @@ def mark_refilled(
         if (after is not None and after >= start) or (upto is not None and upto < start):
             ranges.append(lost)
         elif upto is not None and lost.has(upto[0], rest := upto[1] + b"\0"):
-            ranges += [lost._replace(end=rest, is_refilled=True), lost._replace(start=rest)]
+            ranges += [
+                structs.replace(lost, end=rest, is_refilled=True),
+                structs.replace(lost, start=rest),
+            ]
         else:
-            ranges.append(lost._replace(is_refilled=True))
+            ranges.append(structs.replace(lost, is_refilled=True))
     txn.set_lost_ranges(tuple(ranges))
 
 
 def forget_lost_hashes(txn: WriteTransaction) -> None:
     """Record that a lost row may be garbage by now. Restoring it could bring back a deleted key."""
     if txn.lost_ranges:
-        txn.set_lost_ranges(tuple(lost._replace(state_hash=0) for lost in txn.lost_ranges))
+        txn.set_lost_ranges(tuple(structs.replace(lost, state_hash=0) for lost in txn.lost_ranges))
 
 
 def end_lost_ranges(txn: WriteTransaction) -> None:

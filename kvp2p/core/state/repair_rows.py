@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice, takewhile
 
+from msgspec import structs
+
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.row import ChunkId, row_version
@@ -105,7 +107,7 @@ def _restore_by_hash(txn: WriteTransaction, rows: RowJoiner, part: SnapshotPart)
                     if stored is None or row_version(stored) < row_version(row):
                         _replace(txn, rows, (lost.namespace, key), row)
                         restored += 1
-                ranges.append(lost._replace(is_refilled=True))
+                ranges.append(structs.replace(lost, is_refilled=True))
                 break
         else:
             ranges.append(lost)

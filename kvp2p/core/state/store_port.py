@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import add, sub
-from typing import Final, NamedTuple, Protocol
+from typing import Annotated, Final, NamedTuple, Protocol
 
 from msgspec import field
 
@@ -23,14 +23,24 @@ from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import RowsLost
-from kvp2p.core.formats import AccountField, ClusterField, MapStruct, NodeField
+from kvp2p.core.formats import (
+    UINT32_MAX,
+    AccountField,
+    ArrayStruct,
+    ClusterField,
+    MapStruct,
+    NamespaceField,
+    NodeField,
+    Unsigned,
+    VersionField,
+    between,
+)
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,
     DiskId,
     NamespaceId,
-    NodeId,
     Stamp,
     Version,
 )
@@ -60,11 +70,11 @@ class ChunkState:
     is_stored: bool
 
 
-class TermVote(NamedTuple):
+class TermVote(ArrayStruct, frozen=True):
     """The latest term that a node has seen, and the node that it has voted for in this term."""
 
-    term: int = 0
-    voted_for: NodeId | None = None
+    term: Annotated[int, between(0, UINT32_MAX)] = 0
+    voted_for: NodeField | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +125,7 @@ class Recount(NamedTuple):
 RECOUNT_DUE: Final = Recount(SYSTEM_NAMESPACE, b"", NO_TOTALS)
 
 
-class LostRange(NamedTuple):
+class LostRange(ArrayStruct, frozen=True, order=True):
     """The keys of a namespace from `start` on and below `end`, whose rows are lost [I12].
 
     `state_hash` is what the lost rows of the namespace had added to its state hash. It is 0 if that
@@ -123,7 +133,7 @@ class LostRange(NamedTuple):
     but one of them is pending.
     """
 
-    namespace: NamespaceId
+    namespace: NamespaceField
     start: bytes
     end: bytes
     state_hash: int = 0
@@ -161,11 +171,11 @@ class Usage(NamedTuple):
         return Usage(*map(sub, self, other))
 
 
-class Purged(NamedTuple):
+class Purged(ArrayStruct, frozen=True):
     """The last Purge, and the expiry of the last purged row in unix seconds."""
 
-    position: Version = VERSION_ZERO
-    expired_s: int = 0
+    position: VersionField = VERSION_ZERO
+    expired_s: Unsigned = 0
 
 
 class ReadTransaction(Protocol):

@@ -38,6 +38,8 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     ROW_VERSION,
@@ -48,6 +50,7 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.errors import StoreCorrupt
+from kvp2p.core.formats import ArrayStruct, VersionField
 from kvp2p.core.ids import (
     FIRST_EPOCH,
     VERSION_ZERO,
@@ -80,7 +83,7 @@ _KEY_MARK: Final = b"\x7f"
 _ORDERED_BYTES: Final = TABLE_KEY_BYTES_MAX - HASH_BYTES
 
 
-class HistoryTotals(NamedTuple):
+class HistoryTotals(ArrayStruct, frozen=True):
     """The size of the history in bytes, and two bounds.
 
     A stored row with a version above `unordered_upto` is newer than the history of its key. The
@@ -88,7 +91,7 @@ class HistoryTotals(NamedTuple):
     """
 
     kept: int = 0
-    unordered_upto: Version = VERSION_ZERO
+    unordered_upto: VersionField = VERSION_ZERO
     start: Stamp = Stamp(0)
 
 
@@ -251,7 +254,7 @@ def add_replaced(
             stamp = version_stamp(row_version(new))
             totals = add_loose(tables, chunks, totals, full_key, row, row, stamp)
             if tables.get(HISTORY, place) is not None:
-                totals = totals._replace(start=max(totals.start, stamp))
+                totals = structs.replace(totals, start=max(totals.start, stamp))
                 continue
             count = 1  # the index has the loose row; this copy is for the link
         else:
@@ -307,7 +310,7 @@ def add_purged(
     if has_link and tables.get(HISTORY, at + key_hash) is None:
         tables.put(HISTORY, at + key_hash, _KEY_MARK + full_key)
         tables.put(HISTORY_KEYS, _listed_as(full_key), at + full_key)
-        totals = totals._replace(kept=totals.kept + len(full_key) + ROW_OVERHEAD_BYTES)
+        totals = structs.replace(totals, kept=totals.kept + len(full_key) + ROW_OVERHEAD_BYTES)
     if has_link or is_tombstone(row):  # so that the history of the key still shows the delete
         return add_loose(tables, chunks, totals, full_key, None, row, stamp)
     return totals
@@ -326,7 +329,7 @@ def detach(
     if linked is None:
         return totals
     _put_indexed(tables, linked)
-    return totals._replace(unordered_upto=max(totals.unordered_upto, version))
+    return structs.replace(totals, unordered_upto=max(totals.unordered_upto, version))
 
 
 def _put_indexed(tables: WritableTables, kept: _Kept) -> None:

@@ -20,7 +20,7 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.core.formats import MapStruct
-from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, NodeId, Version
+from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, Version
 from kvp2p.core.state.store_port import Identity, LostRange, Purged, Recount, TermVote
 from kvp2p.store.tables.history import HistoryTotals
 from kvp2p.store.tables.layout import META, TOTALS_BYTES, decode_totals, encode_totals, split_key
@@ -80,19 +80,6 @@ def check_format(raw: bytes | None, where: str) -> None:
         )
 
 
-def _decode_term_vote(raw: bytes) -> TermVote:
-    if len(raw) not in (4, 4 + ids.ID_BYTES):
-        raise ValueError(f"a term with a vote cannot have {len(raw)} bytes")
-    return TermVote(int.from_bytes(raw[:4], "big"), NodeId(raw[4:]) or None)
-
-
-def _decode_epoch(raw: bytes) -> Epoch:
-    if len(raw) % VERSION_BYTES != ids.EPOCH_BYTES:
-        raise ValueError(f"an epoch cannot have {len(raw)} bytes")
-    forks = (raw[at : at + VERSION_BYTES] for at in range(ids.EPOCH_BYTES, len(raw), VERSION_BYTES))
-    return Epoch(ids.EpochId(raw[: ids.EPOCH_BYTES]), tuple(map(Version, forks)))
-
-
 def _decode_version(raw: bytes) -> Version:
     if len(raw) != VERSION_BYTES:
         raise ValueError(f"a version has {len(raw)} bytes, not {VERSION_BYTES}")
@@ -122,16 +109,6 @@ def _decode_recount(raw: bytes) -> Recount | None:
     return Recount(*split_key(full_key), decode_totals(totals))
 
 
-def _encode_history(totals: HistoryTotals) -> bytes:
-    return totals.kept.to_bytes(8, "big") + totals.start.to_bytes(8, "big") + totals.unordered_upto
-
-
-def _decode_history(raw: bytes) -> HistoryTotals:
-    kept = int.from_bytes(raw[:8], "big")
-    start = int.from_bytes(raw[8:16], "big")
-    return HistoryTotals(kept, _decode_version(raw[16:]), ids.Stamp(start))
-
-
 def _record_field(name: bytes, kind: type[T], absent: T) -> Field[T]:
     return Field(name, msgspec.json.encode, msgspec.json.Decoder(kind).decode, absent)
 
@@ -147,19 +124,12 @@ def _count_field(name: bytes) -> Field[int]:
 
 
 IDENTITY: Final[Field[Identity | None]] = _record_field(b"identity", Identity, None)
-EPOCH: Final[Field[Epoch]] = Field(
-    b"epoch", lambda epoch: epoch.id + b"".join(epoch.forks), _decode_epoch, Epoch()
-)
+EPOCH: Final = _record_field(b"epoch", Epoch, Epoch())
 POSITION: Final = _version_field(b"position")
 LOG_START: Final = _version_field(b"log_start")
 UNCOVERED: Final = _version_field(b"uncovered")
 GC_HORIZON: Final = _version_field(b"gc_horizon")
-PURGED: Final[Field[Purged]] = Field(
-    b"purged",
-    lambda purged: purged.expired_s.to_bytes(8, "big") + purged.position,
-    lambda raw: Purged(_decode_version(raw[8:]), int.from_bytes(raw[:8], "big")),
-    Purged(),
-)
+PURGED: Final = _record_field(b"purged", Purged, Purged())
 JOURNAL_FORK: Final = _version_field(b"journal_fork")
 LEFT_AT: Final = _version_field(b"left_at")
 REJOIN_FORK: Final = _version_field(b"rejoin_fork")
@@ -170,9 +140,7 @@ RECOUNT: Final[Field[Recount | None]] = Field(
 LOST_RANGES: Final[Field[tuple[LostRange, ...]]] = _record_field(
     SECRET_PREFIX + b"lost_ranges", tuple[LostRange, ...], ()
 )
-HISTORY_TOTALS: Final[Field[HistoryTotals]] = Field(
-    b"history", _encode_history, _decode_history, HistoryTotals()
-)
+HISTORY_TOTALS: Final = _record_field(b"history", HistoryTotals, HistoryTotals())
 BACKLOG_BYTES: Final = _count_field(b"backlog_bytes")
 BOOTSTRAPPED: Final[Field[bool]] = Field(
     b"bootstrapped", lambda flag: bytes([flag]), lambda raw: raw == b"\x01", False
@@ -184,12 +152,7 @@ CLOCK_OFFSET: Final[Field[int]] = Field(
     0,
 )
 CURRENT_AT: Final = _count_field(b"current_at_ms")
-TERM_VOTE: Final[Field[TermVote]] = Field(
-    b"term_vote",
-    lambda vote: vote.term.to_bytes(4, "big") + (vote.voted_for or b""),
-    _decode_term_vote,
-    TermVote(),
-)
+TERM_VOTE: Final = _record_field(b"term_vote", TermVote, TermVote())
 DISK: Final[Field[DiskId]] = Field(b"disk", bytes, _decode_disk, ids.FIRST_DISK)
 MEMBERS: Final[Field[tuple[Member, ...]]] = _record_field(b"members", tuple[Member, ...], ())
 CREDENTIALS: Final[Field[Credentials | None]] = _record_field(

@@ -108,7 +108,7 @@ class _PrintingNode(Node):
                 self._print(f"syncs {self.words.entries(*entries)} to its tail")
             case ApplyBatch(entries=entries):
                 self._print(f"applies {self.words.entries(*entries)}")
-            case NodeStateBatch(term_vote=(term, vote)) if vote is not None:
+            case NodeStateBatch(term_vote=TermVote(term, vote)) if vote is not None:
                 self._print(f"syncs its vote for {_name(vote)} in term {term}")
         super().finish()
 

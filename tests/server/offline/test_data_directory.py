@@ -10,6 +10,7 @@ from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import ConfigError, MasterKeyError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, version_stamp
 from kvp2p.core.state.apply import summarize
+from kvp2p.core.state.store_port import TermVote
 from kvp2p.net.joining import JoinToken
 from kvp2p.runtime.config import load_config
 from kvp2p.server.offline import data_directory
@@ -44,7 +45,7 @@ def test_first_node_is_the_leader_of_its_cluster(tmp_path: Path) -> None:
         created.node_id,
     )
     assert (summary.identity.account, summary.identity.name) == (created.account_id, "n1")
-    assert summary.term_vote == (1, created.node_id)
+    assert summary.term_vote == TermVote(1, created.node_id)
     assert summary.voters.sets == (frozenset({VoterId(created.node_id)}),)
     assert summary.state.tail.entries == ()
     assert system_rows.account_key(created.account_id) in values
@@ -90,7 +91,7 @@ def test_new_member_is_empty_and_knows_the_keys_of_its_cluster(tmp_path: Path) -
     assert own.cluster_key == known.cluster_key
     assert own.private_key != known.private_key
     assert not summary.state.bootstrapped
-    assert summary.term_vote == (0, None)
+    assert summary.term_vote == TermVote()
     assert summary.identity.cluster == first.cluster_id
 
 

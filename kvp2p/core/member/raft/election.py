@@ -199,7 +199,8 @@ class Election:
     def on_new_epoch(self, term_vote: TermVote) -> None:
         """Continue with the term that was stored with another epoch."""
         shared = self.shared
-        (shared.term, shared.voted_for) = term_vote
+        shared.term = term_vote.term
+        shared.voted_for = term_vote.voted_for
         shared.leader = None
         self.follower.reset()
         self._heard_ns = shared.now.uptime_ns
