@@ -32,8 +32,8 @@ EpochId = NewType("EpochId", bytes)  # 4 bytes, see `data/epoch.py`
 # 64-bit hybrid logical clock reading: 48 bits of ms, 16 bits of counter
 Stamp = NewType("Stamp", int)
 # 20 bytes: term (4) ‖ stamp (8) ‖ epoch (4) ‖ nonce (4), big-endian. A position in the log is a
-# version, too. The nonce is 0, unless the leader of the term needed no votes. Such a node may use a
-# term again if its disk goes back, so it draws a random nonce to keep its versions unique.
+# version, too. The nonce is 0, unless the leader of the term needed no votes. Such a node may reuse
+# a term if its disk is replaced by an older copy. A random nonce keeps its versions unique.
 Version = NewType("Version", bytes)
 
 ID_BYTES = 16

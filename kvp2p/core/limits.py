@@ -72,7 +72,7 @@ BULK_BYTES_HELD_MAX: Final = 2 * BULK_BODY_BYTES_MAX
 # With both limits, an atomic write fits into one log entry. So every node applies it in one step.
 ATOMIC_OPERATIONS_MAX: Final = 256
 ATOMIC_BYTES_MAX: Final = 192 * 1024  # its keys, values and metadata together
-COUNTER_MAX: Final = 2**53 - 1  # also below 0; all JSON parsers read it exactly
+COUNTER_MAX: Final = 2**53 - 1  # the minimum is its negative; JSON parsers read both exactly
 # The default of `history_bytes_max`. Guess: 200 000 versions with values of 200 bytes.
 HISTORY_BYTES_DEFAULT: Final = 64 * 1024 * 1024
 ATOMIC_BODY_BYTES_MAX: Final = 2 * 1024 * 1024  # its JSON, in which a byte may take six

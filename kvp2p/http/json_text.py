@@ -25,8 +25,8 @@ _LONG_RUN: Final = re.compile(rb"([0-9]{2})[0-9]+|([ \t\n\r])[ \t\n\r]+")
 _SCALAR_BYTES_MAX: Final = 16  # ` -11.11e+11 `, after _LONG_RUN has shortened it
 _SHALLOW_BYTES: Final = 256  # a text of this size has few enough levels for msgspec
 _CLOSING: Final = bytes.maketrans(b"[{", b"]}")
-# A key is the innermost open bracket, followed by the last bracket, comma or colon. Its value has
-# two JSON fragments: the first leads to this place, and after the second the bracket may be closed.
+# A key is the innermost open bracket, followed by the last bracket, comma or colon. Its value is
+# a prefix that puts a parser into this state, and a suffix that completes the open item.
 _PLACES: Final = {
     b"": (b"", b"0"),
     b"]": (b"[]", b""),

@@ -56,7 +56,8 @@ def plan_restore(
 ) -> RestorePlan | MissingTimes:
     """Return the plan for the state at a time, without the objects named in `damaged`.
 
-    `segments_from` lists the segments in order. It may leave out those that end by a position.
+    `segments_from` lists the segments in order. It may skip those that end at or before its
+    argument, a position.
     """
     usable = [snapshot for snapshot in snapshots if snapshot.name not in damaged]
     earlier = [snapshot for snapshot in usable if version_ms(snapshot.position) <= at_ms]

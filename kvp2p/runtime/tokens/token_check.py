@@ -157,7 +157,7 @@ class TokenChecker:
         return authorization.startswith(IN_URL) and authorization not in self._tokens
 
     def holder(self, view: View, authorization: bytes) -> Holder:
-        """Return whose share the requests with this Authorization header use."""
+        """Return the holder whose share is charged for requests with this Authorization header."""
         holder = self._holders.get(authorization)
         if holder is None:
             token = self.find(view, authorization)

@@ -754,7 +754,7 @@ def _whole_bytes(row: bytes) -> int:
 def _change(
     txn: ReadTransaction, event: Event, position: str | None
 ) -> ReplicaChange | tuple[Event, str | None]:
-    """Return the change of an event, or the arguments of `_fetched` if it needs the cache."""
+    """Convert an event to a change. If its value needs the cache, return event and position."""
     value = event.small_value
     if value is None and event.row and shown_row(txn, event.namespace, event.key) == event.row:
         if needs_cache(txn, event.row):

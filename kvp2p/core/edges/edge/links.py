@@ -363,7 +363,7 @@ class Links:
         state = self.state
         state.effects.append(CloseLink(link.number))
         is_proven_member = link.is_member and link.nonce
-        # The reason may enter the status and the reports of this edge [E9].
+        # Quote the reason of an untrusted peer, because it appears in status and reports [E9].
         reason = goodbye.reason if is_proven_member else f"it says {goodbye.reason!r}"
         self.on_ended(link, reason if goodbye.reason else "the other end has closed the link")
         if goodbye.code == RENEW:

@@ -4,7 +4,8 @@ Decides: the commit position. A position is committed, with all entries before i
 1. a majority of the voters has it on disk. While the voters change, both sets need a majority;
 2. it is of this leader's term. A later leader can still replace an entry of an earlier term, even
    if a majority has it;
-3. it is not before the entry that names these voters.
+3. it is not before the entry that names these voters. A node without that entry still counts
+   majorities among the earlier voters.
 Keeps true: I5. Each later leader has every committed entry. It needs a vote from this majority, and
 a voter refuses a candidate whose log is behind its own (`election.py`).
 In and out: acks in; the commit position out. `replication.py` passes it to the log and the voters.

@@ -120,7 +120,7 @@ class Follower:
                 # Other voters were faster, so this entry can skip the tail.
                 log.commit(entry.after)
                 if not entry.continues(log.applying):
-                    return  # keep it, or each pull would end behind the entries that wait
+                    return  # keep it: a pull alone would never catch up with a stream of writes
                 log.receive(entry)
             elif not self._append(entry):
                 return
@@ -135,8 +135,8 @@ class Follower:
             return False
         may_use_reserve = stores_no_value(entry)
         if shared.disk_full_reason and not may_use_reserve:
-            # If the others do not commit this entry, the leader has accepted it just before the
-            # disks became full. It accepts no further puts, but this one holds up all deletes.
+            # The leader may have accepted this put just before all disks became full. Then it would
+            # block the deletes behind it. So if no majority commits it soon, use the reserve.
             if shared.now.mono_ns - self._waits_since_ns < shared.settings.heartbeat_ms * MS:
                 return False
             may_use_reserve = True

@@ -108,8 +108,8 @@ class Log:
     def commit(self, position: Version) -> None:
         """Record that a position is committed, and apply the entries of the tail that lead to it.
 
-        A smaller position alone proves nothing: the entry may be from a deposed leader. So the tail
-        must have the committed position, or an earlier one of the same term.
+        An entry with a smaller position need not be committed: it may be from a deposed leader. So
+        the tail must have the committed position, or an earlier one of the same term.
         """
         self.committed = max(self.committed, position)
         tail, store = self.tail, self.shared.store
@@ -129,7 +129,8 @@ class Log:
 
     def on_digest(self, digest: Digest) -> None:
         """Learn a commit position from any peer: a store has only committed entries."""
-        # Rows beyond a peer's position are committed, too. This node's tail may be their only copy.
+        # A snapshot can give a peer committed rows beyond its position, up to `uncovered`. The tail
+        # of this node may have the only complete copy of their entries.
         for committed in (digest.position, digest.uncovered):
             if not self.shared.leads or committed <= self.tail.last:
                 self.commit(committed)

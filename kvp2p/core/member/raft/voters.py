@@ -32,9 +32,9 @@ _RETRY_TIMEOUTS: Final = 4
 def may_undo_change(shared: SharedState, last: Version) -> bool:
     """Return whether this node was the only voter, has begun a change, and may take it back.
 
-    Until the second step, no other node can commit anything without this one. Another leader would
-    have to commit an entry before that step, so `last`, the end of this node's log, would have a
-    later term than the first step. Only a voter begins a change, so this node wrote the first step.
+    Only a voter begins a change, so this node wrote the first step. Until the second, each majority
+    includes this node. Another leader must commit an entry of its own term before the second step.
+    So if `last`, the end of this log, has the term of the first step, no log has the second.
     """
     voters = shared.voters
     return (

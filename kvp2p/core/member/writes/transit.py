@@ -139,7 +139,7 @@ class Transit:
             self._end(forward.request, _OVERLOADED)
 
     def on_outcome(self, peer: NodeId, answer: ForwardOutcome) -> None:
-        """Pass an answer back, unless it is late or for a local client."""
+        """Send an answer to the peer that asked. Ignore it if that request is not in transit."""
         in_transit = self._open.get(answer.request)
         if in_transit is not None and in_transit.peer == peer:
             self._end(answer.request, answer.outcome)
