@@ -212,7 +212,7 @@ def _namespaces(session: Session, wanted: Mapping[str, str]) -> tuple[str, dict[
 
     Missing namespaces are created.
     """
-    from kvp2p.runtime.url_paths import LOOKS_LIKE_ID
+    from kvp2p.runtime.key_validation import LOOKS_LIKE_ID
 
     with session.client() as client:
         known = {

@@ -37,7 +37,7 @@ from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
 from kvp2p.http.cloudflare.bulk_items import value_of
 from kvp2p.http.json_text import encode_metadata, require_metadata_size
 from kvp2p.http.value_headers import encode_headers
-from kvp2p.runtime.url_paths import require_key
+from kvp2p.runtime.key_validation import require_key
 
 
 class DumpFormat(StrEnum):

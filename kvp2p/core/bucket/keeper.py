@@ -25,7 +25,7 @@ from kvp2p.core.bucket.keeper_state import (
     KeeperState,
     KeeperTask,
 )
-from kvp2p.core.bucket.placement import InheritedCopy, NamespaceMove, moving_namespace
+from kvp2p.core.bucket.moves import InheritedCopy, NamespaceMove, moving_namespace
 from kvp2p.core.bucket.sweep import sweep_regularly
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Outcome

@@ -25,7 +25,7 @@ from kvp2p.core.limits import (
     METADATA_BYTES_MAX,
 )
 from kvp2p.http.json_text import compact_metadata
-from kvp2p.runtime.url_paths import InvalidKey, key_too_long
+from kvp2p.runtime.key_validation import InvalidKey, key_too_long
 from kvp2p.store.reads.listing import Page
 from kvp2p.store.reads.replica import Replica
 

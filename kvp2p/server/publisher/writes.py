@@ -53,8 +53,8 @@ from kvp2p.http.value_headers import encode_headers
 from kvp2p.runtime.audit.audit_log import DELETE_KEY, PUT_KEY
 from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
-from kvp2p.runtime.url_paths import require_key
 
 _DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the last second is for the audit log
 _STATUS_DONE: Final = 204

@@ -33,6 +33,7 @@ from weakref import WeakSet
 import lmdb
 from msgspec import structs
 
+from kvp2p.core.bucket.threshold import belongs_in_bucket
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import (
@@ -560,8 +561,9 @@ class Replica:
         """Return the put, with `to_bucket` set if the value exceeds its namespace's threshold."""
         if value_bytes <= BUCKET_THRESHOLD_BYTES_MIN:
             return put
-        threshold = self._current().names.thresholds.get(put.namespace, value_bytes)
-        return structs.replace(put, to_bucket=True) if value_bytes > threshold else put
+        threshold = self._current().names.thresholds.get(put.namespace, 0)
+        to_bucket = belongs_in_bucket(value_bytes, threshold)
+        return structs.replace(put, to_bucket=True) if to_bucket else put
 
     def _current(self) -> _Known:
         try:

@@ -57,8 +57,8 @@ from kvp2p.http.cloudflare.parameters import bounded_metadata, cloudflare_text, 
 from kvp2p.http.json_text import JSON_STRING, encode_metadata, strict_json
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_stream import ValueStreams
+from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
-from kvp2p.runtime.url_paths import require_key
 
 _TIME_SLICE_SECONDS: Final = 0.003
 # How many strings, brackets and commas one item of a request may contain in total.

@@ -47,8 +47,9 @@ from kvp2p.http.json_text import (
     strict_json,
 )
 from kvp2p.http.value_headers import encode_headers
+from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, member_required
-from kvp2p.runtime.url_paths import decode_title, require_key
+from kvp2p.runtime.url_paths import decode_title
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")

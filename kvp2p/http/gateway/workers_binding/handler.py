@@ -53,8 +53,9 @@ from kvp2p.http.gateway.response.values import CACHE_HIT, CACHE_MISS, ValueRespo
 from kvp2p.http.gateway.workers_binding.freshness import Freshness
 from kvp2p.http.value_headers import DEFAULT_LINES
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
-from kvp2p.runtime.url_paths import decode_key, require_key
+from kvp2p.runtime.url_paths import decode_key
 
 _DEFAULT_CACHE_TTL_S: Final = 60  # the default of Cloudflare
 CACHE_STALE: Final = b"CF-Cache-Status: STALE\r\n"

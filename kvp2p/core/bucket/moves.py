@@ -27,6 +27,7 @@ from kvp2p.core.bucket.keeper_state import (
     MoveValue,
     WorkStopped,
 )
+from kvp2p.core.bucket.threshold import belongs_in_bucket
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import object_names
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
@@ -236,9 +237,9 @@ class NamespaceMove(_RowWork):
         return self._state.txn.row(SYSTEM_NAMESPACE, self._key) == self._row
 
     def _needs_work(self, namespace: NamespaceId, row: bytes) -> bool:
-        belongs_in_bucket = 0 < self._stored.bucket_threshold < row_value_bytes(row)
+        to_bucket = belongs_in_bucket(row_value_bytes(row), self._stored.bucket_threshold)
         has_expired = 0 < 1_000 * row_expires_at(row) <= self._state.now.wall_ms
-        return is_object(row) != belongs_in_bucket and not has_expired
+        return is_object(row) != to_bucket and not has_expired
 
     def _action(self, row_key: RowKey, row: bytes) -> MoveValue:
         decoded = decode_row(*row_key, row)
