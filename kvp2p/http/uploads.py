@@ -39,7 +39,7 @@ from kvp2p.core.limits import (
     WRITE_LARGE_MS_PER_MIB,
 )
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.shares import Holder, Shares
+from kvp2p.runtime.tokens.fair_shares import Holder, Shares
 
 OVERLOADED: Final = refused(
     "overloaded",

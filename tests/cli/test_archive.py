@@ -21,7 +21,7 @@ from kvp2p.cli.standard_streams import Stderr
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreCorrupt, StoreFull
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from kvp2p.server.offline import restore_archive as restore
 from kvp2p.server.offline.data_directory import create_cluster

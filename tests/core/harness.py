@@ -106,8 +106,8 @@ from kvp2p.core.state.apply import apply_batch, summarize, write_alone
 from kvp2p.core.state.batches import Batch, BatchResult
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.judge import judge
+from kvp2p.core.state.key_range_hashes import hash_runs
 from kvp2p.core.state.last_writer_wins import state_hash_seed
-from kvp2p.core.state.row_runs import hash_runs
 from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from kvp2p.core.state.store_port import Identity

@@ -60,7 +60,7 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import PULL_BYTES_MAX, ROSTER_ROWS_MAX, TRANSIT_HOPS_MAX, WALL_MS_MAX
 from kvp2p.core.member.raft.election import Role
-from kvp2p.core.state.row_runs import run_digest
+from kvp2p.core.state.key_range_hashes import run_digest
 from kvp2p.core.state.serving.snapshots import runs_after
 from tests.fuzz.member_harness import SPACES, MemberHarness
 from tests.fuzz.random_values import CONTENTS, ValueGenerator

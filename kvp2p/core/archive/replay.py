@@ -20,7 +20,7 @@ from kvp2p.core.errors import ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import Version, version_ms, with_stamp
 from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
 from kvp2p.core.state.apply import apply_batch
-from kvp2p.core.state.backlog import ARCHIVE_ROW
+from kvp2p.core.state.archive_backlog import ARCHIVE_ROW
 from kvp2p.core.state.batches import ApplyBatch, ChunkBatch, NamespaceSweep, SnapshotBatch
 from kvp2p.core.state.store_port import WriteTransaction
 from kvp2p.core.state.system_state import deleted_namespaces_with_rows

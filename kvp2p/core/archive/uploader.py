@@ -48,7 +48,7 @@ from kvp2p.core.errors import BucketError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms, version_stamp
 from kvp2p.core.limits import ARCHIVE_GAPS_MAX, ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
 from kvp2p.core.member.events import Notice
-from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.state.archive_backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.store_port import ReadTransaction
 

@@ -20,7 +20,7 @@ from kvp2p.core.data.row import is_value, row_version
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.state.apply import current_ms_of
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of
 

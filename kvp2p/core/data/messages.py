@@ -304,7 +304,7 @@ class PullEnd(ArrayStruct, frozen=True, tag=4):
 
 
 class Run(NamedTuple):
-    """The hash of all rows in a range of keys (`state/row_runs.py`).
+    """The hash of all rows in a range of keys (`state/key_range_hashes.py`).
 
     The range begins after the `upto` of the previous run, or after the `after` of the request. It
     includes its own `upto`.

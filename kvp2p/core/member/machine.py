@@ -36,7 +36,7 @@ from kvp2p.core.member.large_values.large_values import LargeValues
 from kvp2p.core.member.membership.copied_nodes import CopiedNodes
 from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.membership.questions import Questions
-from kvp2p.core.member.membership.route import LeaderRoute
+from kvp2p.core.member.membership.route_to_leader import LeaderRoute
 from kvp2p.core.member.raft.election import Election, Role
 from kvp2p.core.member.raft.follower import Follower
 from kvp2p.core.member.raft.log import Log

@@ -126,8 +126,8 @@ class SharedState:
         self.voted_for = store.term_vote.voted_for
         self.leader: NodeId | None = None
         self.leads = False
-        # `membership/route.py` changes the next two: the peer through which this node reaches the
-        # leader if it has no link to it, and the whole route as `Digest.route` has it.
+        # `membership/route_to_leader.py` changes the next two: the peer through which this node
+        # reaches the leader if it has no link to it, and the whole route as `Digest.route` has it.
         self.transit_peer: NodeId | None = None
         self.route: tuple[NodeId, ...] | None = None
         newest_term = version_term(max(store.state.tail.last, store.state.uncovered))

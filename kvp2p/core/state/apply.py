@@ -66,14 +66,14 @@ from kvp2p.core.limits import (
     STORE_CURRENT_MS,
 )
 from kvp2p.core.state import batches
-from kvp2p.core.state.backlog import (
+from kvp2p.core.state.apply_purge import apply_purge, trim_log
+from kvp2p.core.state.archive_backlog import (
     ARCHIVE_ROW,
     clear_backlog,
     keep_for_archive,
     trim_backlog,
 )
 from kvp2p.core.state.chunk_rows import pending_of
-from kvp2p.core.state.garbage_collection import apply_purge, trim_log
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.log_positions import is_in_log

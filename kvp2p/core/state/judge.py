@@ -92,8 +92,8 @@ from kvp2p.core.limits import (
     NAMESPACES_PER_ACCOUNT_MAX,
     SMALL_FLAG_WRITE_BYTES,
 )
+from kvp2p.core.state.apply_purge import plan_purge
 from kvp2p.core.state.batches import PurgeLimits
-from kvp2p.core.state.garbage_collection import plan_purge
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.quotas import QuotaJudge, is_system_put
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under

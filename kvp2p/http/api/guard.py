@@ -32,8 +32,8 @@ from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.audit_log import AuditLog, Operation
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
-from kvp2p.runtime.tokens.shares import NO_TOKEN, Holder
 from kvp2p.runtime.tokens.token_check import TokenChecker, member_required
 from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules, describe_address, is_allowed
 from kvp2p.store.reads.replica import Replica

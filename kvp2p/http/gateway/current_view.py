@@ -22,7 +22,7 @@ from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.core.state.apply import current_ms_of
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.shares import NO_TOKEN, Holder
+from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 from kvp2p.runtime.tokens.token_check import TokenChecker, require_keys
 from kvp2p.store.reads.replica import Replica, View
 

@@ -17,7 +17,7 @@ from kvp2p.core.data.row import ChunkList
 from kvp2p.core.errors import ValueUnavailable
 from kvp2p.core.limits import HTTP_MISS_STREAMS_MAX
 from kvp2p.runtime.cache.value_stream import ValueStreams
-from kvp2p.runtime.tokens.shares import Shares
+from kvp2p.runtime.tokens.fair_shares import Shares
 from kvp2p.store.reads.cached_values import (
     NO_ANSWER,
     READER_WAIT_SECONDS,

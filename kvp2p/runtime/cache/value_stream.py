@@ -21,7 +21,7 @@ from typing import Protocol
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import HTTP_STREAM_SECONDS_MAX, HTTP_STREAMS_MAX, STORE_STREAMS_MAX
-from kvp2p.runtime.tokens.shares import Holder, Shares, StepQueue
+from kvp2p.runtime.tokens.fair_shares import Holder, Shares, StepQueue
 
 
 def streams_max(gateways: int) -> int:

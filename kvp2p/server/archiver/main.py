@@ -36,7 +36,7 @@ from kvp2p.core.errors import ArchiveError, BucketError
 from kvp2p.core.ids import Now
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
 from kvp2p.core.member.events import Notice
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.runtime import log_output
 from kvp2p.runtime.child_process import EXIT_UNNEEDED, ChildProcess
 from kvp2p.runtime.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig

@@ -20,7 +20,7 @@ from msgspec import structs
 
 from kvp2p.client.admin_documents import NodeStatus
 from kvp2p.core.data.messages import Member
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.system_state import bucket_of
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.members.mesh import Mesh

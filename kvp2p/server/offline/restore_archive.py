@@ -31,7 +31,7 @@ from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, StoreError, StoreFull
 from kvp2p.core.ids import ID_BYTES, LAST_POSITION, SYSTEM_NAMESPACE, NodeId, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_DEFAULT
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import Identity
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
 from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState

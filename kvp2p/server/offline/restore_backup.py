@@ -42,7 +42,7 @@ from kvp2p.core.errors import (
 )
 from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, DiskId, EpochId
 from kvp2p.core.state.apply import apply_batch, mark_restored, write_alone
-from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.state.archive_backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, edit_settings, load_config
 from kvp2p.server.offline import backup

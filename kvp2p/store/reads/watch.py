@@ -45,8 +45,8 @@ from kvp2p.core.limits import (
     WATCH_TITLE_WAIT_SECONDS,
     WATCH_WAIT_SECONDS,
 )
+from kvp2p.core.state.apply_purge import purge_at
 from kvp2p.core.state.chunk_rows import shown_of
-from kvp2p.core.state.garbage_collection import purge_at
 from kvp2p.core.state.log_positions import is_in_log, written_row
 from kvp2p.core.state.lost_ranges import require_not_lost
 from kvp2p.core.state.store_port import ReadTransaction

@@ -4,7 +4,7 @@
 
 Decides: this layout, and that an entry counts with the chunks that it keeps.
 Keeps true: I9. One call drops a limited number of entries.
-In and out: entries in and out. `core/state/backlog.py` decides which ones are kept.
+In and out: entries in and out. `core/state/archive_backlog.py` decides which ones are kept.
 """
 
 from __future__ import annotations

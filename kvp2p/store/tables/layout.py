@@ -12,7 +12,7 @@ length in bytes. In the file, checksums follow each value (`records.py`).
              blake2b-16(marker) ‖ rest of the key → row
     system_copies
              blake2b-16(namespace ‖ key) → a second copy of a system row, encoded as in `journal`
-    log      position 20 → namespace ‖ key, or a Purge (`core/state/garbage_collection.py`)
+    log      position 20 → namespace ‖ key, or a Purge (`core/state/apply_purge.py`)
     tail     position 20 → an entry that is not known to be committed (`encode_tail_entry`)
     journal  version 20 ‖ blake2b-16(namespace ‖ key) → length of namespace and key 2 ‖ namespace ‖
              key ‖ a row that this node lost when it changed its epoch

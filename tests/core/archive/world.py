@@ -27,7 +27,7 @@ from kvp2p.core.data.operations import Put, refused
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
 from kvp2p.core.member.events import Notice
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.batches import ChunkBatch
 from kvp2p.server.archiver.main import perform
 from tests.core.harness import CLUSTER, all_rows, apply, node_id

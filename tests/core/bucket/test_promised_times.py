@@ -11,7 +11,7 @@ from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.data.bucket_row import BucketRow
 from kvp2p.core.data.operations import Delete, Operation, refused
 from kvp2p.core.errors import RequestError
-from kvp2p.core.state.backlog import ARCHIVE_ROW
+from kvp2p.core.state.archive_backlog import ARCHIVE_ROW
 from kvp2p.core.state.judge import WriteGroup, judge
 from tests.core.bucket.world import KEEP_S, World
 from tests.core.logs import Log

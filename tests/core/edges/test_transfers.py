@@ -33,7 +33,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Stamp, V
 from kvp2p.core.limits import RUN_DIGEST_BYTES, RUNS_MAX, STAMP_MAX
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.batches import LogTrim
-from kvp2p.core.state.row_runs import hash_runs
+from kvp2p.core.state.key_range_hashes import hash_runs
 from kvp2p.store.reads.listing import require_namespace
 from tests.core.edges.test_links import pose_as
 from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World

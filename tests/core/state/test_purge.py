@@ -7,8 +7,8 @@ from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, PURGE_MARK, LogEntry, Pu
 from kvp2p.core.data.messages import PullEnd, PullResult
 from kvp2p.core.data.operations import Delete
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, version_stamp
+from kvp2p.core.state.apply_purge import purge_at
 from kvp2p.core.state.batches import PurgeLimits, SnapshotBatch
-from kvp2p.core.state.garbage_collection import purge_at
 from kvp2p.core.state.store_port import Purged
 from kvp2p.store.checks.consistency import StoreCheck
 from tests.core.harness import EPOCH_MS, SPACE, all_rows, apply, put, recounted_hash, version

@@ -16,7 +16,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import RUN_ROWS_MAX, RUNS_MAX
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state import apply as apply_module
-from kvp2p.core.state import repair_rows, row_runs
+from kvp2p.core.state import key_range_hashes, repair_rows
 from kvp2p.core.state.batches import Batch, HashBatch, RepairBatch, SnapshotBatch
 from kvp2p.core.state.serving import snapshots
 from kvp2p.core.state.serving.snapshots import next_snapshot_request
@@ -90,9 +90,9 @@ def test_snapshot_with_runs_makes_any_older_store_equal(
     if len(changes) % 2:
         receive(source, entry)
     with pytest.MonkeyPatch.context() as patch:
-        for module in (row_runs, snapshots):
+        for module in (key_range_hashes, snapshots):
             patch.setattr(module, "RUN_ROWS_MAX", 2)
-        patch.setattr(row_runs, "RUNS_MAX", 4)
+        patch.setattr(key_range_hashes, "RUNS_MAX", 4)
         patch.setattr(snapshots, "ENTRY_BYTES_MAX", 400)
         patch.setattr(apply_module, "SNAPSHOT_ROWS_COMPARED_MAX", 3)
         copy(source, target)

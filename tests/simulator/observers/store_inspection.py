@@ -30,8 +30,8 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import HISTORY_LINKS_MAX
+from kvp2p.core.state.apply_purge import purge_at
 from kvp2p.core.state.chunk_rows import shown_row
-from kvp2p.core.state.garbage_collection import purge_at
 from kvp2p.core.state.last_writer_wins import state_hash_seed
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.store_port import ChunkState, ReadTransaction, system_rows_under

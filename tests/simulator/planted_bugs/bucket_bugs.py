@@ -18,7 +18,7 @@ from kvp2p.core.data.operations import Condition, Ending, Operation, Outcome
 from kvp2p.core.data.row import encode_plain_row, row_version
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Now
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.judge import Judgement, WriteGroup
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of

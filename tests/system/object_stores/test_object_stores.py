@@ -20,7 +20,7 @@ from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import BucketRefused
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.system_state import bucket_of
 from kvp2p.runtime.objects import folder_listing
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket

@@ -36,13 +36,13 @@ from kvp2p.core.limits import (
     SNAPSHOT_ROWS_COMPARED_MAX,
 )
 from kvp2p.core.state.apply import apply_batch
+from kvp2p.core.state.apply_purge import apply_purge, trim_log
 from kvp2p.core.state.batches import ChunkBatch, HashBatch, LogTrim, RecountBatch
 from kvp2p.core.state.chunk_rows import PendingSummary, pending_of
-from kvp2p.core.state.garbage_collection import apply_purge, trim_log
+from kvp2p.core.state.key_range_hashes import hash_runs
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.lost_ranges import mark_refilled
 from kvp2p.core.state.repair_rows import recount
-from kvp2p.core.state.row_runs import hash_runs
 from kvp2p.core.state.store_port import (
     Identity,
     Purged,

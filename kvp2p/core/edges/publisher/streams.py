@@ -49,10 +49,10 @@ from kvp2p.core.limits import (
     RUN_ROWS_MAX,
     RUNS_MAX,
 )
-from kvp2p.core.state.garbage_collection import purge_at
+from kvp2p.core.state.apply_purge import purge_at
+from kvp2p.core.state.key_range_hashes import run_digest
 from kvp2p.core.state.log_positions import written_row
 from kvp2p.core.state.lost_ranges import is_lost
-from kvp2p.core.state.row_runs import run_digest
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
 
 _ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack

@@ -39,7 +39,7 @@ from kvp2p.core.ids import NodeId, version_term
 from kvp2p.core.limits import FORWARDS_IN_FLIGHT_MAX, HELD_REPLY_MS, LEADERLESS_MS_MAX
 from kvp2p.core.member.epochs import Epochs
 from kvp2p.core.member.events import Reply, Write
-from kvp2p.core.member.membership.route import LeaderRoute
+from kvp2p.core.member.membership.route_to_leader import LeaderRoute
 from kvp2p.core.member.shared_state import MS, Deadlines, SharedState, Timer
 from kvp2p.core.member.writes.held_replies import HeldReplies
 

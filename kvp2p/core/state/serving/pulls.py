@@ -39,7 +39,7 @@ from kvp2p.core.limits import (
     ENTRY_BYTES_MAX,
     ENTRY_POSITIONS_MAX,
 )
-from kvp2p.core.state.garbage_collection import purge_at
+from kvp2p.core.state.apply_purge import purge_at
 from kvp2p.core.state.log_positions import is_in_log, position_upto, written_row
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.store_port import ReadTransaction

@@ -40,7 +40,7 @@ from kvp2p.core.limits import (
     RUN_BYTES_MAX,
     RUN_ROWS_MAX,
 )
-from kvp2p.core.state.row_runs import hash_runs, run_digest
+from kvp2p.core.state.key_range_hashes import hash_runs, run_digest
 from kvp2p.core.state.serving.pulls import (
     sent_bytes,
 )

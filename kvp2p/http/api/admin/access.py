@@ -23,7 +23,7 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.state.system_state import bucket_of, removed_members_of, voters_of
 from kvp2p.http.api.admin.join_tokens import usable_join_tokens

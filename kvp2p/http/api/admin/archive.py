@@ -34,7 +34,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ArchiveError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_DEFAULT
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of, uses_bucket
 from kvp2p.http.api.admin.bodies import read_request

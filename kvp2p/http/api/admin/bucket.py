@@ -32,7 +32,7 @@ from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import ArchiveError, BucketError, RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_DEFAULT
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from kvp2p.http.api.admin.archive import require_apart, run_probe, write_rows

@@ -32,7 +32,7 @@ from kvp2p.http.cloudflare.errors import CloudflareError
 from kvp2p.http.cloudflare.parameters import read_query, whole_number
 from kvp2p.http.consistency import require_local
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.shares import Holder, Shares
+from kvp2p.runtime.tokens.fair_shares import Holder, Shares
 from kvp2p.runtime.tokens.token_check import TokenChecker
 from kvp2p.store.reads.replica import Replica, View
 

@@ -33,7 +33,7 @@ from kvp2p.http.gateway.request.exchange import FORWARDED, Exchange, Route
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.responses import with_close, with_lag
 from kvp2p.http.pause_detector import PauseDetector
-from kvp2p.runtime.tokens.shares import NO_TOKEN, Holder, Shares
+from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder, Shares
 
 _LOG: Final = structlog.get_logger("kvp2p.gateway")
 CONNECT_SECONDS = 2.0  # guess: time for the supervisor to start the api process again

@@ -24,7 +24,7 @@ from kvp2p.core.errors import StoreError
 from kvp2p.core.limits import HTTP_ROUND_SECONDS, HTTP_SLOW_REQUEST_SECONDS, HTTP_SLOW_STEP_SECONDS
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.gateway.request.exchange import Exchange, Route
-from kvp2p.runtime.tokens.shares import NO_TOKEN, Holder, StepQueue
+from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder, StepQueue
 
 Wake = Callable[[], None]  # adds a connection to the `ResumeQueue`
 

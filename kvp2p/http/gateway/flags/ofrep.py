@@ -44,7 +44,7 @@ from kvp2p.http.gateway.request.query import parse_query
 from kvp2p.http.gateway.response.responses import HEADS, json_response
 from kvp2p.http.gateway.response.values import ValueResponses
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.shares import StepQueue
+from kvp2p.runtime.tokens.fair_shares import StepQueue
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.tokens.url_tokens import stream_token
 from kvp2p.runtime.url_paths import decode_key, title_in

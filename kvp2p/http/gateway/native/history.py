@@ -53,7 +53,7 @@ from kvp2p.http.gateway.response.responses import error_response, json_response,
 from kvp2p.http.gateway.response.values import ValueResponses
 from kvp2p.http.json_text import ascii_json
 from kvp2p.runtime.audit.authors import LoggedAuthor, find_authors
-from kvp2p.runtime.tokens.shares import Shares
+from kvp2p.runtime.tokens.fair_shares import Shares
 from kvp2p.runtime.url_paths import decode_key
 from kvp2p.store.reads.key_history import (
     KeyVersion,

@@ -31,7 +31,7 @@ from kvp2p.http.gateway.current_view import WRITE, CurrentView
 from kvp2p.http.gateway.request.exchange import EVALUATIONS, FORWARDED, Exchange, Route
 from kvp2p.http.gateway.request.headers import HeaderFields
 from kvp2p.http.uploads import BodyMemory
-from kvp2p.runtime.tokens.shares import NO_TOKEN, Holder
+from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 
 _OVERLOADED: Final = (
     "this gateway is receiving too many values, in all or of this token; nothing was stored; "

@@ -29,7 +29,7 @@ from kvp2p.http.gateway.response.responses import HEADS, VALUE
 from kvp2p.http.json_text import ascii_metadata
 from kvp2p.http.value_headers import DEFAULT_LINES
 from kvp2p.runtime.cache.value_stream import ValueStream
-from kvp2p.runtime.tokens.shares import Holder
+from kvp2p.runtime.tokens.fair_shares import Holder
 
 Response = bytes | ValueStream
 # The errors that a handler may raise. Each becomes a response.

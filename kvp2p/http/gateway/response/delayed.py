@@ -24,7 +24,7 @@ from kvp2p.core.limits import HTTP_LISTS_AHEAD_SECONDS_MAX
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.gateway.request.exchange import REFUSALS, Exchange, Response
 from kvp2p.http.gateway.response.errors import error_response_for
-from kvp2p.runtime.tokens.shares import Holder, Shares, StepQueue
+from kvp2p.runtime.tokens.fair_shares import Holder, Shares, StepQueue
 from kvp2p.runtime.tokens.token_limits import TokenRules
 
 _LOG = structlog.get_logger("kvp2p.gateway")

@@ -26,7 +26,7 @@ from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, summarize, write_alone
 from kvp2p.core.state.judge import judge
-from kvp2p.core.state.row_runs import run_digest
+from kvp2p.core.state.key_range_hashes import run_digest
 from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from kvp2p.core.state.store_port import Identity

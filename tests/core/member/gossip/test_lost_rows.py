@@ -8,7 +8,7 @@ from kvp2p.core.errors import RowsLost
 from kvp2p.core.ids import FIRST_EPOCH, DiskId
 from kvp2p.core.limits import LOST_ROWS_WAIT_SECONDS
 from kvp2p.core.member.gossip.repair import RepairState
-from kvp2p.core.state import row_runs
+from kvp2p.core.state import key_range_hashes
 from kvp2p.core.state.batches import RepairBatch
 from kvp2p.core.state.lost_ranges import require_not_lost
 from tests.core.harness import (
@@ -99,8 +99,8 @@ def test_leader_judges_no_condition_in_a_lost_range(key: bytes) -> None:
 
 
 def test_range_is_filled_by_several_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(row_runs, "RUN_ROWS_MAX", 1)
-    monkeypatch.setattr(row_runs, "RUNS_MAX", 1)
+    monkeypatch.setattr(key_range_hashes, "RUN_ROWS_MAX", 1)
+    monkeypatch.setattr(key_range_hashes, "RUNS_MAX", 1)
     a, b, _ = filled()
     lose(b, b"key3", knows_key=False)
     a.commit(put(b"key2a", namespace=SPACE), put(b"key3a", namespace=SPACE))

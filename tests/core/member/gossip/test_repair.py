@@ -14,7 +14,7 @@ from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import STATE_HASHES_MAX
 from kvp2p.core.member.gossip.repair import ROUND_MS, RepairState
-from kvp2p.core.state import repair_rows, row_runs
+from kvp2p.core.state import key_range_hashes, repair_rows
 from kvp2p.core.state.batches import HashBatch, RecountBatch, RepairBatch
 from kvp2p.core.state.store_port import NamespaceTotals, Usage
 from kvp2p.store.checks.consistency import StoreCheck
@@ -144,8 +144,8 @@ def repair(node: Node) -> None:
 def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair_rows, "RECOUNT_ROWS_MAX", 1)
     monkeypatch.setattr(repair_rows, "SNAPSHOT_ROWS_COMPARED_MAX", 3)
-    monkeypatch.setattr(row_runs, "RUN_ROWS_MAX", 2)
-    monkeypatch.setattr(row_runs, "RUNS_MAX", 2)
+    monkeypatch.setattr(key_range_hashes, "RUN_ROWS_MAX", 2)
+    monkeypatch.setattr(key_range_hashes, "RUNS_MAX", 2)
 
 
 # --- kinds of damage

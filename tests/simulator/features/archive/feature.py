@@ -16,7 +16,7 @@ from kvp2p.core.archive.uploader import UploaderSettings, progress_of, waiting_s
 from kvp2p.core.bucket.promised_times import change_archive
 from kvp2p.core.ids import version_ms
 from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.batches import Batch
 from tests.simulator.features.archive.bucket import MemoryBucket
 from tests.simulator.features.archive.hosts import ArchiverHost

@@ -29,7 +29,7 @@ from kvp2p.core.ids import (
     Version,
     version_ms,
 )
-from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.state.archive_backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.batches import Batch
 from kvp2p.core.state.store_port import Identity, ReadTransaction
 from kvp2p.runtime.objects.archive_reader import ArchiveReader

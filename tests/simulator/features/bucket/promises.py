@@ -38,7 +38,7 @@ from kvp2p.core.data.row import (
     row_object_id,
 )
 from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
-from kvp2p.core.state.backlog import archive_of
+from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of

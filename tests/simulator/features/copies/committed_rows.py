@@ -14,7 +14,7 @@ from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.row import chunk_id, is_tombstone, row_chunks, row_expires_at
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, version_epoch, version_ms, with_stamp
-from kvp2p.core.state.backlog import ARCHIVE_ROW
+from kvp2p.core.state.archive_backlog import ARCHIVE_ROW
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
 from kvp2p.core.state.store_port import ReadTransaction
 from tests.simulator.observers.commit_ledger import CommitLedger

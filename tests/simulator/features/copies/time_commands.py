@@ -20,7 +20,7 @@ from kvp2p.core.bucket.promised_times import change_archive, change_bucket
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome
 from kvp2p.core.errors import RequestError
-from kvp2p.core.state.backlog import ARCHIVE_ROW, archive_of
+from kvp2p.core.state.archive_backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of
 from tests.simulator.features.archive.bucket import MemoryBucket

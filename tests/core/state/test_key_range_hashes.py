@@ -11,7 +11,7 @@ from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.messages import Run
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import RUN_BYTES_MAX, RUN_ROWS_MAX, RUNS_MAX
-from kvp2p.core.state.row_runs import hash_runs, run_digest
+from kvp2p.core.state.key_range_hashes import hash_runs, run_digest
 
 SHOP, TILL = NamespaceId(b"s" * 16), NamespaceId(b"t" * 16)
 
