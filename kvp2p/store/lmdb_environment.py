@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import threading
 import tomllib
 from collections.abc import Callable, Mapping
@@ -41,6 +40,13 @@ from kvp2p.store.file_locks import (
     access_error,
     lock_data_file,
 )
+from kvp2p.store.full_disk import (
+    address_space_bytes,
+    free_bytes,
+    full_disk_advice,
+    map_advice,
+    means_full_disk,
+)
 from kvp2p.store.tables.layout import META, TABLE_NAMES
 from kvp2p.store.tables.meta import FORMAT_KEY, check_format
 
@@ -49,64 +55,10 @@ MAP_BYTES_DEFAULT: Final = 1 << 40
 _HALVED_MAP_BYTES_MIN: Final = 1 << 28  # if even this does not fit, memory is lacking; guess
 TABLES_MAX: Final = len(TABLE_NAMES)
 LIB_VERSION: Final = 0  # the number for LMDB 0.9
-# With less free space than this, an I/O error means that the disk is full; guess.
-DISK_FULL_BYTES: Final = 16 * 1024 * 1024
 
 FileKey = tuple[int, int]
 
-_FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _FORBIDDEN = {errno.EROFS, errno.EACCES, errno.EPERM}
-
-
-def free_bytes(directory: Path) -> int:
-    """Return by how many bytes the store can still grow.
-
-    That is the free space of the disk, or less if the file size limit is reached earlier.
-    """
-    status = os.statvfs(directory)
-    free = status.f_bavail * status.f_frsize
-    below_limit = _bytes_below_limit(directory)
-    return free if below_limit is None else min(free, below_limit)
-
-
-def _bytes_below_limit(directory: Path) -> int | None:
-    """Return by how many bytes the data file can grow before it reaches RLIMIT_FSIZE. Return None
-    if there is no limit.
-    """
-    # Read each time, because prlimit(1) can change the limit of a running process.
-    limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
-    if limit == resource.RLIM_INFINITY:
-        return None
-    try:
-        size = (directory / DATA_FILE).stat().st_size
-    except OSError:
-        size = 0
-    return max(0, limit - size)
-
-
-def full_disk_advice(directory: Path) -> str:
-    """Return a text that says what is full and what to do.
-
-    The text continues a sentence that begins with "the store in DIRECTORY".
-    """
-    below_limit = _bytes_below_limit(directory)
-    if below_limit is not None and below_limit <= free_bytes(directory):
-        return "has reached the file size limit (RLIMIT_FSIZE); raise it with prlimit or ulimit -f"
-    return "is on a full disk; free some space there"
-
-
-def _address_space_bytes() -> int | None:
-    """Return RLIMIT_AS (`ulimit -v`) in bytes, or None if it is unlimited."""
-    limit, _ = resource.getrlimit(resource.RLIMIT_AS)
-    return None if limit == resource.RLIM_INFINITY else limit
-
-
-def map_advice() -> str:
-    """Return a text that says how a process gets a larger map."""
-    advice = "raise `map_bytes` under [store] in kvp2p.toml"
-    if (limit := _address_space_bytes()) is None:
-        return advice
-    return f"{advice}, or `ulimit -v`, which is {limit >> 20} MiB and must be twice the map"
 
 
 def _map_setting(directory: Path) -> int:
@@ -127,9 +79,7 @@ def translate(
 ) -> StoreError:
     """Return the kvp2p error for an LMDB error. The failed transaction has changed nothing.
 
-    LMDB reports a full disk as `Input/output error` after a partial write. So this function looks
-    at the free space to tell a full disk from a failing one. A file size limit counts as a full
-    disk. `free` replaces `free_bytes`.
+    `free` replaces `free_bytes`.
     """
     free = free or partial(free_bytes, where)
     code = _code_of(error)
@@ -148,7 +98,7 @@ def translate(
             " `ulimit -v`, or lower `map_bytes` under [store] in kvp2p.toml. The map is never"
             " smaller than the file, which `kvp2p compact` can shrink"
         )
-    if code in _FULL or (code == errno.EIO and free() < DISK_FULL_BYTES):
+    if means_full_disk(code, free):
         return StoreFull(
             f"the store in {where} {full_disk_advice(where)}. The node then continues by itself "
             f"({error})"
@@ -355,7 +305,7 @@ def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> Environmen
 
 
 def _map_file(directory: Path, map_bytes: int, *, readonly: bool) -> lmdb.Environment:
-    limit = _address_space_bytes()
+    limit = address_space_bytes()
     if limit is not None:
         map_bytes = min(map_bytes, limit // 2)
     while True:

@@ -23,7 +23,7 @@ from typing import Any, Self, cast
 
 import lmdb
 
-from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreError, StoreFull
+from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreError
 from kvp2p.core.limits import (
     BACKLOG_BYTES_DEFAULT,
     BACKLOG_BYTES_MIN,
@@ -35,14 +35,12 @@ from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
 from kvp2p.store.encryption.encrypted_tables import CONTEXTS, EncryptedTables
 from kvp2p.store.file_locks import DATA_FILE
+from kvp2p.store.full_disk import Reserve, free_bytes
 from kvp2p.store.lmdb_environment import (
     MAP_BYTES_DEFAULT,
     Environment,
     file_key,
-    free_bytes,
-    full_disk_advice,
     make_environment,
-    map_advice,
     open_environment,
     translate,
 )
@@ -70,12 +68,12 @@ class LmdbStore:
         self.environment = environment  # `Replica` uses it directly, which is faster than `read`
         self.directory = environment.directory
         self._free = free
+        self._reserve = Reserve()
         self.decoded: Decoded = {}  # all read transactions share this cache
         # The number of the last write transaction of this store, and its cache. Both are in one
         # attribute, so that a thread that has just committed cannot mix them with those of another.
         self._cache: tuple[int, WriteCache] | None = None
         self._is_closed = False
-        self._last_page = self._grown_in = 0  # the end of the file, and the commit that reached it
         self._keys = DataKeys(environment.directory.parent)
 
     @classmethod
@@ -233,14 +231,8 @@ class LmdbStore:
         Raises StoreFull when the disk is full, and StoreError when it fails. The failed transaction
         has changed nothing.
         """
-        if not may_use_reserve and self._has_reserve_only():
-            advice = full_disk_advice(self.directory)
-            if self._bytes_below_map() < STORE_RESERVE_BYTES:
-                advice = f"has filled its map; {map_advice()}. Then restart the node"
-            raise StoreFull(
-                f"the store in {self.directory} {advice}. Less than "
-                f"{STORE_RESERVE_BYTES >> 20} MiB are left, and only deletes may use them"
-            )
+        if not may_use_reserve:
+            self._reserve.require_more(self, self.environment.handle)
         try:
             transaction = self.environment.handle.begin(write=True)
             is_open = True
@@ -281,34 +273,6 @@ class LmdbStore:
             room += self.used_bytes() - self.bytes_in_use()
         return min(self.backlog_bytes_max, max(BACKLOG_BYTES_MIN, room))
 
-    def _has_reserve_only(self) -> bool:
-        """Return whether the free space of the disk and the file together is smaller than the
-        reserve.
-
-        The file shrinks only by `kvp2p compact`. So pages that deletes have freed stay in the file,
-        and count as free space.
-        """
-        free = self.free_bytes()
-        if free >= STORE_RESERVE_BYTES:
-            return False
-        # LMDB cannot reuse free pages while an old read transaction may need them. Then the file
-        # grows. So half of the reserve must be free on the disk itself. If the map is the limit, no
-        # space can be freed. Then the rule applies only while such a reader is open.
-        half = STORE_RESERVE_BYTES // 2
-        if free < half and (self._bytes_below_map() > free or self._has_grown_for_a_reader()):
-            return True
-        return free + self.used_bytes() - self.bytes_in_use() < STORE_RESERVE_BYTES
-
-    def _has_grown_for_a_reader(self) -> bool:
-        """Return whether a reader is open that began before the file last grew."""
-        facts = self.environment.handle.info()
-        if facts["last_pgno"] > self._last_page:
-            self._last_page = facts["last_pgno"]
-            self._grown_in = facts["last_txnid"]
-        # After a heading, each line has a process, a thread, and a commit number or "-".
-        commits = (line.split()[-1] for line in self.environment.handle.readers().splitlines())
-        return any(commit.isdecimal() and int(commit) < self._grown_in for commit in commits)
-
     def bytes_in_use(self) -> int:
         """Return the size of all pages that are in use now."""
         try:
@@ -341,9 +305,10 @@ class LmdbStore:
 
     def free_bytes(self) -> int:
         """Return by how many bytes the file can grow, on the disk and in the map."""
-        return min(self._free(), self._bytes_below_map())
+        return min(self._free(), self.bytes_below_map())
 
-    def _bytes_below_map(self) -> int:
+    def bytes_below_map(self) -> int:
+        """Return by how many bytes the file can grow before it fills its map."""
         try:
             return self.environment.handle.info()["map_size"] - self.used_bytes()
         except lmdb.Error as error:

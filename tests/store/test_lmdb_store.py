@@ -17,8 +17,9 @@ from kvp2p.core.errors import StoreError, StoreFormatError, StoreFull
 from kvp2p.core.ids import NamespaceId, NodeId
 from kvp2p.core.limits import STORE_RESERVE_BYTES
 from kvp2p.core.state.store_port import Identity, TermVote
-from kvp2p.store import lmdb_store
-from kvp2p.store.lmdb_environment import DISK_FULL_BYTES, translate
+from kvp2p.store import full_disk
+from kvp2p.store.full_disk import DISK_FULL_BYTES
+from kvp2p.store.lmdb_environment import translate
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.meta import FIELDS, FORMAT_KEY, FORMAT_VERSION
@@ -359,7 +360,7 @@ def test_deletes_make_a_store_on_a_full_disk_writable_again(
     directory: Path, make_row: MakeRow, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The disk stays full, but LMDB can reuse the pages that deletes free."""
-    monkeypatch.setattr(lmdb_store, "STORE_RESERVE_BYTES", 1 << 20)
+    monkeypatch.setattr(full_disk, "STORE_RESERVE_BYTES", 1 << 20)
     free = GIBIBYTES
     with LmdbStore.open(directory, free=lambda: free) as store:
         with store.write() as writer:
@@ -383,7 +384,7 @@ def test_puts_use_at_most_half_of_the_reserve_while_an_old_reader_is_open(
     directory: Path, make_row: MakeRow, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reserve = 1 << 20
-    monkeypatch.setattr(lmdb_store, "STORE_RESERVE_BYTES", reserve)
+    monkeypatch.setattr(full_disk, "STORE_RESERVE_BYTES", reserve)
     disk: int = GIBIBYTES
     with LmdbStore.open(directory, free=lambda: disk - store.used_bytes()) as store:
         with store.write() as writer:
