@@ -1,6 +1,7 @@
 """Signatures (Ed25519, RFC 8032), and the succession of the cluster's signing keys.
 
-Decides: which bytes a signature covers, and when an edge trusts a newer signing key.
+Decides: which bytes a signature covers, which signed data an edge rejects, and when it trusts a
+newer signing key.
 Keeps true
 * A signature is valid for one purpose in one cluster. No signed bytes can pass for others.
 * An edge trusts a newer key only if an unbroken succession leads to it from the key that it knows.
@@ -21,6 +22,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from kvp2p.core.data.edges import SigningRow, Succession
+from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import ClusterId
 from kvp2p.core.limits import SIGNING_KEYS_MAX
 
@@ -72,6 +74,18 @@ def is_signed(public_key: bytes, covered: bytes, signed: bytes) -> bool:
     except InvalidSignature:
         return False
     return True
+
+
+def require_signed(member_key: bytes, covered: bytes, signed: bytes, what: str) -> None:
+    """Raise RemoteProtocolError unless a member has signed these bytes in this context [E1].
+
+    An edge trusts no neighbour. It checks each delta and each part of a snapshot in this way.
+    """
+    if not is_signed(member_key, covered, signed):
+        raise RemoteProtocolError(
+            f"{what} has an invalid signature: it was forged or changed, or is of another "
+            "cluster, another stream or a removed member"
+        )
 
 
 def next_signing_row(

@@ -29,7 +29,7 @@ from kvp2p.core.member import events
 from kvp2p.core.member.epochs import Epochs
 from kvp2p.core.member.events import Effect, Event, Reply, Serve, Start, Write
 from kvp2p.core.member.garbage_collection.purge_schedule import PurgeSchedule
-from kvp2p.core.member.gossip.anti_entropy import AntiEntropy, DigestSender
+from kvp2p.core.member.gossip.log_anti_entropy import AntiEntropy, DigestSender
 from kvp2p.core.member.gossip.readiness import Readiness
 from kvp2p.core.member.gossip.repair import Repair
 from kvp2p.core.member.large_values.large_values import LargeValues

@@ -39,8 +39,7 @@ from kvp2p.core.edges.messages import (
     Push,
     decode_signed,
 )
-from kvp2p.core.edges.signatures import is_signed
-from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.edges.signatures import require_signed
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.limits import (
     DELTA_BYTES,
@@ -325,11 +324,7 @@ class Tree:
             state.counters.duplicate_deltas += 1
             link.allowance.spend(1, state.now_ns)
             return None
-        if not is_signed(state.enrolment.key.public_key, state.delta_context, signed):
-            raise RemoteProtocolError(
-                "a delta has an invalid signature: it was forged or changed, or is of another "
-                "cluster, another stream or a removed member"
-            )
+        require_signed(state.enrolment.key.public_key, state.delta_context, signed, "a delta")
         if delta.epoch != state.epoch.id or not state.clock.add_delta(delta):
             self.links.renew_early()  # only a member can tell whether epoch or clock have changed
             if delta.epoch != state.epoch.id or not state.is_following or delta.upto <= state.head:

@@ -32,7 +32,7 @@ from kvp2p.core.edges.messages import (
     decode_signed,
 )
 from kvp2p.core.edges.publisher.streams import sent_bytes
-from kvp2p.core.edges.signatures import Purpose, context, is_signed
+from kvp2p.core.edges.signatures import Purpose, context, require_signed
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
@@ -282,8 +282,7 @@ class Snapshots:
         """Keep a part if it answers the request. Return whether it does."""
         state = self.state
         covered = context(Purpose.PART, state.cluster, state.stream)
-        if not is_signed(state.enrolment.key.public_key, covered, signed):
-            raise RemoteProtocolError("a part of a snapshot has an invalid signature")
+        require_signed(state.enrolment.key.public_key, covered, signed, "a part of a snapshot")
         part = decode_signed(signed, RangeDelta)
         for _, key, row in part.rows:
             check_row(key, row)

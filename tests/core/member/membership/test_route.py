@@ -14,7 +14,7 @@ from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import LEADERLESS_MS_MAX, TRANSIT_HOPS_MAX
-from kvp2p.core.member.gossip.anti_entropy import GOSSIP_PEERS
+from kvp2p.core.member.gossip.log_anti_entropy import GOSSIP_PEERS
 from tests.core.harness import (
     SETTINGS,
     Cluster,
