@@ -501,6 +501,7 @@ class JournalRow(Struct, kw_only=True):
     namespace_id: str | None = None
     namespace: str | None = None  # the title
     namespace_exists: bool = False  # the surviving epoch has the namespace
+    can_undelete: bool = False  # the surviving epoch has deleted it, but still keeps its keys
     other_account: str | None = None  # the namespace's account, unless it is the cluster's own
     value: JournalValue | None = None  # only in an export. If a put has none, `note` says why
     note: str = ""

@@ -92,6 +92,47 @@ def test_put_is_a_conflict_if_a_member_that_was_ahead_has_purged_its_key(
     assert made.files == {f"s-{ID}.{suffix}": 1}
 
 
+def test_put_replaces_the_purged_delete_of_a_member_that_was_behind(tmp_path: Path) -> None:
+    with open_spool() as spool:
+        made = JournalExport(tmp_path, spool, taken={"s"}, has_all_journals=True)
+        for row, left_at_ms in ((replace(lost(1, None), time_ms=None), 2), (lost(3, "a"), 3)):
+            made.add_journal([row], make_version(1, first_stamp_at(left_at_ms), EpochId(b"lost")))
+        made.write()
+    assert json.loads((tmp_path / f"s-{ID}.json").read_text()) == [{"key": "k", "value": "a"}]
+
+
+def system_row(key: str, text: str | None = None) -> JournalRow:
+    return replace(lost(1, text), kind="system", key=key, namespace_id=None, value=None)
+
+
+def test_token_is_a_conflict_if_a_member_that_was_ahead_has_purged_it(tmp_path: Path) -> None:
+    with open_spool() as spool:
+        made = JournalExport(tmp_path, spool, taken=set(), has_all_journals=True)
+        made.add_journal([system_row("token/ab", "put")], VERSION_ZERO)
+        made.add_journal([], make_version(1, first_stamp_at(2), EpochId(b"lost")))
+        made.write()
+    assert "token/ab\tput\tconflict" in (tmp_path / "by-hand.tsv").read_text()
+
+
+def test_revocations_are_repeated_after_the_imports(tmp_path: Path) -> None:
+    keys = ("token/ab", "join/" + "cd" * 32, "edge/till-1", "edge/$(x)")
+    made = export(tmp_path, *map(system_row, keys), lost(1, "a"))
+    assert [command for command in made.commands if not command.startswith("#")] == [
+        f"kvp2p import {ID} {tmp_path}/s-{ID}.json",
+        "kvp2p edge remove till-1",
+        "kvp2p join-token revoke " + "cd" * 8,
+        "kvp2p token revoke ab",
+    ]
+
+
+def test_deleted_namespace_is_undeleted_and_not_created(tmp_path: Path) -> None:
+    made = export(tmp_path, replace(lost(1, "a"), namespace_exists=False, can_undelete=True))
+    assert made.commands[1:] == [
+        f"# kvp2p namespace undelete {ID}",
+        f"# kvp2p import {ID} {tmp_path}/s-{ID}.json",
+    ]
+
+
 def test_missing_value_is_neither_a_delete_nor_replaced_by_an_older_one(tmp_path: Path) -> None:
     made = export(tmp_path, lost(1, "a"), replace(lost(2, "b"), value=None))
     assert made.files == {"by-hand.tsv": 1}

@@ -31,14 +31,22 @@ from kvp2p.cli.spool import Spool, SpooledValue
 from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.client.admin_documents import JournalRow, JournalValue
 from kvp2p.client.status.wording import counted
+from kvp2p.core.data.admission import JOIN_PREFIX
+from kvp2p.core.data.edges import EDGE_PREFIX
 from kvp2p.core.data.system_rows import TOKEN_PREFIX
-from kvp2p.core.ids import EpochId, Version, version_epoch
+from kvp2p.core.ids import VERSION_ZERO, EpochId, Version, version_epoch
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
 COLUMNS: Final = ("TIME", "NAMESPACE", "KEY", "WRITE", "NOTE")
 _BY_HAND_FILE: Final = "by-hand.tsv"
 _TITLE_CHARS_MAX: Final = 40  # in the name of a file; guess
-_TOKEN_KEY: Final = re.compile(TOKEN_PREFIX.decode() + "([0-9a-f]+)")
+# The commands that repeat the delete of a system row, by its key. Tokens come last, because one of
+# them may be the operator's own.
+_REVOCATIONS: Final = {
+    "edge remove": re.compile(EDGE_PREFIX.decode() + r"([A-Za-z0-9][A-Za-z0-9._-]*)"),
+    "join-token revoke": re.compile(JOIN_PREFIX.decode() + "([0-9a-f]{16})[0-9a-f]*"),
+    "token revoke": re.compile(TOKEN_PREFIX.decode() + "([0-9a-f]+)"),
+}
 
 
 def cells_of(row: JournalRow) -> tuple[str, ...]:
@@ -83,6 +91,8 @@ class JournalExport:
         self._writes: dict[str | None, dict[str | None, _LastWrites]] = {}
         # For each journal: the position at which its member left the lost epoch, and its keys.
         self._journals: list[tuple[Version, set[tuple[str | None, str | None]]]] = []
+        # For each delete with an unknown time: a position that it is not after.
+        self._deleted_by: dict[tuple[str | None, str | None], Version] = {}
         self._by_hand: list[JournalRow] = []
         self.files: dict[str, int] = {}
         self.commands: list[str] = []
@@ -91,14 +101,17 @@ class JournalExport:
         """Add the journal of one member, also an empty one."""
         keys = set()
         for row in rows:
-            self._add(row)
+            self._add(row, left_at)
             keys.add((row.namespace_id, row.key))
         self._journals.append((left_at, keys))
 
-    def _add(self, row: JournalRow) -> None:
+    def _add(self, row: JournalRow, left_at: Version) -> None:
         """Keep a row, unless a later write of the same log has replaced it."""
         writes = self._writes.setdefault(row.namespace_id, {}).setdefault(row.key, {})
         epoch = None if row.time_ms is None else version_epoch(Version(bytes.fromhex(row.version)))
+        if row.time_ms is None:
+            key = (row.namespace_id, row.key)
+            self._deleted_by[key] = max(left_at, self._deleted_by.get(key, left_at))
         if known := writes.get(epoch):
             row.conflict = known.row.conflict = row.conflict or known.row.conflict
             # Of two journals with the same row, only one may have its whole value.
@@ -109,17 +122,39 @@ class JournalExport:
 
     def write(self) -> None:
         """Write all files durably."""
-        for writes in self._writes.pop(None, {}).values():
-            for row, _ in _by_time(writes):
-                self._by_hand.append(row)
-                if row.deleted and (token := _TOKEN_KEY.fullmatch(row.key or "")):
-                    self._suggest(f"token revoke {token[1]}", is_certain=not row.conflict)
+        self._drop_replaced_deletes()
+        system_keys = self._writes.pop(None, {}).values()
+        system_rows = [write.row for writes in system_keys for write in _by_time(writes)]
+        self._by_hand += system_rows
         for keys in self._writes.values():
             self._write_namespace(keys)
+        self._suggest_revocations([row for row in system_rows if row.deleted])
         if self._by_hand:
             self._write_by_hand()
         sync_directory(self._directory)
         sync_directory(self._directory.parent)
+
+    def _drop_replaced_deletes(self) -> None:
+        """Drop each delete with an unknown time that a later write of its epoch has replaced."""
+        for (namespace, key), position in self._deleted_by.items():
+            writes = self._writes[namespace][key]
+            later = writes.get(version_epoch(position))
+            if later and position != VERSION_ZERO and later.row.version > position.hex():
+                del writes[None]
+
+    def _suggest_revocations(self, deletes: list[JournalRow]) -> None:
+        revocations = [
+            (f"{command} {found[1]}", row)
+            for command, pattern in _REVOCATIONS.items()
+            for row in deletes
+            if (found := pattern.fullmatch(row.key or ""))
+        ]
+        if revocations:
+            self.commands.append(
+                "# The lost epoch has ended this access. It may include your token:"
+            )
+        for command, row in revocations:
+            self._suggest(command, is_certain=not row.conflict)
 
     def _write_namespace(self, keys: dict[str | None, _LastWrites]) -> None:
         own_rows = [write.row for write in _by_time(keys.pop(None, {}))]
@@ -165,7 +200,12 @@ class JournalExport:
         if about.other_account:
             self.commands.append(f"# With a token of the account {shown(about.other_account)}:")
         is_certain = bool(plain) and not about.other_account
-        if not about.namespace_exists:
+        if about.can_undelete:
+            # A new namespace would lack the older keys, and take the title that they need.
+            is_certain = False
+            self.commands.append(f"# The cluster has deleted the namespace {title!r}. To keep it:")
+            self._suggest(f"namespace undelete {target}", is_certain=False)
+        elif not about.namespace_exists:
             # With a title that is taken, the import would overwrite keys of another namespace.
             if title in self._taken or about.other_account:
                 title += f"-{target[:8]}"
@@ -204,11 +244,13 @@ class JournalExport:
 
     def _write_by_hand(self) -> None:
         with self._file(_BY_HAND_FILE, len(self._by_hand)) as stream:
+            for row in self._by_hand:
+                row.conflict = self._is_conflict(row)
             for cells in (COLUMNS, *map(cells_of, self._by_hand)):
                 stream.write("\t".join(map(shown, cells)) + "\n")
         count = counted(len(self._by_hand), "change")
         path = self._directory / _BY_HAND_FILE
-        self.commands.append(f"# Repeat by hand, if you want: {count} in {shown(str(path))}")
+        self.commands.append(f"# Check, and repeat by hand: {count} in {shown(str(path))}")
         if missing := sum(row.kind == "key" for row in self._by_hand):
             say(f"Warning: {counted(missing, 'value')} could not be read; see {_BY_HAND_FILE}.")
 

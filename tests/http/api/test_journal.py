@@ -135,6 +135,10 @@ async def test_keys_of_a_deleted_namespace_are_conflicts(
         journal.add(NAMESPACE, b"deleted", b"v")
         journal.add(OTHER, b"never seen", b"v")
         assert await journal.export("conflict") == {"deleted": True, "never seen": False}
+        assert (await journal.export("can_undelete"))["deleted"] == is_undoable
+        assert (await journal.export("namespace"))["deleted"] == (
+            "settings" if is_undoable else None
+        )
 
 
 async def test_journal_stays_if_the_export_fails_or_the_epoch_has_changed(opening: Opening) -> None:

@@ -201,7 +201,7 @@ def _describe(txn: ReadTransaction, keyed_row: KeyedRow, now_s: float) -> Journa
     if namespace != SYSTEM_NAMESPACE:
         _add_namespace(described, txn, namespace, None)
     elif (changed := system_rows.namespace_of_key(key)) is not None:
-        lost = _namespace_in(changed, row)
+        lost = _namespace_in(changed, row) if system_rows.shows_namespace(row) else None
         described.kind = "namespace"
         described.key = None
         described.deleted = lost is None
@@ -227,10 +227,12 @@ def _add_namespace(
 ) -> None:
     """Describe the namespace of a row. Prefer its state in the `lost` epoch to the present one."""
     key = system_rows.namespace_key(namespace)
-    present = _namespace_in(namespace, txn.row(SYSTEM_NAMESPACE, key))
+    row = txn.row(SYSTEM_NAMESPACE, key)
+    present = _namespace_in(namespace, row)
     described.namespace_id = namespace.hex()
-    described.namespace_exists = present is not None
-    if present is None and _may_have_written(txn, SYSTEM_NAMESPACE, key):
+    described.namespace_exists = system_rows.shows_namespace(row)
+    described.can_undelete = system_rows.hides_namespace(row)
+    if not described.namespace_exists and _may_have_written(txn, SYSTEM_NAMESPACE, key):
         described.conflict = True  # the delete of a namespace counts as a write of all its keys
     if known := lost or present:
         described.namespace = known.title
@@ -239,8 +241,8 @@ def _add_namespace(
 
 
 def _namespace_in(namespace: NamespaceId, row: bytes | None) -> StoredNamespace | None:
-    """Return the namespace that a system row describes, unless it is deleted, hidden or invalid."""
-    if not system_rows.shows_namespace(row):
+    """Return the namespace that a system row describes, also a hidden one, if it is valid."""
+    if row is None or is_tombstone(row):
         return None
     try:
         key = system_rows.namespace_key(namespace)
