@@ -7,7 +7,15 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.data.operations import Acknowledge, Ending, Operation, Outcome, Tokens
+from kvp2p.core.data.operations import (
+    MAY_BE_BY_TITLE,
+    Acknowledge,
+    Ending,
+    Operation,
+    Outcome,
+    Tokens,
+    named_by,
+)
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import Version
 from kvp2p.runtime.ipc.messages import ReadinessReport
@@ -37,7 +45,9 @@ class FakeNode(NodeClient):
         tokens: Tokens = (),
         deadline_ns: int | None = None,
     ) -> None:
-        self.submitted += operations
+        # The title of the first operation guards the whole write, and puts may share a write.
+        title = operations[0].by_title if isinstance(operations[0], MAY_BE_BY_TITLE) else ""
+        self.submitted += (named_by(operation, title) for operation in operations)
         self._nursery.start_soon(self._answer, callback)
 
     def open_upload(self) -> int:
