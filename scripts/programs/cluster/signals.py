@@ -12,7 +12,13 @@ import signal
 import time
 from pathlib import Path
 
-from kvp2p.server.supervisor.process_group import signal_group, wait_for_group
+from kvp2p.server.supervisor.process_group import (
+    POLL_SECONDS,
+    Process,
+    read_process,
+    signal_group,
+    wait_for_group,
+)
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 
 STOP_SECONDS = 8.0  # longer than a supervisor needs: after 5 s it kills its children
@@ -55,7 +61,7 @@ def signal_node(node: Node, number: signal.Signals) -> None:
     if node.pid is None:
         return
     deadline = time.monotonic() + STOP_SECONDS
-    members = signal_group(node.pid, node.directory, number)
+    members = signalled = signal_group(node.pid, node.directory, number)
     while members:
         if number is signal.SIGSTOP:
             left = wait_for_group(
@@ -85,3 +91,19 @@ def signal_node(node: Node, number: signal.Signals) -> None:
         # SIGTERM is not repeated: a second one would end a process before it has cleaned up.
         if members and number is not signal.SIGTERM:
             signal_group(node.pid, node.directory, number)
+    if number is signal.SIGKILL:
+        while time.monotonic() < deadline and any(map(_may_have_sockets, signalled)):
+            time.sleep(POLL_SECONDS)
+
+
+def _may_have_sockets(process: Process) -> bool:
+    """Return whether a killed process has a thread that has not ended.
+
+    Linux closes its sockets last: after it has left its directory, and after its first thread has
+    become a zombie. Until then, a client can still send a write, whose outcome is unknown.
+    """
+    try:
+        threads = list(Path(f"/proc/{process.process_id}/task").iterdir())
+    except OSError:
+        return False
+    return any(read_process(int(thread.name)) for thread in threads)
