@@ -5,7 +5,7 @@ from typing import NoReturn
 
 import pytest
 
-from tests.chaos.faults.fault_plan import KINDS
+from tests.chaos.faults.fault_plan import ALL_KINDS
 from tests.chaos.faults.impossible_faults import find_impossible_faults
 
 
@@ -17,7 +17,7 @@ def test_forbidden_file_limit_makes_only_full_disks_impossible(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     before = find_impossible_faults()
-    assert before.keys() <= KINDS.keys()
+    assert before.keys() <= ALL_KINDS.keys()
     monkeypatch.setattr(resource, "prlimit", refuse)
     found = find_impossible_faults()
     assert found.keys() == before.keys() | {"full_disk"}
