@@ -23,6 +23,7 @@ figures:
     repair-bytes    ten rows among a million differ: the bytes that make them equal
     encryption      reads, lists, GET and PUT with an encrypted store, against one that is not
     peers           the goals for reads and writes, against etcd, Redis, NATS and Miniflare
+    clients         the clients against redis-py, the commands, and GETs with limited tokens
     start           the start of a node with ten million keys
     memory          memory of the node, gateway and api processes, with few keys and with many
     large           values of 25 MiB: their throughput, and how much they delay small writes
@@ -55,6 +56,7 @@ from scripts.programs.bench.figures import (
     bucket,
     catch_up,
     catch_up_bytes,
+    clients,
     edges,
     encryption,
     failover,
@@ -96,11 +98,14 @@ FIGURES: dict[str, Measure] = {
     "repair-bytes": repair_bytes.measure,
     "encryption": encryption.measure,
     "peers": peers.measure,
+    "clients": clients.measure,
     "start": start.measure,
     "memory": memory.measure,
     "large": large_values.measure,
     "large-memory": large_value_memory.measure,
 }
+# The figure to which each part belongs.
+FIGURE_OF_PART = dict.fromkeys(bucket.PARTS, "bucket") | dict.fromkeys(clients.PARTS, "clients")
 
 
 def run(
@@ -152,8 +157,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--part",
         action="append",
-        choices=bucket.PARTS,
-        help="measure only this part of the figure `bucket`; may be repeated",
+        choices=FIGURE_OF_PART,
+        help="measure only this part of the figure `bucket` or `clients`; may be repeated",
     )
     parser.add_argument(
         "--plot", type=Path, metavar="FILE", help="write the figure `peers` as an SVG image"
@@ -173,8 +178,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error("--against takes no figure except `peers`")
     if parsed.against and not (parsed.against / "scripts" / "cluster").is_file():
         parser.error(f"{parsed.against} is not a checkout of kvp2p: it has no scripts/cluster")
-    if parsed.part and parsed.figures != ["bucket"]:
-        parser.error("only the figure `bucket` has parts: scripts/bench --part PART bucket")
+    for part in parsed.part or ():
+        if parsed.figures != [figure := FIGURE_OF_PART[part]]:
+            parser.error(f"this is a part of one figure: scripts/bench --part {part} {figure}")
     if parsed.plot and parsed.figures != ["peers"]:
         parser.error("--plot shows only the figure `peers`: scripts/bench --plot FILE peers")
     if parsed.plot and not parsed.plot.parent.is_dir():
@@ -204,7 +210,10 @@ def main() -> int:
     elif arguments.against:
         figures = {"against": partial(other_checkout.measure, arguments.against)}
     elif arguments.part:
-        figures = {"bucket": partial(bucket.measure, parts=arguments.part)}
+        figures = {
+            "bucket": partial(bucket.measure, parts=arguments.part),
+            "clients": partial(clients.measure, parts=arguments.part),
+        }
     document = run(arguments.figures or list(figures), effort, figures)
     print(json.dumps(document, indent=1) if arguments.json else text_of(document))
     if arguments.plot and document["figures"]:

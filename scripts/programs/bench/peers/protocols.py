@@ -88,6 +88,12 @@ def kvp2p(template: Template, address: Address, numbers: Iterator[int]) -> Conve
     return conversation._replace(is_complete=is_complete)
 
 
+def kvp2p_gets(requests: Callable[[int], Iterator[bytes]], status: int) -> Conversation:
+    """GETs that each connection has for itself. All responses have the status 200, or all 304."""
+    is_complete = _delimited(b"HTTP/1.1 %d" % status, b"\r\n\r\n" if status == 304 else b".")
+    return Conversation(requests, is_complete)
+
+
 def etcd_json(kind: str, numbers: Iterator[int]) -> Conversation:
     """Serializable ranges of one key, and puts."""
     post = b"POST /v3/kv/%b HTTP/1.1\r\nHost: etcd\r\nContent-Length: %d\r\n\r\n%b"

@@ -15,7 +15,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import cycle, repeat
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -73,13 +73,13 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def redis(directory: Path, keys: int) -> Iterator[list[Server]]:
+def redis(directory: Path, keys: int, program: str = "redis-server") -> Iterator[list[Server]]:
     """Run Redis with an append-only file that is synced for each write."""
     (port,) = choose_ports(1)
     settings = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
-    run = ("redis-server", "--port", str(port), "--bind", HOST, "--dir", str(directory), *settings)
+    run = (program, "--port", str(port), "--bind", HOST, "--dir", str(directory), *settings)
     with _running(run, port) as process:
-        name = f"Redis {_version('redis-server')}"
+        name = f"Redis {_version(program)}"
         yield [Server("Redis", name, port, [process], protocols.redis).filled(keys)]
 
 
@@ -150,7 +150,12 @@ def nats(directory: Path, keys: int) -> Iterator[list[Server]]:
         yield [Server("NATS", name, port, [process], protocols.nats).filled(keys)]
 
 
-STARTERS: Final = {"etcd": etcd, "redis-server": redis, "nats-server": nats}  # by their programs
+# By their programs.
+STARTERS: Final[dict[str, Callable[[Path, int], AbstractContextManager[list[Server]]]]] = {
+    "etcd": etcd,
+    "redis-server": redis,
+    "nats-server": nats,
+}
 
 
 @contextmanager

@@ -27,7 +27,15 @@ VALUES: Final = [
     for size in _random.sample(range(VALUE_BYTES_MIN, VALUE_BYTES_MAX + 1), 201)
 ]
 _IDS: Final = [_random.randbytes(16).hex().encode() for _ in range(10_007)]
-_COLUMNS: Final = {"key": 0, "digits": 0, "random": 1, "span": 1, "value": 2, "length": 3}
+_COLUMNS: Final = {
+    "key": 0,
+    "digits": 0,
+    "random": 1,
+    "span": 1,
+    "group": 1,
+    "value": 2,
+    "length": 3,
+}
 
 
 def random_numbers(keys: int) -> Iterator[int]:
@@ -48,7 +56,8 @@ class Template(NamedTuple):
     """The text of a request, with {fields} to fill in. Each line break is sent as CR LF.
 
     `key` has the escapes of this client, and %d for the number of the key. `{random}` is 32 hex
-    digits that change with each request, `{span}` is 16 of them, and `{digits}` is 12 decimal ones.
+    digits that change with each request, `{span}` is 16 of them, and `{group}` is 4. `{digits}` is
+    12 decimal ones.
     """
 
     key: str
@@ -58,7 +67,8 @@ class Template(NamedTuple):
     def requests(self, address: Address, numbers: Iterator[int]) -> Iterator[bytes]:
         """Return a request for each number of a key. The values change in size."""
         text = f"{self.head}\n{self.body}".replace("\n", "\r\n")
-        formats = {"random": "%b", "span": "%.16b", "digits": "%012d", "value": "%b"}
+        formats = {"random": "%b", "span": "%.16b", "group": "%.4b", "digits": "%012d"}
+        formats |= {"value": "%b"}
         formats |= {"key": self.key.replace("%", "%%").replace("%%d", "%d"), "length": "%d"}
         request = text.format(**formats, **address._asdict()).encode()
         form = self.body.replace("\n", "\r\n").format(random="0" * 32, digits="0" * 12, value="")
@@ -79,6 +89,9 @@ TRACED_GET: Final = Template(PLAIN_KEY, "GET " + _NATIVE + _TRACE)
 NATIVE_GET: Final = Template(_ESCAPED, "GET " + _NATIVE + _TRACE)
 # A gateway answers it on its general path, and not as a repetition of an earlier GET.
 CONDITIONAL_GET: Final = Template(_ESCAPED, "GET " + _NATIVE + _TRACE + 'If-None-Match: "0"\n')
+PROXIED_GET: Final = Template(
+    PLAIN_KEY, "GET " + _NATIVE + "X-Forwarded-For: 2001:db8::{group}\nX-Request-Id: {random}\n"
+)
 NATIVE_PUT: Final = Template(
     _ESCAPED, "PUT " + _NATIVE + _TRACE + "Content-Length: {length}\n", "{value}"
 )
