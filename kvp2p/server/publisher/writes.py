@@ -39,6 +39,7 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.edges.events import Submit
 from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import moved_version
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MIN,
     CHUNK_BYTES,
@@ -144,13 +145,13 @@ class PassedWrites:
             is_acked = outcome.ending is Ending.ACKED
             status = _STATUS_DONE if is_acked else ERROR_STATUSES[failure_of(outcome).code].status
             deletion = replace(request, operation=DELETE_KEY)
-            for operation in keys:
+            for index, operation in enumerate(keys, 1):
                 logged = deletion if isinstance(operation, Delete) else request
                 logged.namespace = operation.namespace.hex()
-                has_version = is_acked and (operation.is_atomic or operation is keys[-1])
-                self._policy.record(
-                    logged, operation.key, status, outcome.version if has_version else None
-                )
+                version = outcome.version if is_acked else None
+                if version is not None and not operation.is_atomic:  # they are consecutive
+                    version = moved_version(version, index - len(keys))
+                self._policy.record(logged, operation.key, status, version)
         self._unanswered -= 1
         self._on_reply(Reply(number, outcome))
         if self._drained is not None and not self._unanswered:
