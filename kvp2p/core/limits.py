@@ -66,6 +66,12 @@ BULK_ITEMS_MAX: Final = 10_000  # keys in one bulk write or bulk delete of the R
 BULK_BODY_BYTES_MAX: Final = 100 * 1024 * 1024
 # all bulk bodies that the api process holds; guess
 BULK_BYTES_HELD_MAX: Final = 2 * BULK_BODY_BYTES_MAX
+# A batch of the native API. A gateway checks a full one in about the time of a page of a list.
+BATCH_OPERATIONS_MAX: Final = 1_000
+BATCH_BODY_BYTES_MAX: Final = 512 * 1024
+# The open batches of one gateway. They leave half of LOCAL_QUEUE_BYTES_MAX to other writes.
+BATCH_BYTES_OPEN_MAX: Final = 4 * 1024 * 1024
+BATCH_KEY_BYTES_MIN: Final = 256  # a key counts at least so much for that limit; guess
 
 # --- Atomic writes, and the history of keys
 

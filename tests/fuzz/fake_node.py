@@ -46,7 +46,8 @@ class FakeNode(NodeClient):
         deadline_ns: int | None = None,
     ) -> None:
         # The title of the first operation guards the whole write, and puts may share a write.
-        title = operations[0].by_title if isinstance(operations[0], MAY_BE_BY_TITLE) else ""
+        first = operations[0] if operations else None
+        title = first.by_title if isinstance(first, MAY_BE_BY_TITLE) else ""
         self.submitted += (named_by(operation, title) for operation in operations)
         self._nursery.start_soon(self._answer, callback)
 

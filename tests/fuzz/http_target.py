@@ -13,11 +13,12 @@ from __future__ import annotations
 import socket
 from binascii import hexlify
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import cache
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import h11
 import trio
@@ -28,9 +29,11 @@ from kvp2p.core.data.operations import CreateNamespace, Operation, Put
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import HTTP_FORWARDED_MAX
+from kvp2p.http.cloudflare.bulk_items import value_of
 from kvp2p.http.gateway.connection.connection import Connection
 from kvp2p.http.gateway.request.exchange import Exchange
 from kvp2p.http.gateway.server import Gateway
+from kvp2p.http.json_text import strict_json
 from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.runtime.audit.audit_log import AuditLog
@@ -49,6 +52,11 @@ REST: Final = b"/client/v4/accounts/%b/storage/kv/namespaces/%b/" % (
     hexlify(NAMESPACE),
 )
 _FORM: Final = b'--B\r\nContent-Disposition: form-data; name="value"\r\n\r\nhello\r\n--B--\r\n'
+_BATCH: Final = (
+    b'[{"op":"put","key":"a","value":"1","metadata":[1],"headers":{"content-type":"a/b"}},'
+    b'{"op":"put","key":"b","value":"/w==","base64":true,"expires_in":60,"if_exists":false},'
+    b'{"op":"delete","key":"k"},{"op":"delete","key":"k"},{"op":"put","key":".."}]'
+)
 
 
 def _record_methods(connection: Connection) -> list[bytes]:
@@ -251,10 +259,21 @@ def _compare_with_h11(stream: bytes, seen: Seen) -> None:
     for ours, (method, _) in zip(seen.methods, theirs, strict=False):
         assert ours == method, f"h11 sees {method!r} where the gateway sees {ours!r}"
     bodies = [body for method, body in theirs if method == b"PUT"]
+    bodies += [value for method, body in theirs if method == b"POST" for value in _values_in(body)]
     if len(theirs) >= len(seen.methods):
         for value in puts:
             is_seen = value in bodies or any(b"\n" + value + b"\r" in form for form in forms)
             assert is_seen, "h11 sees another body than the gateway"
+
+
+def _values_in(body: bytes) -> list[bytes]:
+    """Return the values in the body of a batch or an atomic write."""
+    values = []
+    with suppress(ValueError, TypeError):
+        for item in cast("list[Any]", strict_json(body)):
+            with suppress(RequestError, AttributeError):
+                values.append(value_of(item))
+    return values
 
 
 @cache
@@ -305,6 +324,11 @@ def seeds() -> list[bytes]:
         b"KV-Expires-In: 60\r\nKV-Metadata: {}\r\nContent-Length: 40000\r\n\r\n" + b"x" * 40_000,
     ]
     requests = [line + b" HTTP/1.1\r\n" + AUTH + body for line, body in product(lines, bodies)]
+    requests += [
+        b"POST /v1/%b?batch HTTP/1.1\r\n%bContent-Length: %d\r\n\r\n%b"
+        % (name, AUTH, len(_BATCH), _BATCH)
+        for name in (b"words", hexlify(NAMESPACE))
+    ]
     behind = [
         b"\x07" + request + other for request, other in zip(requests, requests[7:], strict=False)
     ]

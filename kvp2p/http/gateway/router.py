@@ -20,6 +20,7 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.http.cloudflare.errors import method_not_allowed
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
 from kvp2p.http.gateway.flags.ofrep import OfrepHandler
+from kvp2p.http.gateway.native.batch import BatchHandler
 from kvp2p.http.gateway.native.read_router import ReadRouter
 from kvp2p.http.gateway.native.url_tokens import create_url_token
 from kvp2p.http.gateway.native.watch import Watchers
@@ -117,6 +118,7 @@ class Router:
             (Route.NAMESPACE, b"PUT", submit(writes.create), audit_log.CREATE_NAMESPACE),
             (Route.NAMESPACE, b"DELETE", submit(writes.remove), audit_log.DELETE_NAMESPACE),
             (Route.NAMESPACE, b"POST", submitter.atomic_handler(writes.atomic), PUT_KEY),
+            (Route.BATCH, b"POST", BatchHandler(submitter, guard.policy.rules).write, PUT_KEY),
             (Route.KEYS, b"GET HEAD", costly(partial(reads.read, reads.get_handler.many)), GET_KEY),
             (Route.PAST, b"GET HEAD", reads.read_past, LIST_KEYS),
             (Route.DELETED, b"GET HEAD", costly(partial(reads.read, deleted)), LIST_KEYS),

@@ -72,7 +72,7 @@ class Submitter:
                 and may_merge(operation)
                 and operation.namespace not in checker.with_flags
             ):
-                tokens = self._admit(exchange)
+                tokens = self.admit(exchange)
                 title = _title_of(exchange)
                 self.batch.puts.add(operation, partial(_end, exchange), tokens, title)
             else:
@@ -113,7 +113,7 @@ class Submitter:
 
     def _submit(self, exchange: Exchange, operations: Sequence[Operation]) -> None:
         acknowledge = exchange.fields.acknowledge()
-        tokens = self._admit(exchange)
+        tokens = self.admit(exchange)
         # A Put in the callback would keep its value in memory until the write has ended [I9].
         created = operations[0] if isinstance(operations[0], CreateNamespace) else None
         end = partial(_end, exchange, operation=created)
@@ -138,7 +138,7 @@ class Submitter:
             assert exchange.operation_of is not None, "the upload has begun"
             try:
                 put = self._placed(exchange, exchange.operation_of(exchange))
-                tokens = self._admit(exchange)
+                tokens = self.admit(exchange)
             except REFUSALS as error:
                 upload.close()
                 exchange.end(error_response_for(exchange, error))
@@ -147,7 +147,7 @@ class Submitter:
                 self.batch.puts.submit()
                 upload.submit(put, partial(_end, exchange), exchange.fields.acknowledge(), tokens)
 
-    def _admit(self, exchange: Exchange) -> Tokens:
+    def admit(self, exchange: Exchange) -> Tokens:
         """Return a write's token in the form in which the leader checks it again.
 
         Raises RequestError if this process was paused after the write arrived. During the pause the

@@ -55,6 +55,10 @@ class TokenRules:
                 "address_not_allowed",
                 f"the token {token.name!r} must not be used from {describe_address(address)}",
             )
+        self.count_request(token)
+
+    def count_request(self, token: Token) -> None:
+        """Count a request, or a further key of a batch. Raises RequestError `rate_limited`."""
         rates = self._rates
         now_ns = self._clock_ns()
         wait_ns = 0

@@ -27,6 +27,7 @@ _TARGETS = {
     Route.KEYS: "/v1/{namespace}?key={key}",
     Route.PAST: "/v1/{namespace}?at={version}",
     Route.WATCH: "/v1/{namespace}?watch",
+    Route.BATCH: "/v1/{namespace}?batch",
     Route.URL_TOKEN: "/v1/{namespace}?url_token",
     Route.NAMESPACES: "/v1",
     Route.FLAG: "/flags/{namespace}/ofrep/v1/evaluate/flags/{key}",

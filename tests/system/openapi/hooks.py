@@ -84,7 +84,7 @@ def _split_forms(paths: Any) -> None:
                 if parameter["in"] == "path" or parameter["name"] in wanted
             ]
             form = merged | {"parameters": own, "operationId": merged["operationId"] + selector}
-            if selector:
+            if selector and selector != "batch":
                 form.pop("requestBody", None)
             elif path.endswith(("/join-tokens", "/undelete", "/rotate")) and method == "post":
                 form["requestBody"]["required"] = False  # only generated clients need a body
@@ -101,7 +101,8 @@ def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
         body["url"] = (Path.cwd() / label.rpartition("/")[2]).as_uri()
     elif isinstance(body, bytes) and b"url" in body:
         case.body = b""
-    elif body == [] and label == "POST /v1/{namespace}":  # the schema allows this for URL tokens
+    elif body == [] and label.removesuffix("#batch") == "POST /v1/{namespace}":
+        # The schema allows this for URL tokens.
         case.body = [{"op": "increment", "key": "count"}]
     if case.path_parameters.get("token_id") == REAL["own_token"]:
         case.path_parameters["token_id"] = "0" * 16
@@ -144,6 +145,8 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
     if response.status_code == 503 and kind in {"ServerError", "AcceptedNegativeData"}:
         return not re.search(UNAVAILABLE, text)
     if kind == "AcceptedNegativeData":
+        if response.status_code == 207:
+            return False  # a batch has refused the invalid operation
         if "" in map(case.query.get, REAL["switches"]):
             return False  # a switch without a value is on
         # HTTP ignores unknown headers.

@@ -94,6 +94,9 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
         "list_keys?key": {"key": ["a", "count"]},
         "list_keys?watch": {"values": True},
         "write_atomically?url_token": {"body": [], "key": "a"},
+        "write_atomically?batch": {
+            "body": [{"op": "put", "key": "c", "value": "1"}, {"op": "delete", "key": "."}]
+        },
         "delete_namespace": {"recursive": True},
     }
 
@@ -175,5 +178,7 @@ def test_generated_client_makes_every_call(
         assert answers["GET /v1/{namespace}/{key}?version"]["result"] == "2.50"
         assert answers["POST /v1/{namespace}"]["result"]["values"] == {"count": LARGE}
         assert answers["POST /v1/{namespace}?url_token"]["result"]["token"].startswith("kvu_")
+        written, refused = answers["POST /v1/{namespace}?batch"]["result"]["results"]
+        assert (len(written["version"]), refused["error"]["code"]) == (40, "bad_key")
         event = answers["GET /v1/{namespace}?watch"]["result"]
         assert (event["value"], event["metadata"], event["expiration"]) == ("/w==", [1], LARGE)

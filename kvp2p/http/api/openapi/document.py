@@ -85,7 +85,10 @@ _NATIVE: Final = {
         "KV-Lag",
     ),
     "GET /v1/{namespace}?at": RequestForm(
-        "List the keys at a time", schemas.KEY_PAGE, None, f"changed prefix limit cursor {_READ}"
+        "List the keys at a time",
+        schemas.KEY_PAGE,
+        None,
+        f"changed values prefix limit cursor {_READ}",
     ),
     "GET /v1/{namespace}?key": RequestForm("Get many values", schemas.KEY_PAGE, None, _READ),
     "GET /v1/{namespace}?deleted": RequestForm(
@@ -97,7 +100,14 @@ _NATIVE: Final = {
         parameters="prefix values skip_existing after lastEventId Last-Event-ID",
     ),
     "POST /v1/{namespace}": RequestForm(
-        "Write atomically", schemas.POSTED, schemas.ATOMIC_WRITE, **_WRITE
+        "Write atomically", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_WRITE
+    ),
+    "POST /v1/{namespace}?batch": RequestForm(
+        "Put and delete keys, each with its own outcome. 207 means that some have an error",
+        schemas.POSTED,
+        schemas.OPERATIONS,
+        "KV-Acknowledge",
+        "KV-Version KV-Visible Retry-After",
     ),
     "POST /v1/{namespace}?url_token": RequestForm(
         "Create a URL token. Send an empty list as the body",

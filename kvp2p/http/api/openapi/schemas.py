@@ -72,7 +72,9 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "at_node": (ID, "The id of the member that shall answer."),
     "token_id": (_TOKEN_ID, ""),
     "edge": (_with(str, min_length=1), "Its name."),
-    **dict.fromkeys(("history", "watch", "deleted", "url_token"), (bool, "Selects this form.")),
+    **dict.fromkeys(
+        ("history", "watch", "deleted", "url_token", "batch"), (bool, "Selects this form.")
+    ),
     "prefix": (_with(str, max_length=limits.KEY_BYTES_MAX), "Only keys that begin with it."),
     "limit": (_number(1, limits.LIST_KEYS_MAX), "The most items of a page."),
     "name": (_with(str, min_length=1), "Only the namespace with this title or id."),
@@ -131,7 +133,8 @@ _CODE: Final = _with(
     str, description="\n".join(_CODES), extra_json_schema={"enum": [*ERROR_STATUSES]}
 )
 _ERROR: Final = {"code": _CODE, "message": str, "retryable": bool, "applied": Applied}
-FAILURE: Final = record("Failure", {"error": record("Problem", _ERROR, {"limit": int})})
+_PROBLEM: Final = record("Problem", _ERROR, {"limit": int})
+FAILURE: Final = record("Failure", {"error": _PROBLEM})
 READINESS: Final = record("Readiness", {"ready": bool, "reason": str})
 
 # --- keys
@@ -147,7 +150,7 @@ _HEADERS: Final = record(
 _ROW: Final[Fields] = {"size": int, "headers": _HEADERS, "metadata": Any, "expiration": int}
 _OLD_ROW: Final = _ROW | {"has_value": bool}
 _VALUE: Final[Fields] = {"value": str, "base64": bool}
-_STATE: Final = record("KeyState", {"version": VERSION}, _OLD_ROW)
+_STATE: Final = record("KeyState", {"version": VERSION}, _OLD_ROW | _VALUE)
 _LISTED: Final = record(
     "ListedKey",
     {"name": str},
@@ -190,11 +193,19 @@ WATCH_EVENT: Final = record(
     doc="One server-sent event of a watch.",
 )
 WRITTEN: Final = record("Written", {"version": VERSION})
+_RESULT: Final = record(
+    "KeyResult",
+    {},
+    {"version": VERSION, "status": int, "error": _PROBLEM},
+    doc="A key that was written has a `version`. The others have a `status` and an `error`.",
+)
 POSTED: Final = record(
     "WrittenOrUrlToken",
     {},
-    {"version": VERSION, "values": dict[str, int], "token": str, "expires_at": int},
-    doc="A write returns `version`, and the `values` of counters. `url_token` returns the others.",
+    {"version": VERSION, "values": dict[str, int], "results": _list(_RESULT)}
+    | {"token": str, "expires_at": int},
+    doc="An atomic write returns `version`, and the `values` of counters. `batch` returns "
+    "`results`, in the order of the operations. `url_token` returns the others.",
 )
 _OPERATION: Final = _closed(
     "AtomicOperation",
@@ -211,7 +222,11 @@ _OPERATION: Final = _closed(
     },
     doc="A put needs `value`. Only an increment has `by`. A delete has only conditions.",
 )
-ATOMIC_WRITE: Final = _with(_list(_OPERATION), max_length=limits.ATOMIC_OPERATIONS_MAX)
+OPERATIONS: Final = _with(
+    _list(_OPERATION),
+    max_length=limits.BATCH_OPERATIONS_MAX,
+    description=f"Without `batch`, up to {limits.ATOMIC_OPERATIONS_MAX}. With it, no increments.",
+)
 NAMESPACE: Final = record(
     "Namespace",
     {"id": ID, "title": str},

@@ -7,6 +7,7 @@ The handlers raise RequestError and StoreError.
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from binascii import hexlify
@@ -18,7 +19,7 @@ from typing import Final, NamedTuple
 import trio
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.row import is_tombstone, row_version
+from kvp2p.core.data.row import is_tombstone, is_value, row_body, row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (
@@ -37,6 +38,7 @@ from kvp2p.core.limits import (
     LEADER_SKEW_MS_MAX,
     LIST_KEYS_MAX,
     LIST_ROWS_SCANNED_MAX,
+    LIST_VALUES_BYTES_MAX,
 )
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.gateway.current_view import READ, CurrentView
@@ -49,7 +51,12 @@ from kvp2p.http.gateway.request.query import (
     parse_query,
     prefix_of,
 )
-from kvp2p.http.gateway.response.responses import error_response, json_response, row_members
+from kvp2p.http.gateway.response.responses import (
+    error_response,
+    json_response,
+    row_members,
+    value_members,
+)
 from kvp2p.http.gateway.response.values import ValueResponses
 from kvp2p.http.json_text import ascii_json
 from kvp2p.runtime.audit.authors import LoggedAuthor, find_authors
@@ -66,7 +73,7 @@ from kvp2p.store.reads.key_history import (
 from kvp2p.store.reads.listing import decode_cursor, encode_cursor
 
 _PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
-_PAST_PARAMETERS: Final = frozenset({b"at", b"changed", b"prefix", b"limit", b"cursor"})
+_PAST_PARAMETERS: Final = frozenset({b"at", b"changed", b"values", b"prefix", b"limit", b"cursor"})
 _DELETED_PARAMETERS: Final = frozenset({b"deleted", b"prefix", b"limit", b"cursor"})
 _ROWS_PER_VERSION: Final = 5  # guess: the cost of a lookup in the history, in listed rows
 _PAST_CURSOR: Final = re.compile(rb"([0-9a-f]{16})([\w-]+)")  # a stamp, and the cursor of a list
@@ -169,6 +176,8 @@ class HistoryHandler:
         txn = self.view.open().transaction
         limit = limit_of(query, LIST_KEYS_MAX)
         only_changed = flag_of(query, b"changed")
+        has_values = flag_of(query, b"values")
+        room = LIST_VALUES_BYTES_MAX if has_values else math.inf
         now_s = self.view.replica.now()
         stamp = _stamp_of(txn, query[b"at"], int(now_s * 1_000))
         after = None
@@ -180,8 +189,9 @@ class HistoryHandler:
             keys_at(txn, namespace, prefix_of(query), after, stamp, now_s)
         ):
             if past.is_changed or (past.then and not only_changed):
-                listed.append(_past_key(txn, namespace, past))
-            if len(listed) == limit or count == LIST_ROWS_SCANNED_MAX:
+                listed.append(_past_key(txn, namespace, past, has_values=has_values))
+                room -= len(listed[-1])
+            if len(listed) == limit or room <= 0 or count == LIST_ROWS_SCANNED_MAX:
                 cursor = encode_cursor(namespace, past.key).encode()
                 end = b'false,"cursor":"%016x%b"' % (stamp, cursor)
                 break
@@ -247,13 +257,20 @@ def _continued(namespace: NamespaceId, cursor: bytes, stamp_max: Stamp) -> tuple
     return Stamp(int(found[1], 16)), decode_cursor(namespace, found[2].decode())
 
 
-def _past_key(txn: ReadTransaction, namespace: NamespaceId, past: PastKey) -> bytes:
+def _past_key(
+    txn: ReadTransaction, namespace: NamespaceId, past: PastKey, *, has_values: bool
+) -> bytes:
+    def described(row: bytes, *, with_value: bool) -> bytes:
+        value = value_members(row_body(row)) if with_value and is_value(row) else b""
+        return _value_members(row) + value
+
     members = b'"name":' + ascii_json(past.key.decode("utf-8", "replace"))
     if past.then is not None:
         is_readable = ascii_json(has_value(txn, namespace, past.then))
-        members += b',"then":{%b,"has_value":%b}' % (_value_members(past.then), is_readable)
+        then = described(past.then, with_value=has_values)
+        members += b',"then":{%b,"has_value":%b}' % (then, is_readable)
     if past.now is not None:
-        members += b',"now":{%b}' % _value_members(past.now)
+        members += b',"now":{%b}' % described(past.now, with_value=has_values and past.is_changed)
     return b"{%b}" % members
 
 

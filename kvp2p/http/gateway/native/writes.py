@@ -26,9 +26,13 @@ from kvp2p.core.limits import (
     ATOMIC_BODY_BYTES_MAX,
     ATOMIC_BYTES_MAX,
     ATOMIC_OPERATIONS_MAX,
+    BATCH_BODY_BYTES_MAX,
+    BATCH_OPERATIONS_MAX,
     COUNTER_MAX,
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
+    INLINE_VALUE_BYTES_MAX,
+    KEY_BYTES_MAX,
     TTL_SECONDS_MIN,
 )
 from kvp2p.http.cloudflare.bulk_items import value_of
@@ -93,9 +97,7 @@ class WriteHandler:
         namespace = self.view.authorize(
             exchange.authorization, exchange.namespace, WRITE, KEYS_LATER
         )
-        exchange.fields.reject_conditions(
-            (*_CONDITIONS, *_HEADERS_OF_PUT), "has no effect here; each operation has its own"
-        )
+        _reject_options(exchange.fields)
         if exchange.body_bytes > ATOMIC_BODY_BYTES_MAX:
             raise _too_large(f"the body is {exchange.body_bytes} bytes")
         operations = _atomic_operations(namespace, exchange.value())
@@ -178,27 +180,74 @@ _FIELDS: Final = {
 _PARTS_MAX: Final = ATOMIC_BYTES_MAX + 40 * ATOMIC_OPERATIONS_MAX
 
 
+def _reject_options(fields: HeaderFields) -> None:
+    fields.reject_conditions(
+        (*_CONDITIONS, *_HEADERS_OF_PUT), "has no effect here; each operation has its own"
+    )
+
+
+def _items(body: bytes, items_max: int, parts_max: int | None) -> list[object]:
+    try:
+        items = strict_json(body, parts_max)
+    except ValueError as error:
+        raise RequestError("bad_request", f"the body is not valid JSON: {error}") from error
+    if not isinstance(items, list) or not 1 <= len(items) <= items_max:
+        raise RequestError(
+            "bad_request",
+            f"the body must be a list of 1 to {items_max} operations, such as "
+            '[{"op": "put", "key": "a", "value": "1"}, {"op": "delete", "key": "b"}]',
+            items_max,
+        )
+    return items
+
+
+def batch_items(exchange: Exchange) -> list[object]:
+    """Return the JSON of the operations of a batch. They are not checked yet."""
+    flag_of(parse_query(exchange.query, frozenset({b"batch"})), b"batch")
+    _reject_options(exchange.fields)
+    if exchange.body_bytes > BATCH_BODY_BYTES_MAX:
+        raise RequestError(
+            "value_too_large",
+            f"the body is {exchange.body_bytes} bytes; the limit of a batch is "
+            f"{BATCH_BODY_BYTES_MAX}. Send several batches",
+            BATCH_BODY_BYTES_MAX,
+        )
+    # A body of this size cannot have many more parts than an atomic write.
+    return _items(exchange.value(), BATCH_OPERATIONS_MAX, None)
+
+
+def batch_operation(namespace: NamespaceId, item: object) -> Put | Delete:
+    """Return one operation of a batch."""
+    if not isinstance(item, dict) or item.get("op") not in ("put", "delete"):
+        raise RequestError("bad_request", 'it must be an object with "op": "put" or "delete"')
+    operation = _operation(namespace, item, is_atomic=False)
+    if isinstance(operation, Put) and len(operation.value) > INLINE_VALUE_BYTES_MAX:
+        raise RequestError(
+            "value_too_large",
+            f"the value is {len(operation.value)} bytes; the limit in a batch is "
+            f"{INLINE_VALUE_BYTES_MAX}. Send it with PUT",
+            INLINE_VALUE_BYTES_MAX,
+        )
+    return operation
+
+
+def named_key(item: object) -> tuple[bytes, bool]:
+    """Return the key of an operation that may be invalid, and whether it is a delete."""
+    if not isinstance(item, dict) or not isinstance(key := item.get("key"), str):
+        return b"", False
+    return key[: 2 * KEY_BYTES_MAX].encode(errors="replace"), item.get("op") == "delete"
+
+
 def _atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delete, ...]:
     """Return the operations of an atomic write, whose body is a JSON list of them.
 
     Each operation has the limits and errors of a single write; the RequestError names the invalid
     one. [I9] The write fits into one log entry, so every node applies it in one transaction.
     """
-    try:
-        items = strict_json(body, _PARTS_MAX)
-    except ValueError as error:
-        raise RequestError("bad_request", f"the body is not valid JSON: {error}") from error
-    if not isinstance(items, list) or not 1 <= len(items) <= ATOMIC_OPERATIONS_MAX:
-        raise RequestError(
-            "bad_request",
-            f"the body must be a list of 1 to {ATOMIC_OPERATIONS_MAX} operations, such as "
-            '[{"op": "put", "key": "a", "value": "1"}, {"op": "delete", "key": "b"}]',
-            ATOMIC_OPERATIONS_MAX,
-        )
     operations: dict[bytes, Put | Delete] = {}
-    for index, item in enumerate(items):
+    for index, item in enumerate(_items(body, ATOMIC_OPERATIONS_MAX, _PARTS_MAX)):
         try:
-            operation = _operation(namespace, item)
+            operation = _operation(namespace, item, is_atomic=True)
             if operation.key in operations:
                 raise RequestError("bad_request", "an earlier operation has the same key")
         except RequestError as error:
@@ -227,7 +276,7 @@ def _size(operation: Put | Delete) -> int:
     return len(operation.key) + len(operation.value) + len(operation.metadata or b"")
 
 
-def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
+def _operation(namespace: NamespaceId, item: object, *, is_atomic: bool) -> Put | Delete:
     if not isinstance(item, dict) or item.get("op") not in tuple(_FIELDS):
         raise RequestError(
             "bad_request", 'it must be an object with "op": "put", "delete" or "increment"'
@@ -241,7 +290,7 @@ def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
     key = _key(item.get("key"))
     condition, version = _item_condition(item)
     if item["op"] == "delete":
-        return Delete(namespace, key, condition, version, is_atomic=True)
+        return Delete(namespace, key, condition, version, is_atomic)
     expires_in = _seconds(item, "expires_in", TTL_SECONDS_MIN, EXPIRES_IN_MAX)
     expires_at = _seconds(item, "expires_at", 1, EXPIRES_AT_MAX)
     is_increment = item["op"] == "increment"
@@ -254,7 +303,7 @@ def _operation(namespace: NamespaceId, item: object) -> Put | Delete:
         condition,
         version,
         expires_in,
-        is_atomic=True,
+        is_atomic=is_atomic,
         is_increment=is_increment,
     )
 

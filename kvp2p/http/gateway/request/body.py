@@ -16,6 +16,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.limits import (
     ATOMIC_BODY_BYTES_MAX,
+    BATCH_BODY_BYTES_MAX,
     BULK_BODY_BYTES_MAX,
     BULK_GET_BODY_BYTES_MAX,
     FLAG_CONTEXT_BYTES_MAX,
@@ -73,6 +74,8 @@ class BodyRules:
             permission = Permission.EVALUATE
         elif exchange.method == b"POST" and exchange.route is Route.NAMESPACE:
             bytes_max = ATOMIC_BODY_BYTES_MAX
+        elif exchange.route is Route.BATCH:
+            bytes_max = BATCH_BODY_BYTES_MAX
         elif exchange.route is Route.BINDING_BULK:
             bytes_max = BULK_GET_BODY_BYTES_MAX
             permission = Permission.READ

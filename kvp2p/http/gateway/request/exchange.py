@@ -48,6 +48,7 @@ class Route(Enum):
     DELETED = auto()  # a namespace with `?deleted`
     WATCH = auto()  # a namespace with `?watch`
     URL_TOKEN = auto()  # a namespace with `?url_token`
+    BATCH = auto()  # a namespace with `?batch`
     NAMESPACES = auto()
     HEALTH = auto()
     READINESS = auto()
@@ -72,7 +73,7 @@ BINDING: Final = frozenset({Route.BINDING_KEY, Route.BINDING_LIST, Route.BINDING
 REST: Final = frozenset({Route.REST_VALUE, Route.REST_METADATA, Route.REST_KEYS, Route.REST_OTHER})
 EVALUATIONS: Final = frozenset({Route.FLAG, Route.ALL_FLAGS})
 EVENT_STREAMS: Final = frozenset({Route.WATCH, Route.FLAG_EVENTS})
-NATIVE_WRITES: Final = frozenset({Route.KEY, Route.NAMESPACE})
+NATIVE_WRITES: Final = frozenset({Route.KEY, Route.NAMESPACE, Route.BATCH})
 FORWARDED: Final = frozenset({Route.REST_OTHER, Route.ADMIN})  # the api process answers these
 
 
@@ -145,6 +146,14 @@ class ValueFormat(NamedTuple):
         return VALUE % (HEADS[200], kind, value_bytes or len(value), version, version, lines, value)
 
 
+class KeyOutcome(NamedTuple):
+    """How one key of a batch has ended: with its new version, or with an error."""
+
+    key: bytes
+    is_delete: bool
+    result: Version | RequestError
+
+
 class Exchange:
     """A request, and its response once it is known.
 
@@ -175,6 +184,7 @@ class Exchange:
     keys: Sequence[bytes] = ()  # the keys of a bulk get, or the keys that an atomic write puts
     deleted_keys: Sequence[bytes] = ()
     counters: Sequence[bytes] = ()  # the keys that an atomic write increments
+    key_outcomes: Sequence[KeyOutcome] = ()  # of a batch
     version: Version | None = None  # of a write that was acknowledged
     # What the GET of a key has used: its namespace, its format, and `TokenChecker.generation`.
     read: tuple[NamespaceId, ValueFormat, int] | None = None

@@ -8,14 +8,16 @@ of limits.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from urllib.parse import unquote, unquote_to_bytes
 
 from kvp2p.http.cloudflare.credentials import logged_namespace
+from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.gateway.native.url_tokens import require_allowed_by_url_token
-from kvp2p.http.gateway.request.exchange import BINDING, REST, Exchange
+from kvp2p.http.gateway.request.exchange import BINDING, REST, Exchange, KeyOutcome
 from kvp2p.http.gateway.response.responses import STATUS_DIGITS, without_body
 from kvp2p.http.gateway.workers_binding.handler import is_encoded
 from kvp2p.runtime.audit import audit_log
@@ -76,12 +78,24 @@ class DataPortGuard:
             request.outcome = "" if status == 201 else "unchanged"  # it existed already
         if exchange.has_url_token:
             request.subject = "URL token"  # the line names the parent token
+        if exchange.key_outcomes:
+            self._record_batch(request, exchange.key_outcomes)
+            return
         has_keys = exchange.keys or exchange.deleted_keys
         for key in exchange.keys if has_keys else (_key_of(exchange),):
             self.policy.record(request, key, status, version)
         for key in exchange.deleted_keys:
             deletion = replace(request, operation=audit_log.DELETE_KEY)
             self.policy.record(deletion, key, status, version)
+
+    def _record_batch(self, request: GuardedRequest, outcomes: Sequence[KeyOutcome]) -> None:
+        deletion = replace(request, operation=audit_log.DELETE_KEY)
+        for key, is_delete, result in outcomes:
+            logged = deletion if is_delete else request
+            if isinstance(result, bytes):
+                self.policy.record(logged, key, 200, result)
+            else:
+                self.policy.record(logged, key or None, ERROR_STATUSES[result.code].status, None)
 
 
 def _key_of(exchange: Exchange) -> bytes | None:

@@ -39,13 +39,14 @@ _KEY_ROUTES: Final = {b"history": Route.HISTORY, b"version": Route.VERSION}
 _NAMESPACE_ROUTES: Final = {
     b"watch": Route.WATCH,
     b"url_token": Route.URL_TOKEN,
+    b"batch": Route.BATCH,
     b"at": Route.PAST,
     b"deleted": Route.DELETED,
     b"key": Route.KEYS,
 }
 # Generated clients may send these. They are the same as no parameter.
 _SWITCHED_OFF: Final = frozenset(
-    {b"history=false", b"watch=false", b"deleted=false", b"url_token=false"}
+    {b"history=false", b"watch=false", b"deleted=false", b"url_token=false", b"batch=false"}
 )
 # Everything after `values/` is the key, because some SDKs do not escape its slashes.
 _REST: Final = re.compile(

@@ -32,7 +32,7 @@ from kvp2p.store.reads.listing import Page, metadata_of
 _STATUS_LINES: Final = {
     status: b"HTTP/1.1 %d %b\r\n" % (status, HTTPStatus(status).phrase.encode("ascii"))
     for status in sorted(
-        {200, 201, 204, 206, 304} | {error.status for error in ERROR_STATUSES.values()}
+        {200, 201, 204, 206, 207, 304} | {error.status for error in ERROR_STATUSES.values()}
     )
 }
 _RETRY_AFTER: Final = b"Retry-After: %d\r\n"
@@ -154,15 +154,19 @@ def stored_response(version: Version, *, visible: bool) -> bytes:
     return _STORED % (HEADS[200], text, text, b"" if visible else _PENDING, text)
 
 
-def error_response(code: str, message: str, limit: int | None = None, lines: bytes = b"") -> bytes:
-    """Return an error as JSON, with the status of its code."""
+def error_fields(code: str, message: str, limit: int | None) -> dict[str, object]:
+    """Return the JSON object that describes an error."""
     status = ERROR_STATUSES[code]
     error: dict[str, object] = {"code": code, "message": message}
     if limit is not None:
         error["limit"] = limit
-    error |= {"retryable": status.retryable, "applied": status.applied}
-    body = json.dumps({"error": error}).encode("ascii")
-    return json_response(body, status.status, lines)
+    return error | {"retryable": status.retryable, "applied": status.applied}
+
+
+def error_response(code: str, message: str, limit: int | None = None, lines: bytes = b"") -> bytes:
+    """Return an error as JSON, with the status of its code."""
+    body = json.dumps({"error": error_fields(code, message, limit)}).encode("ascii")
+    return json_response(body, ERROR_STATUSES[code].status, lines)
 
 
 def with_retry_after(response: bytes, seconds: int) -> bytes:
