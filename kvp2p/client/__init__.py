@@ -21,7 +21,13 @@ from kvp2p.client.documents import (
     ValueInfo,
     WrittenVersion,
 )
-from kvp2p.client.errors import ConditionFailed, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.errors import (
+    BatchIncomplete,
+    ConditionFailed,
+    OutcomeUnknown,
+    RequestFailed,
+    Unavailable,
+)
 from kvp2p.client.steps import FileChanged
 from kvp2p.core.errors import ConfigError, KvError, RequestError, StoreError
 
@@ -30,6 +36,7 @@ __all__ = [
     "AtomicIncrement",
     "AtomicPut",
     "Author",
+    "BatchIncomplete",
     "Change",
     "ConditionFailed",
     "ConfigError",

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import builtins
 import json
+import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from itertools import starmap
 from typing import IO, Any, Literal, cast
 from urllib.parse import quote
 
@@ -21,8 +23,10 @@ from kvp2p.client import steps
 from kvp2p.client.admin_documents import EdgeList, EdgeSettings, Health, ListedMember, NodeStatus
 from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
 from kvp2p.client.documents import (
+    AtomicDelete,
     AtomicIncrement,
     AtomicOperation,
+    AtomicPut,
     Change,
     Found,
     KeyInfo,
@@ -39,6 +43,7 @@ from kvp2p.client.documents import (
 )
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import Nodes, target_of
+from kvp2p.client.many_writes import ManyWrites
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
 from kvp2p.client.watching import ValueFetcher, watch_events
 from kvp2p.core.data.row import VALUE_HEADERS
@@ -46,6 +51,7 @@ from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
 _GET_MANY_ATTEMPTS = 5  # guess: large values seldom change
+_ID = re.compile("[0-9a-f]{32}")  # no title looks like this
 
 
 class Calls:
@@ -222,6 +228,53 @@ class Calls:
         """
         headers = put_headers(None, if_version, if_exists, None, None)
         return _version((yield from self._write("DELETE", target_of(namespace, key), headers)))
+
+    def put_many(
+        self, namespace: str, values: Mapping[str, bytes | str] | Iterable[AtomicPut]
+    ) -> Plan[dict[str, str]]:
+        """Store any number of values of any size, and return the version of each key.
+
+        Pass a mapping, or an `AtomicPut` for each key to give it options. The call is not atomic:
+        a key that is refused does not stop the others. Unless all are written, it raises
+        BatchIncomplete, which has the outcome of each key. A title is looked up once, at the start;
+        that may raise RequestFailed.
+        """
+        puts = starmap(AtomicPut, values.items()) if isinstance(values, Mapping) else values
+        return self._write_many(namespace, puts)
+
+    def delete_many(
+        self, namespace: str, keys: Iterable[str | AtomicDelete]
+    ) -> Plan[dict[str, str]]:
+        """Delete any number of keys, and return the version of each deletion.
+
+        An `AtomicDelete` gives a key a condition. Errors are those of `put_many`.
+        """
+        if isinstance(keys, str):
+            raise TypeError("keys must be a list of keys, not one text")
+        deletes = (AtomicDelete(key) if isinstance(key, str) else key for key in keys)
+        return self._write_many(namespace, deletes)
+
+    def _write_many(
+        self, namespace: str, operations: Iterable[AtomicPut | AtomicDelete]
+    ) -> Plan[dict[str, str]]:
+        many = ManyWrites(self._nodes, self._write_headers, operations)
+        if many.keys and not _ID.fullmatch(namespace):
+            namespace = yield from self.namespace_id(namespace, linearizable=True)
+
+        def put_large(put: AtomicPut) -> Plan[WrittenVersion]:
+            return self.put(
+                namespace,
+                put.key,
+                put.value,
+                metadata=put.metadata,
+                headers=put.headers,
+                expires_in_s=put.expires_in_s,
+                expires_at=put.expires_at,
+                if_version=put.if_version,
+                if_exists=put.if_exists,
+            )
+
+        return (yield from many.send(namespace, put_large))
 
     def write(self, namespace: str, operations: Iterable[AtomicOperation]) -> Plan[WrittenVersion]:
         """Apply all operations or none, and return their common version, with the new `values` of

@@ -1,13 +1,14 @@
 """The errors of the client, and the rule that tells a refused write from an unknown one.
 
-Keeps true: only `OutcomeUnknown` means that a write may have been applied [I10]. It is not a
-`RequestFailed`, so code that retries after a `RequestFailed` never repeats such a write.
+Keeps true: only `OutcomeUnknown` and `BatchIncomplete` mean that a write may have been applied
+[I10]. They are no `RequestFailed`, so code that retries after that never repeats such a write.
 
     KvError
     ├── RequestFailed        nothing was written; `code` says why
     │   ├── ConditionFailed  the key does not meet `if_version` or `if_exists`
     │   └── Unavailable      no node can serve the request now; retry later
-    └── OutcomeUnknown       the write was sent, but not confirmed
+    ├── OutcomeUnknown       the write was sent, but not confirmed
+    └── BatchIncomplete      some of many keys have one of these errors
 
 A missing key is not an error.
 """
@@ -82,6 +83,33 @@ class OutcomeUnknown(KvError):
 
     def __str__(self) -> str:
         return f"the write may or may not have been applied: {self.reason}"
+
+
+class BatchIncomplete(KvError):
+    """`put_many` or `delete_many` has not written all keys. Each key is in one of three dicts.
+
+    `written` has the versions. The keys in `refused` were not written, and may be sent again. Those
+    in `unknown` may have been written.
+    """
+
+    applied = "unknown"
+    blame = "world"
+
+    def __init__(
+        self,
+        written: dict[str, str],
+        refused: dict[str, RequestFailed],
+        unknown: dict[str, OutcomeUnknown],
+    ) -> None:
+        super().__init__(written, refused, unknown)
+        self.written = written
+        self.refused = refused
+        self.unknown = unknown
+
+    def __str__(self) -> str:
+        key, error = next(iter((self.unknown or self.refused).items()))
+        counts = f"{len(self.written)} written, {len(self.refused)} refused"
+        return f"{counts}, {len(self.unknown)} unknown. The key {key[:80]!r}: {error}"
 
 
 def failure_of(

@@ -83,13 +83,14 @@ class Nodes:
         body: bytes | FileBody,
         *,
         may_exist: bool = False,
+        rounds: Rounds | None = None,
     ) -> Plan[Response]:
         """Send a write. Raises RequestFailed and OutcomeUnknown.
 
         With `may_exist`, the status 200 means that nothing was written, and the version is old.
         """
         earlier = self._written
-        response = yield from self.ask(method, target, headers, body, is_write=True)
+        response = yield from self.ask(method, target, headers, body, is_write=True, rounds=rounds)
         version = response.headers.get(b"kv-version", b"")
         is_new = version and not (may_exist and response.status == 200)
         with _lock:
@@ -107,15 +108,19 @@ class Nodes:
         *,
         is_write: bool = False,
         is_stream: bool = False,
+        rounds: Rounds | None = None,
     ) -> Plan[Response]:
-        """Send a request until a node serves it, or until it must not be sent again."""
+        """Send a request until a node serves it, or until it must not be sent again.
+
+        With `rounds`, continue the attempts of an earlier request.
+        """
         steps.encode_fields(headers)  # raises ValueError for line breaks
         if len(target) > HTTP_URL_BYTES_MAX:  # httpx would take a longer one for a bad address
             message = f"the URL has {len(target)} bytes; the limit is {HTTP_URL_BYTES_MAX}"
             raise RequestFailed(
                 "url_too_long", f"{message}. A key has at most {KEY_BYTES_MAX}", 414
             )
-        rounds = Rounds(self, self.retry_s)
+        rounds = rounds or Rounds(self, self.retry_s)
         while True:
             result: Response | ConnectionLost = yield steps.SendRequest(
                 method, rounds.url, target, headers, body, self.timeout_s, is_write, is_stream

@@ -131,6 +131,15 @@ def test_first_write_to_a_new_namespace_goes_to_the_bucket(kvp2p: Run, bucketed:
     assert kvp2p(*create).out == created.out
 
 
+def test_batch_sends_only_its_longer_values_to_the_bucket(kvp2p: Run, bucketed: Bucketed) -> None:
+    kvp2p("namespace", "create", "batch", "--storage", "bucket", "--threshold", "1KiB")
+    values = {f"k{size}": MEDIUM[:size] for size in range(1_000, 1_100)}
+    with bucketed.node.client() as client:
+        client.put_many("batch", values)
+        assert {key.name: key.value for key in client.list("batch", values=True)} == values
+    assert [is_object(bucketed.row("batch", key)) for key in ("k1024", "k1025")] == [False, True]
+
+
 @pytest.mark.parametrize("options", ["local", "bucket --threshold 2KiB"])
 def test_create_does_not_change_the_storage_of_a_namespace(kvp2p: Run, options: str) -> None:
     refused = kvp2p("namespace", "create", "assets", "--storage", *options.split())

@@ -5,7 +5,7 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { gzipSync } from "node:zlib";
 
-import { Client, KvError } from "../../kvp2p/client/js/kvp2p.js";
+import { BatchIncomplete, Client, KvError } from "../../kvp2p/client/js/kvp2p.js";
 
 const { urls, nowhere, losesAnswers, cutsGroups, space } = JSON.parse(process.env.NODES);
 const token = process.env.KVP2P_TOKEN;
@@ -67,6 +67,41 @@ test("increments at all nodes return each number once", async () => {
     n: -1,
   });
   await assert.rejects(kv.increment(space, "n", { by: NaN }), /whole number/);
+});
+
+test("many keys of any size are written, each with its own outcome", async () => {
+  const other = connect(urls[1]);
+  const values = new Map(Array.from({ length: 2_500 }, (_, index) => [`batch/${index}`, "é"]));
+  values.set("batch/large", "x".repeat(40_000)).set("batch/blob", new Blob(["b"]));
+  const versions = await other.putMany(space, values);
+  const listed = await all(other.list(space, { prefix: "batch/" }));
+  assert.deepEqual(new Map(listed.map((key) => [key.name, key.version])), versions);
+  const puts = ["batch/1", "..", "batch/new"].map((key) => ({ key, value: "v", ifExists: false }));
+  const error = await other.putMany(space, puts).catch((cause) => cause);
+  assert.ok(error instanceof BatchIncomplete && error instanceof KvError);
+  const codes = [...error.refused.values()].map(({ code }) => code);
+  assert.deepEqual(codes, ["precondition_failed", "bad_key"]);
+  assert.deepEqual([[...error.written.keys()], error.unknown.size], [["batch/new"], 0]);
+  await assert.rejects(other.putMany(space, [...puts, ...puts]), /occurs twice/);
+  await other.deleteMany(space, [...values.keys(), { key: "batch/new", ifExists: true }]);
+  assert.deepEqual(await all(other.list(space, { prefix: "batch/" })), []);
+});
+
+test("a key of a batch is sent again only if it was refused for now", async (context) => {
+  const failed = (status, applied) => ({ status, error: { code: "c", message: "m", applied } });
+  const stored = { version: "1" };
+  const answers = [[failed(503, "no"), failed(504, "unknown"), stored], [stored]];
+  const sent = [];
+  context.mock.method(globalThis, "fetch", async (_, { body }) => {
+    sent.push(JSON.parse(Buffer.from(body)).map(({ key }) => key));
+    return Response.json({ results: answers.shift() }, { status: 207 });
+  });
+  const deleting = (keys) => kv.deleteMany("a".repeat(32), keys).catch((cause) => cause);
+  const { written, unknown } = await deleting(["a", "b", "c"]);
+  assert.deepEqual(sent, [["a", "b", "c"], ["a"]]);
+  assert.deepEqual([[...written.keys()], [...unknown.keys()]], [["a", "c"], ["b"]]);
+  const error = await deleting(Array.from({ length: 1_500 }, (_, index) => `${index}`));
+  assert.deepEqual([error.unknown.size, error.refused.size], [1_000, 500]);
 });
 
 test("many keys and lists have their values, also large ones", async () => {

@@ -1,6 +1,6 @@
 // A program that only the type checker reads: right uses must pass, and wrong ones must not.
 
-import { Client, KvError, type Mirror, type Value } from "kvp2p";
+import { BatchIncomplete, Client, KvError, type Mirror, type Value } from "kvp2p";
 
 const kv = new Client({ url: ["http://n1:8787"], token: async () => "kvu_" });
 const found: Value | null = await kv.get("n", "k", { waitSeconds: 1 });
@@ -12,6 +12,9 @@ for await (const event of kv.watch("n", { signal: AbortSignal.timeout(1) })) {
   event.key;
 }
 await kv.delete("n", "k").catch((error) => error instanceof KvError && error.applied);
+await kv.putMany("n", new Map([["k", "v"]]));
+await kv.putMany("n", [{ key: "k", value: "v", ifExists: false }]);
+await kv.deleteMany("n", ["k"]).catch((error) => error instanceof BatchIncomplete && error.refused);
 const mirror: Mirror = await kv.mirror("n", "flags/", { file: "flags.json" });
 mirror.onChange((changes) => changes.get("k")?.json());
 for (const [key, value] of mirror) key.concat(value.text());

@@ -200,6 +200,17 @@ export class KvError extends Error {
   waitSeconds: number;
 }
 
+/** `putMany` or `deleteMany` has not written all keys. Each key is in one of the three maps. */
+export class BatchIncomplete extends KvError {
+  private constructor();
+  /** The versions. */
+  written: Map<string, string>;
+  /** These keys were not written, and may be sent again. */
+  refused: Map<string, KvError>;
+  /** These keys may have been written. */
+  unknown: Map<string, KvError>;
+}
+
 export class Value {
   private constructor();
   bytes: Uint8Array;
@@ -275,6 +286,27 @@ export class Client {
 
   /** Delete a key, also if it does not exist. Returns the version of the deletion. */
   delete(namespace: string, key: string, options?: Condition & WriteOptions): Promise<string>;
+
+  /**
+   * Store any number of values of any size, and return the version of each key. Pass a Map, pairs,
+   * or objects with options. The call is not atomic: a key that is refused does not stop the
+   * others. Unless all are written, it throws BatchIncomplete. A title is looked up once.
+   */
+  putMany(
+    namespace: string,
+    puts: Iterable<
+      | readonly [string, Content | Blob]
+      | ({ key: string; value: Content | Blob } & Attributes & Condition)
+    >,
+    options?: WriteOptions,
+  ): Promise<Map<string, string>>;
+
+  /** Delete any number of keys, and return the version of each deletion. It fails as `putMany`. */
+  deleteMany(
+    namespace: string,
+    keys: Iterable<string | ({ key: string } & Condition)>,
+    options?: WriteOptions,
+  ): Promise<Map<string, string>>;
 
   /** Apply 1 to 256 operations on different keys, all or none. `values` has the new counters. */
   write(

@@ -13,6 +13,10 @@ const SETTLE_SECONDS = 10; // twice the deadline of a write; a node adds 1 s for
 const GET_MANY_ATTEMPTS = 5; // guess: large values seldom change
 const TITLE_WAIT_MS = 10_000; // as long as a node lets a watch wait for its title
 const INCOMPLETE = "0"; // the position of a watch until all existing keys are sent
+// For `putMany` and `deleteMany`; many_writes.py has the reasons.
+const BATCH_KEYS_MAX = 1_000;
+const BATCH_BYTES = 256 * 1024;
+const BATCH_VALUE_BYTES_MAX = 32 * 1024;
 // For mirrors; mirror.py has the reasons.
 const MIRROR_BYTES_MAX = 64 * 2 ** 20;
 const KEY_OVERHEAD_BYTES = 400;
@@ -34,6 +38,18 @@ export class KvError extends Error {
     this.retryable = details.retryable ?? false;
     this.retryAfterSeconds = details.retryAfterSeconds ?? 0;
     this.waitSeconds = details.waitSeconds ?? 0;
+  }
+}
+
+export class BatchIncomplete extends KvError {
+  constructor(outcomes) {
+    const select = (applied) => new Map([...outcomes].filter(([, end]) => end.applied === applied));
+    const [written, refused, unknown] = [undefined, "no", "unknown"].map(select);
+    const [[key, cause]] = unknown.size ? unknown : refused;
+    const counts = `${written.size} written, ${refused.size} refused, ${unknown.size} unknown`;
+    const message = `${counts}. The key ${JSON.stringify(key)}: ${cause.message}`;
+    super("batch_incomplete", message, { applied: "unknown", cause });
+    Object.assign(this, { name: "BatchIncomplete", written, refused, unknown });
   }
 }
 
@@ -107,6 +123,85 @@ export class Client {
   async delete(namespace, key, options = {}) {
     const headers = conditionHeaders(options);
     return this.#write({ method: "DELETE", path: keyPath(namespace, key), headers }, options);
+  }
+
+  async putMany(namespace, puts, options = {}) {
+    const operations = Array.from(puts, (put) => ({
+      ...(Array.isArray(put) ? { key: put[0], value: put[1] } : put),
+      op: "put",
+    }));
+    return this.#writeMany(namespace, operations, options);
+  }
+
+  async deleteMany(namespace, keys, options = {}) {
+    if (typeof keys === "string") throw new TypeError("keys must be an array, not one string");
+    const operations = Array.from(new Set(keys), (key) => ({
+      ...(typeof key === "string" ? { key } : key),
+      op: "delete",
+    }));
+    return this.#writeMany(namespace, operations, options);
+  }
+
+  // The same rules as in many_writes.py.
+  async #writeMany(namespace, operations, { acknowledge, signal }) {
+    const { batches, large } = splitOperations(operations);
+    if (operations.length > 0 && !/^[0-9a-f]{32}$/.test(namespace)) {
+      const request = { path: "/v1", query: { name: namespace }, linearizable: true };
+      namespace = (await this.#json(request, signal)).namespaces[0].id;
+    }
+    const outcomes = new Map(operations.map(({ key }) => [key, null]));
+    let stop = null; // the error of the keys that are not sent
+    let unknowns = 0; // requests in a row
+    const note = (keys) => {
+      const ends = keys.map((key) => outcomes.get(key));
+      unknowns = ends.every((end) => end.applied === "unknown") ? unknowns + 1 : 0;
+      if (ends.every((end) => end.retryable)) stop = ends[0];
+      else if (unknowns >= this.#urls.length) {
+        const message = `the key was not sent, because earlier ones failed: ${ends[0].message}`;
+        stop = new KvError("unreachable", message, { retryable: true });
+      }
+    };
+    for (const batch of batches) {
+      if (stop) break;
+      await this.#writeBatch(namespace, batch, outcomes, { acknowledge, signal });
+      note(batch.map(({ key }) => key));
+    }
+    for (const { key, value, ...options } of large) {
+      if (stop) break;
+      const put = this.put(namespace, key, value, { ...options, acknowledge, signal });
+      outcomes.set(key, await put.catch((error) => keyError(error, signal)));
+      note([key]);
+    }
+    for (const [key, end] of outcomes) outcomes.set(key, end ?? stop);
+    if ([...outcomes.values()].every((end) => typeof end === "string")) return outcomes;
+    throw new BatchIncomplete(outcomes);
+  }
+
+  // Set the outcome of each key. Send the keys again that a node may accept later.
+  async #writeBatch(namespace, batch, outcomes, { acknowledge, signal }) {
+    const request = { method: "POST", path: namespacePath(namespace), isWrite: true };
+    Object.assign(request, { query: { batch: true }, headers: { "KV-Acknowledge": acknowledge } });
+    const attempt = async (node, onProgress) => {
+      const body = bytesOf(`[${batch.map(({ json }) => json)}]`);
+      const ends = batchOutcomes(await this.#sendTo(node, { ...request, body }, signal), batch);
+      batch.forEach(({ key }, index) => outcomes.set(key, ends[index]));
+      const mayRetry = (end) => end.retryable || end.status === 421;
+      batch = batch.filter((_, index) => mayRetry(ends[index]));
+      if (batch.length === 0) {
+        const isUnknown = ends.some((end) => end.applied === "unknown");
+        if (isUnknown) this.#current = (node + 1) % this.#urls.length;
+        return;
+      }
+      if (batch.length < ends.length) onProgress();
+      throw ends.find(mayRetry);
+    };
+    await this.#retrying(attempt, signal).catch((cause) => {
+      const error = keyError(cause, signal);
+      for (const { key } of batch) {
+        // A refusal of the key itself says more than that of a neighbour.
+        if (error.applied === "unknown" || !outcomes.get(key)) outcomes.set(key, error);
+      }
+    });
   }
 
   async write(namespace, operations, { acknowledge, signal } = {}) {
@@ -377,16 +472,24 @@ export class Client {
     return JSON.parse(decodeText((await this.#send(request, signal)).bytes));
   }
 
-  // Try each node once, then retry with pauses until the time for retries is over.
   async #send(request, signal) {
-    const deadline = performance.now() + this.#retryMs;
+    return this.#retrying((node) => this.#sendTo(node, request, signal), signal);
+  }
+
+  // Try each node once, then retry with pauses until the time for retries is over. After progress,
+  // that time begins again, with the shortest pause.
+  async #retrying(attempt, signal) {
+    let deadline = performance.now() + this.#retryMs;
     const count = this.#urls.length;
     let node = this.#current;
     const misdirected = new Set(); // the edges that cannot serve this request
     for (let attempts = 1; ; attempts++) {
       signal?.throwIfAborted();
       try {
-        return await this.#sendTo(node, request, signal);
+        return await attempt(node, () => {
+          deadline = performance.now() + this.#retryMs;
+          attempts = count;
+        });
       } catch (error) {
         if (!(error instanceof KvError)) throw error;
         if (error.retryable || error.applied === "unknown") {
@@ -839,6 +942,58 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
     // A node sends its 504 only when the write can no longer begin.
     waitSeconds: isUnknown && error?.applied !== "unknown" ? settleSeconds : 0,
   });
+}
+
+// Return the batches, and the puts that need a request of their own. Throws for invalid arguments.
+function splitOperations(operations) {
+  const [batches, large, keys] = [[], [], new Set()];
+  let bytes = 0;
+  for (const operation of operations) {
+    const { op, key, value } = operation;
+    if (typeof key !== "string") throw new TypeError("each key must be a string");
+    if (keys.has(key)) throw new TypeError(`the key ${JSON.stringify(key)} occurs twice`);
+    keys.add(key);
+    const isLarge =
+      op === "put" && (value instanceof Blob || bytesOf(value).length > BATCH_VALUE_BYTES_MAX);
+    const json = JSON.stringify(operationJson(isLarge ? { ...operation, value: "" } : operation));
+    if (isLarge) {
+      large.push(operation);
+      continue;
+    }
+    const size = bytesOf(json).length + 1;
+    bytes += size;
+    if (!batches.length || batches.at(-1).length === BATCH_KEYS_MAX || bytes > BATCH_BYTES) {
+      batches.push([]);
+      bytes = size;
+    }
+    batches.at(-1).push({ key, json });
+  }
+  return { batches, large };
+}
+
+// Return a version or an error for each key of a batch.
+function batchOutcomes({ status, headers, bytes }, batch) {
+  let results;
+  try {
+    results = JSON.parse(decodeText(bytes)).results;
+  } catch {
+    // The page of a proxy.
+  }
+  if (results?.length !== batch.length) {
+    const message = `the answer (${status}) is not from a kvp2p node; the keys may be stored`;
+    const details = { status, applied: "unknown", waitSeconds: SETTLE_SECONDS };
+    throw new KvError("outcome_unknown", message, details);
+  }
+  const errorOf = (result) =>
+    responseError({ status: result.status, headers }, JSON.stringify(result), true, SETTLE_SECONDS);
+  return results.map((result) => result.version ?? errorOf(result));
+}
+
+// Return the outcome of a key whose request has thrown. Other errors than KvError come before a
+// request is sent: from an invalid header, or from the token function.
+function keyError(error, signal) {
+  signal?.throwIfAborted();
+  return error instanceof KvError ? error : new KvError("not_sent", `${error}`, { cause: error });
 }
 
 // A namespace is also missing briefly while titles are swapped.

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from kvp2p import Client, Replica
-from kvp2p.client import AtomicDelete, AtomicPut, RequestError, RequestFailed
+from kvp2p.client import AtomicDelete, AtomicPut, BatchIncomplete, RequestError, RequestFailed
 from kvp2p.core.data.admission import decode_authority
 from kvp2p.core.data.system_rows import hash_token
 from kvp2p.http.api.metrics import METRIC_HELP
@@ -157,6 +157,20 @@ def test_writes_through_an_edge_are_visible_there_at_once(
         wait_until(lambda: reader.ask("GET", f"/v1/menu/{key}").body == value)  # noqa: B023
     assert reader.ask("GET", "/v1/menu/gone", KV_Min_Version=version).status == 404
     assert check_store(edge.directory / "store") == check_store(reader.directory / "store") == []
+
+
+def test_batch_through_an_edge_has_the_outcome_of_each_key(
+    cluster: EdgeCluster, edge: Served, reader: Served
+) -> None:
+    keys = ["early", *(f"batch/{number:04}" for number in range(1_500))]
+    # The first edge is not writable.
+    with Client([reader.url, edge.url], cluster.token) as client:
+        with pytest.raises(BatchIncomplete) as raised:
+            client.put_many("menu", [AtomicPut(key, "b", if_exists=False) for key in keys])
+        listed = {key.name: key.version for key in client.list("menu", "batch/")}
+        assert (list(raised.value.refused), raised.value.written) == (["early"], listed)
+        client.delete_many("menu", listed)
+        assert (list(client.list("menu", "batch/")), client.url) == ([], reader.url)
 
 
 def test_write_needs_a_token_that_may_write(cluster: EdgeCluster, edge: Served) -> None:
