@@ -23,6 +23,7 @@ from kvp2p.client.calls import put_headers
 from kvp2p.client.documents import key_page
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import LINEARIZABLE
+from kvp2p.client.many_writes import key_ends
 from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from kvp2p.client.steps import ConnectionLost, Headers, NotSent, Response
 
@@ -211,6 +212,21 @@ class OutcomeClient:
         body = json.dumps(operations).encode("ascii")
         return written(await self._write(b"POST", self._namespace_path(namespace), (), body))
 
+    async def write_batch(
+        self, namespace: str, operations: Sequence[Mapping[str, object]]
+    ) -> list[WriteOutcome]:
+        """Send operations as a batch, and return the outcome of each."""
+        body = json.dumps(operations).encode("ascii")
+        result = await self._write(b"POST", self._namespace_path(namespace) + b"?batch", (), body)
+        whole = written(result)
+        if not isinstance(whole, Acked):
+            return [whole] * len(operations)
+        assert isinstance(result, Response)
+        return [
+            Acked(end, whole.is_visible) if isinstance(end, str) else _failed(end)
+            for end in key_ends(result, len(operations), _NODE)
+        ]
+
     async def list_keys(
         self,
         namespace: str,
@@ -360,7 +376,10 @@ def written(result: Response | ConnectionLost) -> WriteOutcome:
     if isinstance(result, Response) and 200 <= result.status < 300:
         version = result.headers.get(b"kv-version", b"").decode("ascii", "replace")
         return Acked(version, is_visible=result.headers.get(b"kv-visible") != b"pending")
-    failure = failure_of(result, _NODE, is_write=True)
+    return _failed(failure_of(result, _NODE, is_write=True))
+
+
+def _failed(failure: RequestFailed | OutcomeUnknown) -> Refused | Unknown:
     if isinstance(failure, OutcomeUnknown):
         return Unknown(failure.reason, is_settled=not failure.wait_s)
     return Refused(failure.status, failure.code, failure.message, failure.retry_after_s)

@@ -6,12 +6,14 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
+from itertools import islice
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 
 import trio
 
-from kvp2p.client import Found, Namespace, RequestFailed
+from kvp2p import AsyncClient
+from kvp2p.client import Found, KvError, Namespace, RequestFailed
 from scripts.programs.cluster.node_status import find_leader
 from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.state_file import Node, State
@@ -27,7 +29,7 @@ from scripts.programs.outcome_client import (
 )
 
 NAMESPACE = "demo"
-WRITERS = 128  # the number of writes in flight, over two connections
+LOADED_AT_ONCE = 2_000  # keys between two steps of the progress bar
 READ_BATCH = 64
 MEASURED_WRITES, MEASURED_PER_S = 300, 60
 REWRITES = 1_000
@@ -93,7 +95,7 @@ class Demo:
     async def _load_and_compare(self, clients: dict[str, OutcomeClient]) -> None:
         writer = self.writer.name
         heading(
-            f"2  Load {len(self.entries):,} translations with single PUTs to {writer}, which is "
+            f"2  Load {len(self.entries):,} translations in batches through {writer}, which is "
             "not the leader"
         )
         made = await clients[writer].create_namespace(NAMESPACE)
@@ -101,15 +103,32 @@ class Demo:
             raise StepFailed(f"the namespace was not created: {made}")
         console.print(f"  namespace {NAMESPACE!r} is {made.id}")
         start = trio.current_time()
-        self.newest = await load(clients[writer], self.entries, "written")
+        self.newest = await self._load(self.entries, "written")
         seconds = trio.current_time() - start
         self.summary.add(
-            f"single PUTs through {writer}",
+            f"batches through {writer}",
             f"{len(self.entries):,} acknowledged, {len(self.entries) / seconds:,.0f}/s",
             good=True,
         )
         heading("3  Read every key at every node, and compare it byte by byte")
         await self.compare(clients, "first comparison")
+
+    async def _load(self, entries: dict[str, bytes], label: str) -> str:
+        """Write entries through `writer`, and return the greatest version. Raises StepFailed."""
+        node = self.writer
+        newest = ""
+        waiting = iter(entries.items())
+        ca_file = node.ca_file if node.is_https else None
+        async with AsyncClient(node.data_url, self.state.admin_token, ca_file=ca_file) as client:
+            with progress(label, len(entries)) as advance:
+                while part := dict(islice(waiting, LOADED_AT_ONCE)):
+                    try:
+                        versions = await client.put_many(NAMESPACE, part)
+                    except KvError as error:
+                        raise StepFailed(f"not all keys were written: {error}") from error
+                    newest = max(newest, *versions.values())
+                    advance(len(part))
+        return newest
 
     async def compare(self, clients: dict[str, OutcomeClient], what: str) -> None:
         """Compare all entries at all nodes, and add the result to the summary."""
@@ -175,15 +194,16 @@ class Demo:
 
     async def _write_again_and_compare(self, clients: dict[str, OutcomeClient]) -> None:
         heading(f"6  Write {REWRITES:,} keys again, and compare everything once more")
-        writer = self.writer.name
         keys = list(self.entries)
         again = {
             key: self.entries[key] + b" (again)"
             for key in keys[:: max(1, len(keys) // REWRITES)][:REWRITES]
         }
         self.entries = self.entries | again
-        self.newest = await load(clients[writer], again, "written again")
-        self.summary.add(f"PUTs without {self._leader}", f"{len(again):,} acknowledged", good=True)
+        self.newest = await self._load(again, "written again")
+        self.summary.add(
+            f"writes without {self._leader}", f"{len(again):,} acknowledged", good=True
+        )
         await self.compare(clients, "second comparison")
         self.summary.add(
             "comparisons (keys × nodes, twice)", f"{self.comparisons:,}", good=self.comparisons > 0
@@ -216,28 +236,6 @@ def contains_any(path: Path, texts: Iterable[bytes]) -> bool:
         return False
     with path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as content:
         return any(content.find(text) >= 0 for text in texts)
-
-
-async def load(client: OutcomeClient, entries: dict[str, bytes], label: str) -> str:
-    """Write all entries with single PUTs, and return the greatest version. Raises StepFailed at the
-    first write that is not acknowledged.
-    """
-    waiting = iter(entries.items())
-    newest = ""
-
-    with progress(label, len(entries)) as advance:
-
-        async def work() -> None:
-            nonlocal newest
-            for key, value in waiting:
-                outcome = await client.put(NAMESPACE, key, value)
-                if not isinstance(outcome, Acked):
-                    raise StepFailed(f"the write of {key!r} was not acknowledged: {outcome}")
-                newest = max(newest, outcome.version)
-                advance(1)
-
-        await in_parallel([work] * WRITERS)
-    return newest
 
 
 async def in_parallel(works: Iterable[Callable[[], Awaitable[None]]]) -> None:

@@ -68,6 +68,7 @@ CLIENT: Final = ClientConfig(
 PAUSE_SECONDS_MAX = 0.15
 RETRY_SECONDS = 0.05
 BULK_WRITES = 25
+BATCH_WRITES = 6
 # Large values are made of these blocks, so that they share chunks.
 BLOCKS: Final = tuple(random.Random(number).randbytes(CHUNK_BYTES) for number in range(4))
 LARGE_BYTES_MAX = 3 * CHUNK_BYTES
@@ -140,6 +141,7 @@ class Session:
             self._put_expiring: 2,
             self._put_large: 3,
             self._put_many: 1,
+            self._write_batch: 2,
             self._write_atomically: 5,
             self._list_shared: 2,
             self._read_linearizably: 10,
@@ -172,6 +174,27 @@ class Session:
         async with trio.open_nursery() as nursery:
             for key in self._random.sample(LASTING, BULK_WRITES):
                 nursery.start_soon(self.put, key)
+
+    async def _write_batch(self) -> None:
+        """Put some keys in a batch. Two have a condition that often fails, so it is divided."""
+        conditions = dict.fromkeys(self._random.sample(LASTING, BATCH_WRITES), "")
+        conditions |= dict.fromkeys(self._random.sample(PASSING, 2), "absent")
+        node = self._node
+        disk = self._journal.disks[node]
+        sent: list[dict[str, object]] = []
+        started: list[tuple[int, Requested]] = []
+        for key, condition in conditions.items():
+            value = self._unique_text()
+            exists = False if condition else None
+            sent.append({"op": "put", "key": key, "value": value, "if_exists": exists})
+            content = content_of(value.encode(), None)
+            put = Requested(
+                "put", self._namespace, key.encode().hex(), content, condition=condition
+            )
+            started.append((self._record_request(self._journal.now_ns(), node, (put,)), put))
+        outcomes = await self._clients[node].write_batch(self._namespace, sent)
+        for (number, put), outcome in zip(started, outcomes, strict=True):
+            self._note_end(number, (put,), outcome, node, disk)
 
     async def _write_atomically(self) -> None:
         """Put some keys and delete another one, in one atomic write."""
@@ -258,6 +281,17 @@ class Session:
         disk = self._journal.disks[self._node]
         number = self._record_request(self._journal.now_ns(), node, requested, value_bytes)
         outcome = await send(self._clients[node])
+        self._note_end(number, requested, outcome, node, disk)
+        return outcome
+
+    def _note_end(
+        self,
+        number: int,
+        requested: tuple[Requested, ...],
+        outcome: WriteOutcome,
+        node: str,
+        disk: int,
+    ) -> None:
         self._journal.add(self._end_of(number, len(requested), outcome, disk))
         if isinstance(outcome, Unknown) and requested[0].namespace != SYSTEM:
             self._unsettled = requested[0]
@@ -265,7 +299,6 @@ class Session:
             self.newest = max(self.newest, outcome.version)
         elif node == self._node and not (isinstance(outcome, Refused) and outcome.status == 412):
             self._change_node()
-        return outcome
 
     def _record_request(
         self, at_ns: int, node: str, requested: tuple[Requested, ...], value_bytes: int = 0
