@@ -12,8 +12,8 @@ __all__ = ["AsyncClient", "Client", "Replica", "__version__"]
 
 
 def __getattr__(name: str) -> object:
-    """Import a class only when a program uses it. `Replica` loads LMDB, and the clients load httpx.
-    Both take time, and most commands do not need them.
+    """Import a class only when a program uses it. `Replica` needs the extra of that name, and a
+    node does not need the clients.
     """
     if name == "Replica":
         from kvp2p.store.reads.replica import Replica

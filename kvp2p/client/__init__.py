@@ -1,7 +1,8 @@
 """The results and errors of `kvp2p.Client` and `kvp2p.AsyncClient`, and the errors of
 `kvp2p.Replica`. See docs/guides/use/clients.md.
 
-The two classes are in `client.py`. They are not imported here, because httpx takes long to load.
+The two classes are in `client.py`. They are not imported here, because a node needs only the
+documents.
 """
 
 from kvp2p.client.documents import (

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from itertools import count
+from typing import Any
 
 import trio
 
@@ -62,6 +63,15 @@ class BulkClient(AsyncClient):
             self._failures[url] = trio.current_time(), lost.reason
             raise
         self._connections[slot] = opened
+
+    @property
+    def _transport(self) -> Any:
+        return self
+
+    pause = staticmethod(trio.sleep)
+
+    async def send(self, step: SendRequest) -> tuple[Response | ConnectionLost, None]:
+        return await self._exchange(step), None
 
     async def _exchange(self, step: SendRequest) -> Response | ConnectionLost:
         assert isinstance(step.body, bytes)

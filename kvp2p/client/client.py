@@ -1,10 +1,9 @@
-"""`Client` and `AsyncClient`: they perform the steps of `calls.py` with httpx.
+"""`Client` and `AsyncClient`: they perform the steps of `calls.py` with a transport.
 
-Decides: where address, token and CA file come from, and which errors of httpx prove that a request
-was not sent.
-Keeps true: a step sends its request once; httpx repeats nothing and follows no redirect [I10]. The
-stream of a watch is closed when its iterator is closed. A connection is used only by the process
-and the event loop that opened it.
+Decides: where address, token and CA file come from.
+Keeps true: the stream of a watch is closed when its iterator is closed. A connection is used only
+by the process and the event loop that opened it. A blocking program without a mirror loads no
+library for async I/O, which would take longer than all else that `kvp2p get` does.
 """
 # ruff: noqa: SLF001  the functions of this module are the methods of its clients
 
@@ -14,7 +13,6 @@ import functools
 import inspect
 import os
 import re
-import ssl
 import time
 from collections.abc import (
     AsyncGenerator,
@@ -25,71 +23,33 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import (
-    AbstractAsyncContextManager,
-    AsyncExitStack,
-    ExitStack,
-    asynccontextmanager,
-    suppress,
-)
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
-from typing import (
-    Any,
-    Concatenate,
-    Final,
-    Generic,
-    NamedTuple,
-    ParamSpec,
-    Self,
-    TypeVar,
-    cast,
-    get_args,
-)
-
-import anyio
-import httpx
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast, get_args
 
 from kvp2p.client import steps
 from kvp2p.client.calls import Acknowledge, Calls
 from kvp2p.client.failover import Nodes
-from kvp2p.client.mirror import MIRROR_BYTES_MAX, Mirror, MirrorSource, ThreadMirror
-from kvp2p.client.steps import ConnectionLost, FileBody, Plan, Response, SendRequest, Series
+from kvp2p.client.steps import FileBody, Plan, Series
+from kvp2p.client.transport.blocking import BlockingStream, BlockingTransport
+from kvp2p.client.transport.connections import client_headers, endpoint_of
 from kvp2p.core.errors import ConfigError
-from kvp2p.net.addresses import URL_DEFAULT, connection_failure, parse_data_url
+from kvp2p.net.addresses import URL_DEFAULT
 from kvp2p.net.tls.contexts import client_context
 
-CONNECT_TIMEOUT_S: Final = 3.0  # long enough to repeat a lost SYN, which takes 1 s
+if TYPE_CHECKING:
+    from kvp2p.client.mirror import Mirror, MirrorSource, ThreadMirror
+    from kvp2p.client.transport.asynchronous import AsyncStream, AsyncTransport
+
+MIRROR_BYTES_MAX: Final = 64 << 20  # guess
 _TOKEN: Final = re.compile("[!-~]*")
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
 
 
-class _Owner(NamedTuple):
-    """Who may use a connection: a process, and an event loop of asyncio or a token of trio."""
-
-    process: int
-    loop: Any = None
-
-
-def _has_ended(owner: _Owner) -> bool:
-    """Return whether an owner is an event loop of this process that no longer runs."""
-    if owner.process != os.getpid() or owner.loop is None:
-        return False
-    if hasattr(owner.loop, "is_closed"):
-        return bool(owner.loop.is_closed())
-    try:
-        owner.loop.run_sync_soon(int)
-    except RuntimeError:  # trio.RunFinishedError
-        return True
-    return False
-
-
-class _Base(Generic[Http]):
+class _Base:
     """The settings that both clients share."""
-
-    _http_class: type[Http]
 
     def __init__(
         self,
@@ -127,9 +87,13 @@ class _Base(Generic[Http]):
         self._ca_file = ca_file or None
         self._nodes = Nodes(urls, timeout_s, retry_s)
         self._calls = Calls(self._nodes, acknowledge)
-        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._trust = client_context(self._ca_file)
-        self._pools: dict[_Owner, Http] = {}
+        self._headers = client_headers(token)
+        needs_trust = ca_file or any(endpoint_of(url).is_encrypted for url in urls)
+        self._trust = client_context(self._ca_file) if needs_trust else None
+        # The transports of other processes are left alone: two processes that read from one socket
+        # would get each other's responses.
+        self._blocking_transports: dict[int, BlockingTransport] = {}  # by process
+        self._async_transports: dict[tuple[int, Any], AsyncTransport] = {}  # also by event loop
         self._mirrors: dict[int, ThreadMirror] = {}  # the open ones, by id
 
     @property
@@ -137,173 +101,71 @@ class _Base(Generic[Http]):
         """The data port of the node that gets the next request."""
         return self._nodes.urls[self._nodes.current]
 
-    @staticmethod
-    def _owner() -> _Owner:
-        return _Owner(os.getpid())
+    def _mirror_source(
+        self, namespace: str, prefix: str, file: str | os.PathLike[str] | None, bytes_max: int
+    ) -> MirrorSource:
+        from kvp2p.client.mirror import MirrorSource
 
-    @property
-    def _http(self) -> Http:
-        """The connections of the present owner. Those of other owners are left alone: two
-        processes that read from one socket would get each other's responses.
-        """
-        owner = self._owner()
-        if owner not in self._pools:
-            for ended in filter(_has_ended, list(self._pools)):
-                self._pools.pop(ended, None)
-            limits = httpx.Limits(max_connections=None)  # each watch keeps a connection
-            pool = self._http_class(
-                headers=self._headers, verify=self._trust, limits=limits, trust_env=False
-            )
-            self._pools.setdefault(owner, pool)
-        return self._pools[owner]
-
-    def _request(self, step: SendRequest) -> httpx.Request:
-        connect_s = min(step.timeout_s, CONNECT_TIMEOUT_S)
-        read_s = step.timeout_s + steps.large_s(len(step.body))
-        request = self._http.build_request(
-            step.method,
-            step.url + step.target,
-            headers=step.headers,
-            content=None if isinstance(step.body, FileBody) else step.body,
-            timeout=httpx.Timeout(read_s, connect=connect_s),
-        )
-        if isinstance(step.body, FileBody):
-            request.headers["Content-Length"] = str(len(step.body))
-            request.stream = _FileStream(step.body)
-        return request
+        path = None if file is None else Path(file).absolute()
+        return MirrorSource(self._nodes, namespace, prefix, path, bytes_max)
 
 
-class _FileStream(httpx.SyncByteStream, httpx.AsyncByteStream):
-    """A `FileBody` for httpx. It is no async generator, because httpx would not close that."""
-
-    def __init__(self, body: FileBody) -> None:
-        body.is_complete = False
-        self._parts = iter(body)
-
-    def __iter__(self) -> Iterator[bytes]:
-        return self._parts
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
-    async def __anext__(self) -> bytes:
-        if part := next(self._parts, b""):
-            return part
-        raise StopAsyncIteration
-
-
-class _Run:
-    """Performs the steps of one call of a `Client`."""
-
-    _sent: SendRequest
-    _streamed: SendRequest  # the request of the open stream
-    _process: int  # the process that has sent it
-    _parts: Iterator[bytes]
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._cleanup = ExitStack()
-
-    def items(self, series: Series[T]) -> Generator[T, None, None]:
-        with self._cleanup, suppress(StopIteration):
-            step = next(series)
-            while True:
-                if isinstance(step, steps.Deliver):
-                    yield step.item
-                    step = next(series)
-                else:
-                    step = series.send(self._perform(step))
-
-    def _perform(self, step: steps.Step) -> object:
-        try:
-            if isinstance(step, steps.Receive):
-                self._sent = self._streamed
-                if self._process != os.getpid():
-                    return steps.Unanswered(
-                        f"the connection to {self._sent.url} belongs to the parent"
-                    )
-                return next(self._parts, b"")
-            if isinstance(step, steps.Pause):
+def _perform(client: Client, series: Series[T]) -> Generator[T, None, None]:
+    """Perform the steps of one call, and yield the items that it delivers."""
+    stream: BlockingStream | None = None
+    result: object = None
+    try:
+        while step := _next_step(series, result):
+            result = None
+            if isinstance(step, steps.Deliver):
+                yield step.item
+            elif isinstance(step, steps.SendRequest):
+                if step.is_stream and stream:
+                    ended, stream = stream, None
+                    ended.close()
+                result, opened = client._transport.send(step)
+                stream = opened or stream
+            elif isinstance(step, steps.Receive):
+                assert stream is not None
+                result = stream.receive()
+            else:
                 time.sleep(step.seconds)
-                return None
-            self._sent = step
-            request = self._client._request(step)
-            if step.is_write:
-                request.extensions["trace"] = self._note_write
-            if not step.is_stream:
-                return _response(response := self._client._http.send(request), response.content)
-            self._cleanup.close()
-            self._streamed = step
-            self._process = os.getpid()
-            response = self._client._http.send(request, stream=True)
-            self._cleanup.callback(response.close)
-            if response.status_code == httpx.codes.OK:
-                self._parts = response.iter_bytes()
-                return _response(response, b"")
-            return _response(response, response.read())
-        except (httpx.RequestError, httpx.InvalidURL) as error:
-            return _lost(self._sent, error)
-
-    def _note_write(self, event: str, _details: object) -> None:
-        if event.endswith("send_request_headers.started"):
-            body = self._sent.body
-            self._client._last_write = body if isinstance(body, FileBody) else True
+    finally:
+        if stream:
+            stream.close()
 
 
-class _AsyncRun:
-    """Performs the steps of one call of an `AsyncClient`."""
-
-    _sent: SendRequest
-    _streamed: SendRequest
-    _parts: AsyncIterator[bytes]
-
-    def __init__(self, client: AsyncClient) -> None:
-        self._client = client
-        self._cleanup = AsyncExitStack()
-
-    async def items(self, series: Series[T]) -> AsyncGenerator[T, None]:
-        async with self._cleanup:
-            with suppress(StopIteration):
-                step = next(series)
-                while True:
-                    if isinstance(step, steps.Deliver):
-                        yield step.item
-                        step = next(series)
-                    else:
-                        step = series.send(await self._perform(step))
-
-    async def _perform(self, step: steps.Step) -> object:
-        try:
-            if isinstance(step, steps.Receive):
-                self._sent = self._streamed
-                return await anext(self._parts, b"")
-            if isinstance(step, steps.Pause):
-                await anyio.sleep(step.seconds)
-                return None
-            self._sent = step
-            if not step.is_stream:
-                return await self._client._exchange(step)
-            await self._cleanup.aclose()
-            self._streamed = step
-            response = await self._client._http.send(self._client._request(step), stream=True)
-            if response.status_code == httpx.codes.OK:
-                self._parts = response.aiter_bytes()
-                self._cleanup.push_async_callback(_close_stream, response, self._parts)
-                return _response(response, b"")
-            self._cleanup.push_async_callback(response.aclose)
-            return _response(response, await response.aread())
-        except (httpx.RequestError, httpx.InvalidURL, ssl.SSLError) as error:  # SSLError: asyncio
-            return _lost(self._sent, error)
+async def _perform_async(client: AsyncClient, series: Series[T]) -> AsyncGenerator[T, None]:
+    """The same as `_perform`, for trio and asyncio."""
+    stream: AsyncStream | None = None
+    result: object = None
+    try:
+        while step := _next_step(series, result):
+            result = None
+            if isinstance(step, steps.Deliver):
+                yield step.item
+            elif isinstance(step, steps.SendRequest):
+                if step.is_stream and stream:
+                    ended, stream = stream, None
+                    await ended.aclose()
+                result, opened = await client._transport.send(step)
+                stream = opened or stream
+            elif isinstance(step, steps.Receive):
+                assert stream is not None
+                result = await stream.receive()
+            else:
+                await client._transport.pause(step.seconds)
+    finally:
+        if stream:
+            await stream.aclose()
 
 
-async def _close_stream(response: httpx.Response, parts: AsyncIterator[bytes]) -> None:
-    """Close the connection, and read the nested generators of httpx to their end. Closing only
-    the outermost would leave the others to the garbage collector, which trio warns about.
-    """
-    with anyio.CancelScope(shield=True), suppress(httpx.RequestError, httpx.StreamError):
-        await response.aclose()
-        async for _ in parts:
-            pass
+def _next_step(series: Series[T], result: object) -> steps.Step | steps.Deliver[T] | None:
+    """Give a call the result of its last step. Return its next step, or None at its end."""
+    try:
+        return series.send(result)
+    except StopIteration:
+        return None
 
 
 def _as_series(plan: Plan[T]) -> Series[T]:
@@ -327,7 +189,7 @@ def _blocking(
 ) -> Callable[Concatenate[Client, P], T]:
     def method(client: Client, /, *arguments: P.args, **named: P.kwargs) -> T:
         series = _as_series(call(client._calls, *arguments, **named))
-        [result] = _Run(client).items(series)
+        [result] = _perform(client, series)
         return result
 
     return _described_as(call, method)
@@ -338,7 +200,7 @@ def _awaited(
 ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     async def method(client: AsyncClient, /, *arguments: P.args, **named: P.kwargs) -> T:
         series = _as_series(call(client._calls, *arguments, **named))
-        [result] = [item async for item in _AsyncRun(client).items(series)]
+        [result] = [item async for item in _perform_async(client, series)]
         return result
 
     return _described_as(call, method)
@@ -350,7 +212,7 @@ def _iterated(
     def method(
         client: Client, /, *arguments: P.args, **named: P.kwargs
     ) -> Generator[T, None, None]:
-        return _Run(client).items(call(client._calls, *arguments, **named))
+        return _perform(client, call(client._calls, *arguments, **named))
 
     return _described_as(call, method, Iterator)
 
@@ -361,20 +223,17 @@ def _async_iterated(
     def method(
         client: AsyncClient, /, *arguments: P.args, **named: P.kwargs
     ) -> AsyncGenerator[T, None]:
-        return _AsyncRun(client).items(call(client._calls, *arguments, **named))
+        return _perform_async(client, call(client._calls, *arguments, **named))
 
     return _described_as(call, method, AsyncIterator)
 
 
-class Client(_Base[httpx.Client]):
+class Client(_Base):
     """A blocking client of one cluster. Close it, or use it with `with`.
 
     Threads may share it, and children of `fork` may use it.
     Calls raise RequestFailed if nothing was written, and OutcomeUnknown if that is not certain.
     """
-
-    _http_class = httpx.Client
-    _last_write: bool | FileBody = False
 
     get = _blocking(Calls.get)
     find = _blocking(Calls.find)
@@ -407,9 +266,16 @@ class Client(_Base[httpx.Client]):
     admin = _blocking(Calls.admin)
 
     @property
+    def _transport(self) -> BlockingTransport:
+        transports, process = self._blocking_transports, os.getpid()
+        if process not in transports:
+            transports.setdefault(process, BlockingTransport(self._headers, self._trust))
+        return transports[process]
+
+    @property
     def has_sent_write(self) -> bool:
         """Whether the latest write may have reached a node. Check it after a KeyboardInterrupt."""
-        write = self._last_write
+        write = self._transport.last_write
         return write.is_complete if isinstance(write, FileBody) else write
 
     def mirror(
@@ -426,13 +292,14 @@ class Client(_Base[httpx.Client]):
         no node answers within 2 seconds. Raises RequestFailed, also if the keys and values need
         more than `bytes_max`.
         """
-        path = None if file is None else Path(file).absolute()
-        source = MirrorSource(self._nodes, namespace, prefix, path, bytes_max)
+        from kvp2p.client.mirror import ThreadMirror
+
+        source = self._mirror_source(namespace, prefix, file, bytes_max)
         inner = AsyncClient(self._nodes.urls, self._token or "", ca_file=self._ca_file or "")
 
         @asynccontextmanager
         async def feeding(mirror: Mirror) -> AsyncIterator[None]:
-            async with inner, source.feeding(mirror, lambda plan: _AsyncRun(inner).items(plan)):
+            async with inner, source.feeding(mirror, functools.partial(_perform_async, inner)):
                 yield
 
         mirror = ThreadMirror(feeding, lambda closed: self._mirrors.pop(id(closed), None))
@@ -443,7 +310,7 @@ class Client(_Base[httpx.Client]):
         """Close all mirrors and connections."""
         for mirror in tuple(self._mirrors.values()):
             mirror.close()
-        self._http.close()
+        self._transport.close()
 
     def __enter__(self) -> Self:
         return self
@@ -452,17 +319,11 @@ class Client(_Base[httpx.Client]):
         self.close()
 
 
-class AsyncClient(_Base[httpx.AsyncClient]):
+class AsyncClient(_Base):
     """The same as `Client`, for trio and asyncio. Tasks may share it.
 
     A write that is cancelled may have been applied.
     """
-
-    _http_class = httpx.AsyncClient
-
-    @staticmethod
-    def _owner() -> _Owner:
-        return _Owner(os.getpid(), anyio.lowlevel.current_token().native_token)
 
     get = _awaited(Calls.get)
     find = _awaited(Calls.find)
@@ -503,16 +364,27 @@ class AsyncClient(_Base[httpx.AsyncClient]):
         bytes_max: int = MIRROR_BYTES_MAX,
     ) -> AbstractAsyncContextManager[Mirror]:
         """The same as `Client.mirror`, for `async with`. A task keeps the mirror current."""
-        path = None if file is None else Path(file).absolute()
-        source = MirrorSource(self._nodes, namespace, prefix, path, bytes_max)
-        return source.feeding(Mirror(), lambda plan: _AsyncRun(self).items(plan))
+        from kvp2p.client.mirror import Mirror
 
-    async def _exchange(self, step: SendRequest) -> Response | ConnectionLost:
-        return _response(response := await self._http.send(self._request(step)), response.content)
+        source = self._mirror_source(namespace, prefix, file, bytes_max)
+        return source.feeding(Mirror(), functools.partial(_perform_async, self))
+
+    @property
+    def _transport(self) -> AsyncTransport:
+        from kvp2p.client.transport import asynchronous
+
+        transports = self._async_transports
+        owner = os.getpid(), asynchronous.running_loop()
+        if owner not in transports:
+            for process, loop in list(transports):
+                if process == os.getpid() and asynchronous.has_ended(loop):
+                    transports.pop((process, loop), None)
+            transports[owner] = asynchronous.AsyncTransport(self._headers, self._trust)
+        return transports[owner]
 
     async def aclose(self) -> None:
         """Close all connections."""
-        await self._http.aclose()
+        await self._transport.aclose()
 
     async def __aenter__(self) -> Self:
         return self
@@ -523,26 +395,7 @@ class AsyncClient(_Base[httpx.AsyncClient]):
 
 def _checked_url(url: str) -> str:
     try:
-        parse_data_url(url)
+        endpoint_of(url)
     except ValueError as error:
         raise ConfigError(f"invalid url {url!r}: {error}") from None
     return url.rstrip("/")
-
-
-def _response(response: httpx.Response, body: bytes) -> Response:
-    return Response(response.status_code, response.headers.raw, body, closes=False)
-
-
-def _lost(step: SendRequest, error: Exception) -> ConnectionLost:
-    is_late = isinstance(error, httpx.TimeoutException)
-    reason = "timed out" if is_late else connection_failure(error) or "the connection was closed"
-    # httpx raises these before it has sent a byte of the request, also if TLS fails.
-    if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.InvalidURL):
-        return steps.NotSent(f"cannot reach {step.url}: {reason}")
-    if isinstance(step.body, FileBody) and not step.body.is_complete:
-        return steps.NotSent(
-            f"{step.url} did not get the whole value, and stored nothing: {reason}"
-        )
-    if step.is_stream and isinstance(error, httpx.RemoteProtocolError) and "chunked read" in reason:
-        return steps.Unanswered(f"{step.url} closed the connection")
-    return steps.Unanswered(f"no answer from {step.url}: {reason}")

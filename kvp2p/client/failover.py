@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import os
 import random
+import re
 import threading
 import time
 from collections.abc import Sequence
@@ -30,11 +31,20 @@ PAUSE_S_MAX: Final = 2.0
 LINEARIZABLE: Final[Headers] = ((b"KV-Consistency", b"linearizable"),)
 
 _LOG: Final = logging.getLogger("kvp2p.client")
-# Guards the newest written version of each client. A child of `fork` must not inherit it locked.
-_lock: Final = threading.Lock()
-os.register_at_fork(
-    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
-)
+_UNSAFE_IN_TARGET: Final = re.compile('[^!-~]+|[#"<>`]')
+
+
+def fork_safe_lock() -> threading.RLock:
+    """Return a lock that a child of `fork` never inherits locked."""
+    lock = threading.RLock()
+    if hasattr(os, "register_at_fork"):  # Windows has no `fork`
+        os.register_at_fork(
+            before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
+        )
+    return lock
+
+
+_lock: Final = fork_safe_lock()  # guards the newest written version of each client
 
 
 class Nodes:
@@ -115,7 +125,8 @@ class Nodes:
         With `rounds`, continue the attempts of an earlier request.
         """
         steps.encode_fields(headers)  # raises ValueError for line breaks
-        if len(target) > HTTP_URL_BYTES_MAX:  # httpx would take a longer one for a bad address
+        target = _UNSAFE_IN_TARGET.sub(lambda found: quote(found[0]), target)
+        if len(target) > HTTP_URL_BYTES_MAX:
             message = f"the URL has {len(target)} bytes; the limit is {HTTP_URL_BYTES_MAX}"
             raise RequestFailed(
                 "url_too_long", f"{message}. A key has at most {KEY_BYTES_MAX}", 414
@@ -203,5 +214,5 @@ def target_of(namespace: str, key: str | None = None, /, **query: str | int | No
 
 
 def _segment(name: str) -> str:
-    # Escape slashes and lone dots, or httpx would shorten a path such as a/../b.
+    # Escape slashes and lone dots, or a proxy would shorten a path such as a/../b.
     return name.replace(".", "%2E") if name in (".", "..") else quote(name, safe="")

@@ -14,11 +14,13 @@ rules, and the same file.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import logging
 import math
 import os
+import socket
 import tempfile
 import threading
 import time
@@ -49,12 +51,11 @@ import anyio
 
 from kvp2p.client.documents import Change, change_of
 from kvp2p.client.errors import RequestFailed, Unavailable
-from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
+from kvp2p.client.failover import PAUSE_S_MAX, Nodes, fork_safe_lock, target_of
 from kvp2p.client.steps import Series
 from kvp2p.client.watching import ValueFetcher, watch_events
 
 # Guesses.
-MIRROR_BYTES_MAX: Final = 64 << 20
 KEY_OVERHEAD_BYTES: Final = 400  # the objects of one key
 FILE_AFTER_S: Final = 2.0  # a start waits this long for a node, and then uses the file
 REFUSED_PAUSE_S: Final = 30.0  # a refusal lasts until a person acts
@@ -65,10 +66,7 @@ Perform = Callable[[Series[Change]], AsyncGenerator[Change, None]]
 
 _LOG: Final = logging.getLogger("kvp2p.mirror")
 # Guards the keys of all mirrors. A child of `fork` must inherit neither the lock nor half a write.
-_lock: Final = threading.RLock()
-os.register_at_fork(
-    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
-)
+_lock: Final = fork_safe_lock()
 
 
 class Mirror(Mapping[str, bytes]):
@@ -400,6 +398,16 @@ def _event_data(put: Change) -> dict[str, Any]:
     }
 
 
+class _ThreadLoop(asyncio.SelectorEventLoop):
+    """The event loop of a `ThreadMirror`. asyncio looks up host names in an executor, which stops
+    when the main thread ends, although other threads of the program may go on.
+    """
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
+        look_up = partial(socket.getaddrinfo, host, port, **options)
+        return await anyio.to_thread.run_sync(look_up, abandon_on_cancel=True)
+
+
 class ThreadMirror(Mirror):
     """The mirror of a blocking client. Its watch runs in a thread. Close it, or use `with`.
 
@@ -429,25 +437,27 @@ class ThreadMirror(Mirror):
                     self._start_thread()
 
     def _start_thread(self) -> Future[None]:
-        import trio  # it takes long to load, and most programs have no mirror
-
         started: Future[None] = Future()
-        self._stop: Future[Callable[[], None]] = Future()
+        self._stop: Future[Callable[[], object]] = Future()
 
         async def run() -> None:
-            scope = trio.CancelScope()
-            token = trio.lowlevel.current_trio_token()
-            self._stop.set_result(partial(token.run_sync_soon, scope.cancel))
+            scope = anyio.CancelScope()
+            loop = asyncio.get_running_loop()
+            self._stop.set_result(partial(loop.call_soon_threadsafe, scope.cancel))
             try:
                 with scope:
                     async with self._feeding(self):
                         started.set_result(None)
-                        await trio.sleep_forever()
+                        await anyio.sleep_forever()
             except Exception as error:  # noqa: BLE001  the constructor raises it
                 started.set_exception(error)
 
+        def run_loop() -> None:
+            with asyncio.Runner(loop_factory=_ThreadLoop) as runner:
+                runner.run(run())
+
         self._process = os.getpid()
-        self._thread = threading.Thread(None, trio.run, "kvp2p.mirror", [run], daemon=True)
+        self._thread = threading.Thread(None, run_loop, "kvp2p.mirror", daemon=True)
         self._thread.start()
         return started
 

@@ -65,7 +65,11 @@ class FileBody:
         return self._value_bytes
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the parts from the start. Raises FileChanged."""
+        """Return the parts from the start. The iterator raises FileChanged."""
+        self.is_complete = False
+        return self._parts()
+
+    def _parts(self) -> Iterator[bytes]:
         self._file.seek(self._start)
         left = self._value_bytes
         while left:

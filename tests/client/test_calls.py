@@ -193,16 +193,19 @@ def test_watch_yields_the_state_then_changes_and_resumes(connect: Connect, space
 def test_cancelled_or_closed_watch_closes_its_connection(space: str, run: Any) -> None:
     async def main() -> None:
         async with AsyncClient() as client:
-            pool: Any = client._http._transport
+            transport = client._transport
+            opened: list[Any] = []
             with anyio.CancelScope() as scope:
                 async for _ in client.watch(space):
-                    assert len(pool._pool.connections) == 1
+                    opened += transport._busy
                     scope.cancel()
-            assert pool._pool.connections == []
+            assert [connection.is_closed() for connection in opened] == [True]
             events = client.watch(space)
             assert assert_type(await anext(events), Change).event == "ready"
+            [connection] = transport._busy
             await events.aclose()
-            assert pool._pool.connections == []
+            assert connection.is_closed()
+            assert not transport._busy
 
     run(main)
 

@@ -89,4 +89,4 @@ def test_async_client_keeps_no_connections_of_ended_event_loops(backend: str) ->
     for _ in range(3):
         with pytest.raises(Unavailable):
             anyio.run(client.get, "space", "key", backend=backend)
-    assert len(client._pools) == 1
+    assert len(client._async_transports) == 1

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import base64
+import json
 import os
 import shutil
 import signal
@@ -25,14 +26,22 @@ import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
-import httpx
+import httpcore2
 
 from kvp2p.core.errors import ConfigError, KvError
+from kvp2p.net.tls.contexts import joining_context
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, build_config
 from kvp2p.server.offline.data_directory import create_cluster, create_member, settings_text
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
+_REQUEST_ERRORS: Final = (
+    httpcore2.NetworkError,
+    httpcore2.TimeoutException,
+    httpcore2.ProtocolError,
+    ValueError,
+)
 RETRY_SECONDS: Final = 1.0  # a guess
 TIMEOUT_SECONDS: Final = 10.0  # a node needs at most 6 s for a write
 # `init` and `encrypt` write these settings of a node. They stay, unless the ConfigMap has them.
@@ -69,12 +78,10 @@ class AdminSecret:
         self._request("PATCH", {"metadata": {"resourceVersion": self._version}, "data": data})
 
     def _request(self, method: str, document: object) -> Any:
-        url = httpx.URL(
-            scheme="https",
-            host=os.environ["KUBERNETES_SERVICE_HOST"],
-            port=int(os.environ["KUBERNETES_SERVICE_PORT"]),
-            path=f"/api/v1/namespaces/{os.environ['POD_NAMESPACE']}/secrets/{self.name}",
-        )
+        host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
+        authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        namespace = os.environ["POD_NAMESPACE"]
+        url = f"https://{authority}/api/v1/namespaces/{namespace}/secrets/{self.name}"
         headers = {
             # Read the token each time, because Kubernetes replaces it.
             "Authorization": f"Bearer {(self._service_account / 'token').read_text().strip()}",
@@ -91,27 +98,30 @@ class AdminSecret:
 
 def _json_of(
     method: str,
-    url: httpx.URL | str,
+    url: str,
     headers: Mapping[str, str],
-    trust: ssl.SSLContext | bool,
+    trust: ssl.SSLContext,
     document: object = None,
 ) -> Any:
     """Send a request, and return the JSON of the response. Raises NotYet for any failure."""
+    body = None if document is None else json.dumps(document).encode()
+    fields = {"Host": urlsplit(url).netloc, "Content-Type": "application/json", **headers}
+    timeouts = dict.fromkeys(("connect", "write", "read"), TIMEOUT_SECONDS)
     try:
-        answer = httpx.request(
-            method,
-            url,
-            headers=headers,
-            json=document,
-            verify=trust,
-            timeout=TIMEOUT_SECONDS,
-            trust_env=False,
-        )
-        if answer.is_success:
-            return answer.json()
-    except (httpx.HTTPError, ValueError) as error:
+        with httpcore2.ConnectionPool(trust) as pool:
+            answer = pool.request(
+                method,
+                url,
+                headers=[*fields.items()],
+                content=body,
+                extensions={"timeout": timeouts},
+            )
+        if 200 <= answer.status < 300:
+            return json.loads(answer.content)
+    except _REQUEST_ERRORS as error:
         raise NotYet(f"no answer from {url}: {error}") from error
-    raise NotYet(f"{url} answered {answer.status_code}: {answer.text.strip()[:400]}")
+    text = answer.content.decode(errors="replace").strip()[:400]
+    raise NotYet(f"{url} answered {answer.status}: {text}")
 
 
 def read_settings(file: Path, directory: Path) -> dict[str, object]:
@@ -185,7 +195,7 @@ def _require_first_pod(name: str, secret: AdminSecret, url: str) -> None:
     """Raise NotYet unless this pod may create a cluster."""
     try:
         # This request has no secret, and an answer only makes the pod wait. So trust everyone.
-        _json_of("GET", f"{url}/healthz", {}, trust=False)
+        _json_of("GET", f"{url}/healthz", {}, joining_context())  # it trusts any certificate
     except NotYet:
         if name.endswith("-0"):
             return

@@ -30,7 +30,7 @@ print(json.dumps([before, asyncio.__file__ is not None, hasattr(rich.console, "C
 UNWANTED = {
     "typer",
     "click",
-    "httpx",
+    "httpcore2",
     "rich",
     "pygments",
     "asyncio",

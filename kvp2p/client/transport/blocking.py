@@ -1,0 +1,241 @@
+"""The transport of `Client`: `http.client`, with one connection for each request in flight.
+
+Keeps true: a request is sent once, and no redirect is followed [I10]. A response that is cut short
+is a lost connection, in its head as in its body.
+In and out: `SendRequest` in; `Response`, the parts of a stream, or `ConnectionLost` out. Errors of
+the caller's file and callback are raised unchanged.
+"""
+
+from __future__ import annotations
+
+import http.client
+import os
+import select
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import IO, Final, cast
+
+from kvp2p.client import steps
+from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
+from kvp2p.client.transport import connections
+from kvp2p.client.transport.connections import IdleConnections, endpoint_of
+
+_PART_BYTES: Final = 64 * 1024  # the timeout of a socket applies to each part that is sent
+_NETWORK_ERRORS: Final = (OSError, http.client.HTTPException)
+
+
+class _WholeLines:
+    """The head of a response. `http.client` would take the end of the connection for its end."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._readline = file.readline
+        self.close = file.close
+
+    def readline(self, bytes_max: int) -> bytes:
+        line = self._readline(bytes_max)
+        if not line.endswith(b"\n") and len(line) < bytes_max:
+            raise http.client.IncompleteRead(line)
+        return line
+
+
+class _StrictResponse(http.client.HTTPResponse):
+    """A response that raises IncompleteRead wherever it is cut short."""
+
+    def begin(self) -> None:
+        file = self.fp
+        self.fp = _WholeLines(file)  # type: ignore[assignment]
+        try:
+            super().begin()
+        finally:
+            if not self.isclosed():
+                self.fp = file
+
+    def read_part(self) -> bytes:
+        """Return the bytes of the body that have arrived, or b"" at its end."""
+        part = self.read1(_PART_BYTES)
+        if not part and self.length:
+            raise http.client.IncompleteRead(part)
+        return part
+
+
+class _HttpConnection:
+    """One open connection to a node. The constructor raises the errors of the network."""
+
+    def __init__(self, step: SendRequest, trust: ssl.SSLContext | None) -> None:
+        endpoint = endpoint_of(step.url)
+        host, port = endpoint.host, endpoint.port
+        timeout_s = min(step.timeout_s, connections.CONNECT_TIMEOUT_S)
+        self.http = (
+            http.client.HTTPSConnection(host, port, timeout=timeout_s, context=trust)
+            if endpoint.is_encrypted
+            else http.client.HTTPConnection(host, port, timeout=timeout_s)
+        )
+        self.http.response_class = _StrictResponse
+        self.http.auto_open = 0
+        try:
+            self.http.connect()
+        except BaseException:
+            self.http.close()
+            raise
+        self.socket: socket.socket = self.http.sock
+        self.response: _StrictResponse | None = None
+
+    @property
+    def has_input(self) -> bool:
+        """Whether the socket is readable. If it is idle, the other side has closed it."""
+        if not hasattr(select, "poll"):  # Windows, whose `select` accepts any socket
+            return bool(select.select([self.socket], [], [], 0)[0])
+        poller = select.poll()
+        poller.register(self.socket, select.POLLIN)
+        return bool(poller.poll(0))
+
+    def close(self) -> None:
+        if self.response is not None:
+            self.response.close()
+        self.http.close()
+
+
+class BlockingStream:
+    """The body of a response, which is read in parts. Close it."""
+
+    def __init__(
+        self, transport: BlockingTransport, step: SendRequest, connection: _HttpConnection
+    ) -> None:
+        self._transport = transport
+        self._step = step
+        self._connection = connection
+        self._has_ended = False
+
+    def receive(self) -> bytes | ConnectionLost:
+        """Return the next bytes, or b"" at the end."""
+        if self._transport.process != os.getpid():
+            return steps.Unanswered(f"the connection to {self._step.url} belongs to the parent")
+        assert self._connection.response is not None
+        try:
+            part = self._connection.response.read_part()
+        except _NETWORK_ERRORS as error:
+            return connections.interrupted(self._step, _reason_of(error))
+        self._has_ended = not part
+        return part
+
+    def close(self) -> None:
+        self._transport.release(self._step, self._connection, is_reusable=self._has_ended)
+
+
+class BlockingTransport:
+    """The connections of one client in one process. Threads may share them.
+
+    `last_write` is true once a write may have left, or is the file that it sends.
+    """
+
+    def __init__(self, headers: Headers, trust: ssl.SSLContext | None) -> None:
+        self.process = os.getpid()
+        self.last_write: bool | FileBody = False
+        self._headers = headers
+        self._trust = trust
+        self._idle = IdleConnections[_HttpConnection]()
+        self._busy: set[_HttpConnection] = set()
+        self._is_closed = False
+
+    def send(self, step: SendRequest) -> tuple[Response | ConnectionLost, BlockingStream | None]:
+        """Send a request. Return its result, and the stream if it has opened one."""
+        try:
+            connection = self._acquire(step)
+        except _NETWORK_ERRORS as error:
+            return connections.not_connected(step, _reason_of(error)), None
+        result = stream = None
+        try:
+            result = self._write(step, connection) or _read(step, connection)
+            if isinstance(result, Response) and step.is_stream and result.status == 200:
+                stream = BlockingStream(self, step, connection)
+            return result, stream
+        finally:
+            if stream is None:
+                self.release(step, connection, is_reusable=isinstance(result, Response))
+
+    def _acquire(self, step: SendRequest) -> _HttpConnection:
+        if self._is_closed:
+            raise RuntimeError(connections.CLIENT_CLOSED)
+        for expired in self._idle.take_expired():
+            expired.close()
+        while (connection := self._idle.take(step.url)) and connection.has_input:
+            connection.close()
+        connection = connection or _HttpConnection(step, self._trust)
+        self._busy.add(connection)
+        return connection
+
+    def _write(self, step: SendRequest, connection: _HttpConnection) -> ConnectionLost | None:
+        """Send a request. Return None if a response may follow."""
+        endpoint = endpoint_of(step.url)
+        timeout_s = step.timeout_s + steps.large_s(len(step.body))
+        if connection.socket.gettimeout() != timeout_s:
+            connection.socket.settimeout(timeout_s)
+        request = connection.http
+        target = endpoint.base_path + step.target
+        request.putrequest(step.method, target, skip_host=True, skip_accept_encoding=True)
+        for name, value in connections.request_headers(step, endpoint, self._headers):
+            request.putheader(name, value)
+        parts = _parts_of(step.body)
+        if step.is_write:
+            self.last_write = step.body if isinstance(step.body, FileBody) else True
+        part: bytes | memoryview | None = b""
+        while part is not None:
+            try:
+                request.send(part) if part else request.endheaders()
+            except TimeoutError:
+                return connections.interrupted(step, connections.TIMED_OUT)
+            except OSError:
+                break  # a node that refuses a body answers, and then closes the connection
+            part = next(parts, None)
+        return None
+
+    def release(self, step: SendRequest, connection: _HttpConnection, *, is_reusable: bool) -> None:
+        """End the use of a connection by a request."""
+        self._busy.discard(connection)
+        if is_reusable and connection.http.sock is not None and not self._is_closed:
+            assert connection.response is not None
+            connection.response.close()
+            self._idle.put(step.url, connection)
+        else:
+            connection.close()
+
+    def close(self) -> None:
+        """Close the idle connections, and end those on which other threads wait."""
+        self._is_closed = True
+        for connection in self._idle.take_expired(0):
+            connection.close()
+        for connection in tuple(self._busy):
+            with suppress(OSError):  # not the method of SSLSocket, which would switch TLS off
+                socket.socket.shutdown(connection.socket, socket.SHUT_RDWR)
+
+
+def _parts_of(body: bytes | FileBody) -> Iterator[bytes | memoryview]:
+    if isinstance(body, FileBody):
+        return iter(body)
+    view = memoryview(body)
+    return (view[start : start + _PART_BYTES] for start in range(0, len(body), _PART_BYTES))
+
+
+def _read(step: SendRequest, connection: _HttpConnection) -> Response | ConnectionLost:
+    try:
+        response = connection.response = cast("_StrictResponse", connection.http.getresponse())
+        body = b"" if step.is_stream and response.status == 200 else response.read()
+    except _NETWORK_ERRORS as error:
+        return connections.interrupted(step, _reason_of(error))
+    headers = [
+        (name.encode("latin-1"), value.encode("latin-1"))
+        for name, value in response.msg.raw_items()
+    ]
+    return Response(response.status, headers, body, closes=response.will_close)
+
+
+def _reason_of(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return connections.TIMED_OUT
+    if isinstance(error, http.client.IncompleteRead):
+        return connections.CLOSED
+    if isinstance(error, http.client.HTTPException):
+        return connections.NOT_HTTP
+    return connections.reason_of(error)
