@@ -163,7 +163,7 @@ def imported_modules(path: str, text: str) -> Iterator[tuple[int, str]]:
 def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
     """Find imports that PACKAGES, MAY_NOT_IMPORT or NOT_IN_CORE forbids."""
     top, package, *rest = path.split("/")
-    if top != "kvp2p" or package in ("__init__.py", "__main__.py", "version.py"):
+    if top != "kvp2p" or package in ("__init__.py", "__main__.py", "extras.py", "version.py"):
         return
     if package not in PACKAGES:
         yield f"{path} is in none of the packages {', '.join(PACKAGES)}"

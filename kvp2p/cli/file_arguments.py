@@ -14,9 +14,10 @@ from io import BufferedReader, RawIOBase
 from pathlib import Path
 from typing import IO, Annotated, Any, Final
 
-import typer
+import click
 
 from kvp2p.cli.failures import usage
+from kvp2p.cli.parameters import Option
 from kvp2p.cli.standard_streams import parts_of
 
 DASH: Final = Path("-")
@@ -30,13 +31,13 @@ def file_or_dash(text: str) -> Path:
 def path_only(text: str) -> Path:
     """Parse an argument that a stream cannot replace: a directory, or a file that is read again."""
     if text == "-":
-        raise typer.BadParameter("this cannot be stdin or stdout; write ./- if that is its name")
+        raise click.BadParameter("this cannot be stdin or stdout; write ./- if that is its name")
     return file_or_dash(text)
 
 
 Output = Annotated[
     Path | None,
-    typer.Option(
+    Option(
         "--output", "-o", parser=file_or_dash, metavar="FILE", help="Write to a file; - is stdout."
     ),
 ]

@@ -14,10 +14,10 @@ from functools import cache
 from typing import Annotated, Final, TypeVar
 from urllib.parse import urlsplit
 
-import typer
 from msgspec import Struct, field
 
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
+from kvp2p.cli.parameters import Argument
 from kvp2p.cli.session import Session
 from kvp2p.client.admin_documents import (
     AuthorityInfo,
@@ -34,7 +34,7 @@ SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
 MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the member may hang; guess
 
 M = TypeVar("M", bound=MemberInfo)
-Node = Annotated[str, typer.Argument(help="Name or id of a member, from `kvp2p status`.")]
+Node = Annotated[str, Argument(help="Name or id of a member, from `kvp2p status`.")]
 
 
 class _Reports(Struct):

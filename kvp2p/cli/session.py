@@ -19,11 +19,12 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
-import typer
+import click
 from msgspec import ValidationError, convert, to_builtins
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, interrupted, refused, unknown, usage
 from kvp2p.cli.output import say
+from kvp2p.cli.parameters import Option
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
@@ -46,16 +47,16 @@ _NO_ANSWER: Final = "Ask another node (--url or KVP2P_URL), or try again."
 
 Url = Annotated[
     str | None,
-    typer.Option(
+    Option(
         "--url",
         help="Any node or its proxy, or several with commas. "
         f"[env: KVP2P_URL; default: {URL_DEFAULT}]",
     ),
 ]
-Token = Annotated[str | None, typer.Option("--token", help="Token to use. [env: KVP2P_TOKEN]")]
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON document, for programs.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")]
+Token = Annotated[str | None, Option("--token", help="Token to use. [env: KVP2P_TOKEN]")]
+Json = Annotated[bool, Option("--json", help="Print one JSON document, for programs.")]
+Yes = Annotated[bool, Option("--yes", "-y", help="Do not ask.")]
+DryRun = Annotated[bool, Option("--dry-run", help="Only show what would change.")]
 DRY_RUN_REMARK: Final = "This was a dry run: nothing was written."
 
 T = TypeVar("T")
@@ -230,11 +231,10 @@ def _first_of(error: BaseException) -> BaseException:
     return error
 
 
-def session_of(
-    context: typer.Context, url: str | None, token: str | None, as_json: bool
-) -> Session:
+def session_of(url: str | None, token: str | None, as_json: bool) -> Session:
     """Return the session of this command. Raises Failure for an invalid address or token."""
-    root: Session = context.find_root().obj
+    context = click.get_current_context().find_root()
+    root: Session = context.obj
     session = Session(
         tuple(_address("--url", part.strip()) for part in (url.split(",") if url else root.urls)),
         token or root.token,
@@ -243,7 +243,7 @@ def session_of(
     )
     if session.token is not None and not (session.token.isascii() and session.token.isprintable()):
         usage("--token has invalid characters")
-    context.find_root().obj = session
+    context.obj = session
     return session
 
 
@@ -254,20 +254,17 @@ def with_session(command: Callable[..., None]) -> Callable[..., None]:
     """
 
     def run(
-        context: typer.Context,
         url: Url = None,
         token: Token = None,
         as_json: Json = False,
         **own: Any,
     ) -> None:
-        command(session_of(context, url, token, as_json), **own)
+        command(session_of(url, token, as_json), **own)
 
-    # typer reads the signature: the context, the command's own parameters, then the options above
-    context, *options, _ = inspect.signature(run, eval_str=True).parameters.values()
+    # `parameters_of` reads the signature: the command's own parameters, then the options above
+    *options, _ = inspect.signature(run, eval_str=True).parameters.values()
     _, *own = inspect.signature(command, eval_str=True).parameters.values()
-    named = [
-        parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in (context, *own, *options)
-    ]
+    named = [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in (*own, *options)]
     run.__signature__ = inspect.Signature(named)  # type: ignore[attr-defined]
     run.__doc__ = command.__doc__
     return run

@@ -2,28 +2,26 @@
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
+import click
 import pytest
-import typer
 
-from kvp2p.cli.main import app
+from tests.cli.command_tree import all_commands
 from tests.cli.conftest import FakeNode, Result
 
 Run = Callable[..., Result]
 
 
-def lines_with_an_empty_argument(command: Any, *words: str) -> Iterator[tuple[str, ...]]:
-    """Yield a command line for each argument and each option of a command and those below it."""
-    before = words
-    for parameter in command.params:
-        if parameter.param_type_name == "argument":
-            yield (*before, "")
-            before += ("x",)
-        elif not parameter.is_flag:
-            yield (*words, parameter.opts[0], "")
-    for name, below in getattr(command, "commands", {}).items():
-        yield from lines_with_an_empty_argument(below, *words, name)
+def lines_with_an_empty_argument() -> Iterator[tuple[str, ...]]:
+    """Yield a command line for each argument and each option of each command."""
+    for words, command in all_commands():
+        before = words
+        for parameter in command.params:
+            if not isinstance(parameter, click.Option):
+                yield (*before, "")
+                before += ("x",)
+            elif not parameter.is_flag:
+                yield (*words, parameter.opts[0], "")
 
 
 def test_import_with_an_empty_prefix_deletes_nothing(
@@ -39,7 +37,7 @@ def test_import_with_an_empty_prefix_deletes_nothing(
 
 
 def test_only_a_value_and_the_site_of_a_list_may_be_empty(kvp2p: Run) -> None:
-    lines = [*lines_with_an_empty_argument(typer.main.get_command(app))]
+    lines = [*lines_with_an_empty_argument()]
     lines.append(("token", "create", "web", "-n", "settings", "-n", ""))
     assert {("--url", ""), ("undo", "--prefix", ""), ("leader", "journal", "")} < set(lines)
     # With --help, a command that accepts its line does not run.

@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Any, get_args
 
 import pytest
-import typer
 
 from kvp2p.cli.file_arguments import file_or_dash, path_only
-from kvp2p.cli.main import app
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
+from tests.cli.command_tree import all_commands
 from tests.store.batches import NAMESPACES, write
 
 Run = Callable[..., Any]
@@ -42,21 +41,18 @@ def directory(tmp_path: Path) -> str:
     return str(created.directory)
 
 
-def parameters(group: typer.Typer) -> Iterator[tuple[str, inspect.Parameter]]:
+def parameters() -> Iterator[tuple[str, inspect.Parameter]]:
     """Yield the parameters of all commands, each with the name of its command."""
-    commands: list[Any] = [group.registered_callback, *group.registered_commands]
-    for command in filter(None, commands):
-        for parameter in inspect.signature(command.callback, eval_str=True).parameters.values():
-            yield str(command.name), parameter
-    for below in group.registered_groups:
-        assert below.typer_instance is not None
-        yield from parameters(below.typer_instance)
+    for _, command in all_commands():
+        if command.callback is not None:
+            for parameter in inspect.signature(command.callback, eval_str=True).parameters.values():
+                yield str(command.name), parameter
 
 
 def test_every_path_argument_decides_what_a_dash_means() -> None:
     parsers = [
         (f"{command} {parameter.name}", annotated[1].parser)
-        for command, parameter in parameters(app)
+        for command, parameter in parameters()
         if (annotated := get_args(parameter.annotation)) and annotated[0] in (Path, Path | None)
     ]
     assert {"backup file", "get output", "recover directory"} < dict(parsers).keys()

@@ -14,10 +14,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import typer
 
-from kvp2p.cli.main import _Command, app
+from kvp2p.cli.main import _Command
 from kvp2p.cli.standard_streams import Stdout
+from tests.cli.command_tree import all_commands
 from tests.cli.conftest import TOKEN
 
 Run = Callable[..., Any]
@@ -71,17 +71,16 @@ def bad_descriptor() -> int:
 
 
 def test_only_reading_commands_may_lose_output_without_a_message() -> None:
-    def reading(command: Any, name: str) -> Iterator[str]:
-        for last, inner in getattr(command, "commands", {}).items():
-            yield from reading(inner, f"{name} {last}".strip())
-        if type(command) is _Command:
-            yield name
-
+    reading = {
+        " ".join(words)
+        for words, command in all_commands()
+        if isinstance(command, _Command) and command._listed.only_reads
+    }
     groups = ("namespace", "account", "token", "member", "edge", "join-token")
-    assert set(reading(typer.main.get_command(app), "")) == {
+    assert reading == {
         *("serve", "config", "scrub", "get", "list", "export", "status"),
         *(f"{group} list" for group in groups),
-        *("watch", "history", "token url", "deploy", "access"),
+        *("watch", "history", "token url", "deploy", "access", "completion"),
         *("cluster ca", "archive status", "archive verify", "bucket status"),
     }
 

@@ -7,11 +7,8 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-import typer
-
-from kvp2p.cli.main import app
+from tests.cli.command_tree import parse
 from tests.documents.test_documents import DOCUMENTS
 
 # A command up to the end of its line, a comment, or an operator of the shell.
@@ -39,12 +36,7 @@ def test_shell_and_toml_examples_have_valid_syntax() -> None:
 
 
 def test_command_line_accepts_the_arguments_of_each_example() -> None:
-    program = typer.main.get_command(app)
     lines = COMMAND.findall("".join(blocks_in("(?:sh|text)")).replace("\\\n", ""))
     assert len(lines) > 200
     for line in lines:
-        command: Any = program
-        words = shlex.split(line)
-        while hasattr(command, "commands") and not words[0].startswith("-"):
-            command = command.commands[words.pop(0)]
-        command.make_context(line, words)  # raises an error for wrong usage
+        parse(shlex.split(line))  # raises an error for wrong usage

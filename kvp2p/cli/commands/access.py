@@ -6,10 +6,9 @@ import time
 from typing import Annotated, Final
 from urllib.parse import quote
 
-import typer
-
 from kvp2p.cli.failures import Failure
 from kvp2p.cli.output import print_table, shown
+from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import Session, print_json, with_session
 from kvp2p.client.admin_documents import AccessList, Grant
 
@@ -21,7 +20,7 @@ def access(
     session: Session,
     granted_by: Annotated[
         str | None,
-        typer.Option(
+        Option(
             help="Only what this token, its descendants or this join token have created or "
             "changed. It may be revoked.",
             metavar="ID",

@@ -19,12 +19,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-import typer
-
 from kvp2p.cli.commands.bucket import bucket_url, put_with_consent
 from kvp2p.cli.commands.local_node import absolute_key_file
 from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
 from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_kept, say
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.cli.times import parse_time
@@ -53,10 +52,10 @@ COPIES_OBJECTS: Final = (
 )
 _KEY_HELP: Final = "Where the key of the archive is: 64 hex digits."
 
-ArchiveKey = Annotated[str | None, typer.Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)]
+ArchiveKey = Annotated[str | None, Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)]
 ArchiveEpoch = Annotated[
     str | None,
-    typer.Option("--epoch", metavar="ID", help="Which epoch to read, if the archive has several."),
+    Option("--epoch", metavar="ID", help="Which epoch to read, if the archive has several."),
 ]
 
 
@@ -65,12 +64,12 @@ def start(
     session: Session,
     bucket: Annotated[
         str,
-        typer.Argument(metavar="URL", help="s3://, gs:// or az://BUCKET/PREFIX, or file:///PATH."),
+        Argument(metavar="URL", help="s3://, gs:// or az://BUCKET/PREFIX, or file:///PATH."),
     ],
-    key: Annotated[str, typer.Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)],
+    key: Annotated[str, Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)],
     retention_days: Annotated[
         int | None,
-        typer.Option(
+        Option(
             min=1,
             max=ARCHIVE_RETENTION_SECONDS_MAX // _DAY_SECONDS,
             metavar="DAYS",
@@ -79,7 +78,7 @@ def start(
     ] = None,
     is_append_only: Annotated[
         bool | None,
-        typer.Option(
+        Option(
             "--append-only/--no-append-only",
             help="Delete no object, however old. [default: no for a new archive, or unchanged]",
         ),
@@ -128,7 +127,7 @@ def start(
         raise Failure(NOT_WELL, failure.code, message, advice) from failure
     _show(session, found)
     if found.problem:
-        raise typer.Exit(NOT_WELL)
+        raise SystemExit(NOT_WELL)
 
 
 def _wait_for_snapshot(session: Session) -> ArchiveStatus:
@@ -157,7 +156,7 @@ def status(session: Session) -> None:
     code = NOT_WELL if archive_problem(found) else 0
     with exit_code_kept(code, "the status of the archive could not be printed"):
         _show(session, found)
-    raise typer.Exit(code)
+    raise SystemExit(code)
 
 
 @with_session
@@ -165,7 +164,7 @@ def verify(
     session: Session,
     key: ArchiveKey = None,
     reads_all: Annotated[
-        bool, typer.Option("--all", help="Also download and decrypt all older objects.")
+        bool, Option("--all", help="Also download and decrypt all older objects.")
     ] = False,
 ) -> None:
     """Restore the archive into a temporary directory, and compare its state hash.

@@ -17,8 +17,6 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any, Final
 
-import typer
-
 from kvp2p.cli.commands.archive import (
     COPIES_OBJECTS,
     ArchiveEpoch,
@@ -36,6 +34,7 @@ from kvp2p.cli.commands.local_node import (
 from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, print_json
 from kvp2p.client.status.wording import counted, listed, shown_size, shown_time
 
@@ -69,7 +68,7 @@ _WAITING: Final = (
 _EDGE_WAITING: Final = "the edge gets no data from its cluster. It keeps trying"
 
 DataDirectory = Annotated[
-    Path, typer.Argument(parser=path_only, metavar="DIR", help="Data directory of a node.")
+    Path, Argument(parser=path_only, metavar="DIR", help="Data directory of a node.")
 ]
 
 
@@ -77,11 +76,9 @@ def backup(
     directory: DataDirectory,
     file: Annotated[
         Path,
-        typer.Argument(parser=file_or_dash, metavar="FILE", help="File to write; - is stdout."),
+        Argument(parser=file_or_dash, metavar="FILE", help="File to write; - is stdout."),
     ],
-    overwrite: Annotated[
-        bool, typer.Option("--overwrite", help="Replace an existing FILE.")
-    ] = False,
+    overwrite: Annotated[bool, Option("--overwrite", help="Replace an existing FILE.")] = False,
     as_json: Json = False,
 ) -> None:
     """Write a backup of a node to one file, while the node runs.
@@ -138,24 +135,24 @@ def backup(
 def restore(
     source: Annotated[
         str,
-        typer.Argument(
+        Argument(
             metavar="URL|FILE", help="An archive, or a file that `kvp2p backup` made; - is stdin."
         ),
     ],
     directory: Annotated[
-        Path, typer.Argument(parser=path_only, metavar="DIR", help="New or empty directory.")
+        Path, Argument(parser=path_only, metavar="DIR", help="New or empty directory.")
     ],
     key: ArchiveKey = None,
     at: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="Such as '2 hours ago'. [default: the last write]"),
+        Option(metavar="TIME", help="Such as '2 hours ago'. [default: the last write]"),
     ] = None,
     epoch: ArchiveEpoch = None,
     no_archive: Annotated[
-        bool, typer.Option("--no-archive", help="The new cluster uploads nothing: for a rehearsal.")
+        bool, Option("--no-archive", help="The new cluster uploads nothing: for a rehearsal.")
     ] = False,
     name: Annotated[
-        str | None, typer.Option(help="Name of the node. [default: name of the directory]")
+        str | None, Option(help="Name of the node. [default: name of the directory]")
     ] = None,
     host: Host = None,
     advertise: Advertise = None,
@@ -163,7 +160,7 @@ def restore(
     mesh_port: MeshPort = None,
     lead_alone: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--lead-alone",
             help="Lead without waiting for another member. May lose writes: see above.",
         ),
@@ -286,15 +283,15 @@ def open_backup_file(file: Path) -> AbstractContextManager[IO[bytes]]:
 
 def scrub(
     directory: DataDirectory,
-    mib_per_second: Annotated[int, typer.Option(min=0, help="Reading speed; 0 for no limit.")] = 16,
+    mib_per_second: Annotated[int, Option(min=0, help="Reading speed; 0 for no limit.")] = 16,
     consistent: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--consistent", help="Also check the totals of namespaces that are being written to."
         ),
     ] = False,
     checks_bucket: Annotated[
-        bool, typer.Option("--bucket", help="Also check the values that are in the bucket.")
+        bool, Option("--bucket", help="Also check the values that are in the bucket.")
     ] = False,
     as_json: Json = False,
 ) -> None:
@@ -339,7 +336,7 @@ def scrub(
     elif repair is not None:
         say(repair["message"])
     if found:
-        raise typer.Exit(DAMAGED)
+        raise SystemExit(DAMAGED)
 
 
 def _check(arguments: list[str], *, prints: bool) -> tuple[list[dict[str, Any]], dict[str, Any]]:

@@ -11,11 +11,11 @@ import time
 from dataclasses import replace
 from typing import Annotated, Final, TypeVar
 
-import typer
 from msgspec import structs
 
 from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.output import confirm, say, text_progress
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, with_session
 from kvp2p.cli.times import parse_duration_s
 from kvp2p.client.admin_documents import BucketStatus
@@ -37,11 +37,11 @@ def change(
     session: Session,
     bucket: Annotated[
         str,
-        typer.Argument(metavar="URL", help="s3://, gs:// or az://BUCKET/PREFIX, or file:///PATH."),
+        Argument(metavar="URL", help="s3://, gs:// or az://BUCKET/PREFIX, or file:///PATH."),
     ],
     keep: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="DURATION",
             help="How long an object stays after its last use. [default: 30 days, or unchanged]",
         ),
@@ -132,7 +132,7 @@ def status(session: Session) -> None:
     found = require_bucket(session, NOT_FOUND)
     _show(session, found)
     if found.problem:
-        raise typer.Exit(NOT_WELL)
+        raise SystemExit(NOT_WELL)
 
 
 def _status(session: Session) -> BucketStatus | None:

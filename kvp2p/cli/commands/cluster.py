@@ -14,12 +14,11 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import Annotated, Any, Final, NoReturn
 
-import typer
-
 from kvp2p.cli.commands.access import describe_left, grants_left_by
 from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, Failure, usage
 from kvp2p.cli.nodes import Node, ask_cluster, ask_members, find_member, leader_session
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import (
     AuthorityInfo,
@@ -102,7 +101,7 @@ def status(session: Session) -> None:
             for remark in remarks_about(results, edges):
                 say(remark.text)
             say(f"The console is at {session.url}{CONSOLE_PATH}")
-    raise typer.Exit(code)
+    raise SystemExit(code)
 
 
 def _show_edge(session: Session) -> NoReturn:
@@ -117,7 +116,7 @@ def _show_edge(session: Session) -> NoReturn:
             print_table(EDGE_COLUMNS, [row_of_edge(edge)], folds="NODE")
             for remark in remarks:
                 say(remark)
-    raise typer.Exit(code)
+    raise SystemExit(code)
 
 
 @with_session
@@ -158,7 +157,7 @@ def remove_member(
     session: Session,
     node: Node,
     drop_journal: Annotated[
-        bool, typer.Option("--drop-journal", help="Also if its journal has rows. They are lost.")
+        bool, Option("--drop-journal", help="Also if its journal has rows. They are lost.")
     ] = False,
     yes: Yes = False,
 ) -> None:
@@ -217,27 +216,25 @@ def _require_empty_journal(session: Session, member: ListedMember) -> None:
 def create_join_token(
     session: Session,
     edge: Annotated[
-        bool, typer.Option("--edge", help="Admit edges, which hold only some namespaces.")
+        bool, Option("--edge", help="Admit edges, which hold only some namespaces.")
     ] = False,
     namespace: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="PATTERN",
             help="What the edges hold: an id, or a title in which * matches any text. Repeatable.",
         ),
     ] = None,
     writable: Annotated[
-        bool, typer.Option("--writable", help="The edges pass on the writes of their clients.")
+        bool, Option("--writable", help="The edges pass on the writes of their clients.")
     ] = False,
     forget_after: Annotated[
-        int, typer.Option(metavar="SECONDS", help="Remove an edge that is silent for so long.")
+        int, Option(metavar="SECONDS", help="Remove an edge that is silent for so long.")
     ] = 0,
-    uses: Annotated[int, typer.Option(help="How many machines can join with the token.")] = 1,
-    expires_in: Annotated[
-        int, typer.Option(metavar="SECONDS", help="How long the token works.")
-    ] = 3_600,
+    uses: Annotated[int, Option(help="How many machines can join with the token.")] = 1,
+    expires_in: Annotated[int, Option(metavar="SECONDS", help="How long the token works.")] = 3_600,
     no_vote: Annotated[
-        bool, typer.Option("--no-vote", help="The new member never becomes a voter or the leader.")
+        bool, Option("--no-vote", help="The new member never becomes a voter or the leader.")
     ] = False,
 ) -> None:
     """Print a join token, with which new machines can join the cluster.
@@ -323,7 +320,7 @@ def _admits(token: JoinTokenInfo) -> str:
 @with_session
 def revoke_join_token(
     session: Session,
-    token_id: Annotated[str, typer.Argument(metavar="ID", help="From `kvp2p join-token list`.")],
+    token_id: Annotated[str, Argument(metavar="ID", help="From `kvp2p join-token list`.")],
 ) -> None:
     """Revoke a join token. The machines that have joined with it stay in the cluster.
 
@@ -366,11 +363,11 @@ def rotate_authority(
     session: Session,
     add_name: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Also vouch for this host name or *.domain."),
+        Option(metavar="NAME", help="Also vouch for this host name or *.domain."),
     ] = None,
     remove_name: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Stop vouching for this name; see `kvp2p cluster ca`."),
+        Option(metavar="NAME", help="Stop vouching for this name; see `kvp2p cluster ca`."),
     ] = None,
 ) -> None:
     """Replace the cluster's certificate authority by a new one, without downtime.

@@ -23,11 +23,10 @@ from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 from urllib.parse import urlsplit
 
-import typer
-
 from kvp2p.cli.failures import REFUSED, Failure, refused, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Token, Url, session_of
 from kvp2p.runtime.config import LOOPBACK
 
@@ -48,41 +47,36 @@ _ESCAPES: Final = {code: f"\\x{code:02x}" for code in range(32)} | {
 
 
 def dev(
-    context: typer.Context,
     worker: Annotated[
-        Path, typer.Argument(parser=path_only, metavar="WORKER", help="The Worker: one ES module.")
+        Path, Argument(parser=path_only, metavar="WORKER", help="The Worker: one ES module.")
     ],
     bind: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="NAME=NAMESPACE",
             help="KV binding `env.NAME`, with the id or title of a namespace. A new title creates "
             "a namespace. Repeatable. [default: KV=<name of the file>]",
         ),
     ] = None,
-    port: Annotated[
-        int, typer.Option(help="Port of the Worker on 127.0.0.1.", min=1, max=65_535)
-    ] = 8080,
+    port: Annotated[int, Option(help="Port of the Worker on 127.0.0.1.", min=1, max=65_535)] = 8080,
     var: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME=TEXT", help="Text variable `env.NAME`. Repeatable."),
+        Option(metavar="NAME=TEXT", help="Text variable `env.NAME`. Repeatable."),
     ] = None,
     compatibility_date: Annotated[
-        str, typer.Option(help="The Worker's compatibility date.")
+        str, Option(help="The Worker's compatibility date.")
     ] = COMPATIBILITY_DATE,
     compatibility_flag: Annotated[
         list[str] | None,
-        typer.Option(metavar="FLAG", help="For example nodejs_compat. Repeatable."),
+        Option(metavar="FLAG", help="For example nodejs_compat. Repeatable."),
     ] = None,
     workerd: Annotated[
         str | None,
-        typer.Option(help="Path of workerd. [default: in the nearest node_modules, or on PATH]"),
+        Option(help="Path of workerd. [default: in the nearest node_modules, or on PATH]"),
     ] = None,
     print_config: Annotated[
         bool,
-        typer.Option(
-            "--print-config", help="Print workerd's configuration, with the token, and exit."
-        ),
+        Option("--print-config", help="Print workerd's configuration, with the token, and exit."),
     ] = False,
     url: Url = None,
     token: Token = None,
@@ -103,7 +97,7 @@ def dev(
     if not worker.is_file():
         usage(f"there is no file {worker}")
     program = "" if print_config else find_workerd(worker, workerd)
-    session = session_of(context, url, token, as_json=False)
+    session = session_of(url, token, as_json=False)
     if not session.token:
         usage("the bindings need a token: use --token or KVP2P_TOKEN")
     if not print_config:
@@ -139,7 +133,7 @@ def dev(
             f"{session.urls[0]}. It reloads when the file changes. Stop it with Ctrl-C."
         )
         status = _run([program, "serve", "--watch", str(config)])
-    raise typer.Exit(status)
+    raise SystemExit(status)
 
 
 def _run(command: list[str]) -> int:

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-import typer
 from msgspec import to_builtins
 
 from kvp2p.cli.failures import usage
 from kvp2p.cli.output import confirm, print_table, say
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.status.edges import LIST_COLUMNS, describe_edges, edge_row, some_of
 from kvp2p.client.status.wording import counted, shown_duration
@@ -23,7 +23,7 @@ _NAME_HELP: Final = "Name of an edge, from `kvp2p edge list`."
 def list_edges(
     session: Session,
     site: Annotated[
-        str | None, typer.Option("--site", metavar="SITE", help="Only the edges of this site.")
+        str | None, Option("--site", metavar="SITE", help="Only the edges of this site.")
     ] = None,
 ) -> None:
     """List the edges, with the last report of each. An edge reports every 30 s.
@@ -57,7 +57,7 @@ def list_edges(
 @with_session
 def remove(
     session: Session,
-    names: Annotated[list[str], typer.Argument(metavar="NAME...", help=_NAME_HELP)],
+    names: Annotated[list[str], Argument(metavar="NAME", help=_NAME_HELP)],
     yes: Yes = False,
 ) -> None:
     """Remove edges from the cluster for good, for example because a machine was stolen.
@@ -89,10 +89,10 @@ def remove(
 @with_session
 def change(
     session: Session,
-    name: Annotated[str, typer.Argument(help=_NAME_HELP)],
+    name: Annotated[str, Argument(help=_NAME_HELP)],
     namespaces: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             "--namespace",
             metavar="PATTERN",
             help="An id, or a title in which * matches any text. Repeat it for each namespace.",
@@ -100,13 +100,11 @@ def change(
     ] = None,
     writable: Annotated[
         bool | None,
-        typer.Option("--writable/--read-only", help="Whether its clients may write through it."),
+        Option("--writable/--read-only", help="Whether its clients may write through it."),
     ] = None,
     forget_after: Annotated[
         int | None,
-        typer.Option(
-            metavar="SECONDS", help="Remove it after this long without contact. 0: never."
-        ),
+        Option(metavar="SECONDS", help="Remove it after this long without contact. 0: never."),
     ] = None,
 ) -> None:
     """Change what an edge holds, and what it may do.

@@ -16,13 +16,12 @@ from dataclasses import asdict, replace
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-import typer
-
 from kvp2p.cli.commands import keys
 from kvp2p.cli.commands.keys import Encoded, ExpiresIn, IfMatch, Key, Namespace, moment
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import columns_shown, print_table, say, shown, without_none
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, print_json, with_session
 from kvp2p.client import Author, Found, PastVersion
 from kvp2p.client.status.wording import listed
@@ -39,7 +38,7 @@ def history(
     session: Session,
     namespace: Namespace,
     key: Key,
-    limit: Annotated[int, typer.Option(help="Print at most so many versions.", min=1)] = 100,
+    limit: Annotated[int, Option(help="Print at most so many versions.", min=1)] = 100,
     encoded: Encoded = False,
 ) -> None:
     """List the versions of a key, newest first, with who wrote them.
@@ -163,11 +162,11 @@ def restore_key(
     session: Session,
     namespace: Namespace,
     key: Key,
-    version: Annotated[str, typer.Argument(help="Version to restore, from `kvp2p history`.")],
+    version: Annotated[str, Argument(help="Version to restore, from `kvp2p history`.")],
     if_match: IfMatch = None,
     expires_in: ExpiresIn = None,
     never_expires: Annotated[
-        bool, typer.Option("--no-expiry", help="Drop the expiry of the old version.")
+        bool, Option("--no-expiry", help="Drop the expiry of the old version.")
     ] = False,
     encoded: Encoded = False,
 ) -> None:

@@ -22,8 +22,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-import typer
-
 from kvp2p.cli.bulk_writes import (
     PARALLEL_DEFAULT,
     KeyWrite,
@@ -43,6 +41,7 @@ from kvp2p.cli.commands.undo import find_earlier, keys_at, point_of
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, not_written, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
 from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import (
     DRY_RUN_REMARK,
     DryRun,
@@ -78,25 +77,23 @@ def import_file(
     namespace: Namespace,
     file: Annotated[
         Path,
-        typer.Argument(
+        Argument(
             parser=file_or_dash,
             metavar="FILE",
             help="JSON file; - is stdin.",
         ),
     ],
     dump_format: Annotated[
-        DumpFormat, typer.Option("--format", help="The program that wrote the file.")
+        DumpFormat, Option("--format", help="The program that wrote the file.")
     ] = DumpFormat.KVP2P,
     leases: Annotated[
         str | None,
-        typer.Option(metavar="skip|keep|SECONDS", help="What to do with etcd's keys with a lease."),
+        Option(metavar="skip|keep|SECONDS", help="What to do with etcd's keys with a lease."),
     ] = None,
-    parallel: Annotated[
-        int, typer.Option(help="Writes in flight.", min=1, max=1024)
-    ] = PARALLEL_DEFAULT,
+    parallel: Annotated[int, Option(help="Writes in flight.", min=1, max=1024)] = PARALLEL_DEFAULT,
     prefix: Prefix = "",
     replaces: Annotated[
-        bool, typer.Option("--replace", help="Also delete the keys that the file lacks.")
+        bool, Option("--replace", help="Also delete the keys that the file lacks.")
     ] = False,
     is_dry_run: DryRun = False,
     yes: Yes = False,
@@ -178,17 +175,16 @@ def _stores_value(write: KeyWrite) -> bool:
 
 
 def export(
-    context: typer.Context,
     namespace: Namespace,
     prefix: Prefix = "",
     output: Output = None,
     at: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="Print the keys as they were at a time or a version."),
+        Option(metavar="TIME", help="Print the keys as they were at a time or a version."),
     ] = None,
     from_backup: Annotated[
         Path | None,
-        typer.Option(
+        Option(
             parser=file_or_dash,
             metavar="FILE",
             help="Read a file that `kvp2p backup` made, instead of a node; - is stdin.",
@@ -196,13 +192,13 @@ def export(
     ] = None,
     master_key: MasterKey = None,
     from_archive: Annotated[
-        str | None, typer.Option(metavar="URL", help="Read an archive, instead of a node.")
+        str | None, Option(metavar="URL", help="Read an archive, instead of a node.")
     ] = None,
     key: ArchiveKey = None,
     epoch: ArchiveEpoch = None,
     bucket: Annotated[
         str | None,
-        typer.Option(metavar="URL", help="Where the bucket is now, if its URL has changed since."),
+        Option(metavar="URL", help="Where the bucket is now, if its URL has changed since."),
     ] = None,
     url: Url = None,
     token: Token = None,
@@ -264,7 +260,7 @@ def export(
                 from_backup, absolute_key_file(master_key), bucket, namespace, prefix, bulk
             )
         return
-    session = session_of(context, url, token, as_json=False)
+    session = session_of(url, token, as_json=False)
     point = None if at is None else point_of(at)
     with _bulk_file(output) as bulk:
         namespace = session.namespace_id(namespace, linearizable=point is not None)

@@ -15,7 +15,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
 
-import typer
 from msgspec import to_builtins
 
 from kvp2p.cli.commands.journal_export import COLUMNS, JournalExport, cells_of
@@ -23,6 +22,7 @@ from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, not_written, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.nodes import ask_members, find_member, session_with
 from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.spool import open_spool
 from kvp2p.cli.standard_streams import exiting_on_signals
@@ -38,12 +38,12 @@ _PATH: Final = "/leader/journal"
 @with_session
 def journal(
     session: Session,
-    node: Annotated[str | None, typer.Argument(help="Only the journal of this member.")] = None,
+    node: Annotated[str | None, Argument(help="Only the journal of this member.")] = None,
     export: Annotated[
         Path | None,
-        typer.Option(parser=path_only, metavar="DIR", help="Write files for `kvp2p import`."),
+        Option(parser=path_only, metavar="DIR", help="Write files for `kvp2p import`."),
     ] = None,
-    discard: Annotated[bool, typer.Option("--discard", help="Drop the rows.")] = False,
+    discard: Annotated[bool, Option("--discard", help="Drop the rows.")] = False,
     yes: Yes = False,
 ) -> None:
     """List, export or discard the rows that members lost when they changed their epoch.

@@ -29,12 +29,11 @@ from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
 from urllib.parse import unquote_to_bytes
 
-import typer
-
 from kvp2p.cli.bulk_writes import KeyWrite, existing_keys, report_tally, say_first_keys, write_all
 from kvp2p.cli.failures import not_written, refused, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash, open_file
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, without_none
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, print_json, report, with_session
 from kvp2p.cli.standard_streams import parts_of
 from kvp2p.client import FileChanged, KeyInfo, WrittenVersion
@@ -49,23 +48,21 @@ LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
 _CHARSET_SAMPLE_BYTES: Final = 1 << 20  # guess: another charset shows early in a text
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 
-Namespace = Annotated[str, typer.Argument(help="Title or id of the namespace.")]
+Namespace = Annotated[str, Argument(help="Title or id of the namespace.")]
 _KEY_HELP: Final = "Key: 1 to 512 bytes of UTF-8, not encoded."
-Key = Annotated[str, typer.Argument(help=_KEY_HELP)]
-Encoded = Annotated[
-    bool, typer.Option("--encoded", help="KEY is percent-encoded, as in a URL: a%20b.")
-]
+Key = Annotated[str, Argument(help=_KEY_HELP)]
+Encoded = Annotated[bool, Option("--encoded", help="KEY is percent-encoded, as in a URL: a%20b.")]
 Linearizable = Annotated[
     bool,
-    typer.Option("--linearizable", help="Include all completed writes. This needs the leader."),
+    Option("--linearizable", help="Include all completed writes. This needs the leader."),
 ]
-Prefix = Annotated[str, typer.Option(help="Only keys with this prefix.")]
+Prefix = Annotated[str, Option(help="Only keys with this prefix.")]
 ExpiresIn = Annotated[
     int | None,
-    typer.Option(help="Seconds until the key expires.", min=TTL_SECONDS_MIN, max=EXPIRES_IN_MAX),
+    Option(help="Seconds until the key expires.", min=TTL_SECONDS_MIN, max=EXPIRES_IN_MAX),
 ]
 IfMatch = Annotated[
-    str | None, typer.Option(help="Write only if the key has this version.", metavar="VERSION")
+    str | None, Option(help="Write only if the key has this version.", metavar="VERSION")
 ]
 
 
@@ -76,7 +73,7 @@ def get(
     key: Key,
     output: Output = None,
     min_version: Annotated[
-        str | None, typer.Option(help="Wait until the node has this version.", metavar="VERSION")
+        str | None, Option(help="Wait until the node has this version.", metavar="VERSION")
     ] = None,
     linearizable: Linearizable = False,
     encoded: Encoded = False,
@@ -124,12 +121,10 @@ def put(
     session: Session,
     namespace: Namespace,
     key: Key,
-    value: Annotated[
-        str | None, typer.Argument(help="Value. Default, or -: read it from stdin.")
-    ] = None,
+    value: Annotated[str | None, Argument(help="Value. Default, or -: read it from stdin.")] = None,
     file: Annotated[
         Path | None,
-        typer.Option(
+        Option(
             "--file",
             "-f",
             parser=file_or_dash,
@@ -138,26 +133,26 @@ def put(
         ),
     ] = None,
     metadata: Annotated[
-        str | None, typer.Option(help="Any JSON value, up to 1024 bytes.", metavar="JSON")
+        str | None, Option(help="Any JSON value, up to 1024 bytes.", metavar="JSON")
     ] = None,
     content_type: Annotated[
         str | None,
-        typer.Option(help="Such as text/html. Default: guessed from the name of --file."),
+        Option(help="Such as text/html. Default: guessed from the name of --file."),
     ] = None,
     content_encoding: Annotated[
-        str, typer.Option(help="How the value is compressed already, such as gzip.")
+        str, Option(help="How the value is compressed already, such as gzip.")
     ] = "",
     cache_control: Annotated[
-        str, typer.Option(help="How long browsers may keep the value, such as max-age=3600.")
+        str, Option(help="How long browsers may keep the value, such as max-age=3600.")
     ] = "",
     expires_in: ExpiresIn = None,
     expires_at: Annotated[
         int | None,
-        typer.Option(help="Unix time of expiry in seconds.", min=1, max=EXPIRES_AT_MAX),
+        Option(help="Unix time of expiry in seconds.", min=1, max=EXPIRES_AT_MAX),
     ] = None,
     if_match: IfMatch = None,
     if_absent: Annotated[
-        bool, typer.Option("--if-absent", help="Write only if the key does not exist.")
+        bool, Option("--if-absent", help="Write only if the key does not exist.")
     ] = False,
     encoded: Encoded = False,
 ) -> None:
@@ -215,11 +210,11 @@ def put(
 def delete(
     session: Session,
     namespace: Namespace,
-    key: Annotated[str | None, typer.Argument(help=_KEY_HELP)] = None,
+    key: Annotated[str | None, Argument(help=_KEY_HELP)] = None,
     if_match: IfMatch = None,
     encoded: Encoded = False,
     prefix: Annotated[
-        str | None, typer.Option(help="Delete all keys with this prefix, in place of KEY.")
+        str | None, Option(help="Delete all keys with this prefix, in place of KEY.")
     ] = None,
     is_dry_run: DryRun = False,
     yes: Yes = False,
@@ -273,13 +268,13 @@ def list_keys(
     session: Session,
     namespace: Namespace,
     prefix: Prefix = "",
-    limit: Annotated[int, typer.Option(help="Keys on a page, 1 to 1000.", min=1, max=1000)] = 1000,
+    limit: Annotated[int, Option(help="Keys on a page, 1 to 1000.", min=1, max=1000)] = 1000,
     cursor: Annotated[
-        str | None, typer.Option(help="Start after the page that printed this cursor.")
+        str | None, Option(help="Start after the page that printed this cursor.")
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="List all pages.")] = False,
+    everything: Annotated[bool, Option("--all", help="List all pages.")] = False,
     is_long: Annotated[
-        bool, typer.Option("--long", "-l", help="Also print versions, expiry and metadata.")
+        bool, Option("--long", "-l", help="Also print versions, expiry and metadata.")
     ] = False,
     linearizable: Linearizable = False,
 ) -> None:

@@ -14,12 +14,12 @@ from collections.abc import Callable
 from time import sleep as wait
 from typing import Annotated, Final
 
-import typer
 from msgspec import structs
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session, session_with
 from kvp2p.cli.output import confirm, say
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
 from kvp2p.client.admin_requests import NodeRequest, SettingsRequest
@@ -166,9 +166,7 @@ def _report_leader(session: Session, chosen: MemberInfo, began: float) -> None:
 def rejoin(
     session: Session,
     node: Node,
-    peer: Annotated[
-        str, typer.Option("--with", metavar="NODE", help="A member of the epoch to keep.")
-    ],
+    peer: Annotated[str, Option("--with", metavar="NODE", help="A member of the epoch to keep.")],
     yes: Yes = False,
 ) -> None:
     """Bring a member back from another epoch, when `kvp2p status` recommends it.
@@ -293,13 +291,11 @@ def voters(
     session: Session,
     wanted: Annotated[
         list[str] | None,
-        typer.Argument(
-            metavar="NUMBER|NODE", help="How many voters, or which members by name or id."
-        ),
+        Argument(metavar="NUMBER|NODE", help="How many voters, or which members by name or id."),
     ] = None,
     replace_after: Annotated[
         int | None,
-        typer.Option(
+        Option(
             metavar="SECONDS",
             help="Replace a voter that is gone for this long. Default: an hour.",
             min=1,
@@ -356,7 +352,7 @@ def _ids(session: Session, wanted: list[str]) -> list[str]:
 def acknowledge(
     session: Session,
     when: Annotated[
-        str | None, typer.Argument(metavar="majority|all", help="When to answer writes.")
+        str | None, Argument(metavar="majority|all", help="When to answer writes.")
     ] = None,
 ) -> None:
     """Show or choose when a write is acknowledged.

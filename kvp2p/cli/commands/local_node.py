@@ -14,54 +14,51 @@ import sys
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
-
 from kvp2p.cli.deploy import FILES, path_of
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.client.status.wording import shown_size
 from kvp2p.net.tls.names import advice_on_missing
 
 Directory = Annotated[
-    Path, typer.Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
+    Path, Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
 ]
 Host = Annotated[
     str | None,
-    typer.Option(help="Address to listen on, or auto. [default: 127.0.0.1; with --join: auto]"),
+    Option(help="Address to listen on, or auto. [default: 127.0.0.1; with --join: auto]"),
 ]
 Advertise = Annotated[
-    str | None, typer.Option(help="Address that other nodes and clients use. [default: --host]")
+    str | None, Option(help="Address that other nodes and clients use. [default: --host]")
 ]
-DataPort = Annotated[int | None, typer.Option(help="Port for clients. [default: 8787]")]
-MeshPort = Annotated[int | None, typer.Option(help="Port for other nodes. [default: 8789]")]
+DataPort = Annotated[int | None, Option(help="Port for clients. [default: 8787]")]
+MeshPort = Annotated[int | None, Option(help="Port for other nodes. [default: 8789]")]
 AdvertiseDataPort = Annotated[
-    int | None, typer.Option(help="Data port that clients use. [default: --data-port]")
+    int | None, Option(help="Data port that clients use. [default: --data-port]")
 ]
 AdvertiseMeshPort = Annotated[
-    int | None, typer.Option(help="Port that other nodes use. [default: --mesh-port]")
+    int | None, Option(help="Port that other nodes use. [default: --mesh-port]")
 ]
-Gateways = Annotated[int | None, typer.Option(help="Number of gateway processes. [default: 2]")]
+Gateways = Annotated[int | None, Option(help="Number of gateway processes. [default: 2]")]
 BindNamespace = Annotated[
     list[str] | None,
-    typer.Option(
+    Option(
         metavar="PORT|unix:PATH=NAMESPACE",
         help="Serve one namespace to Workers on a port of 127.0.0.1 or a unix socket, without a "
         "token. Repeatable.",
     ),
 ]
-LogLevel = Annotated[
-    str | None, typer.Option(help="debug, info, warning or error. [default: info]")
-]
-LogFormat = Annotated[str | None, typer.Option(help="console or json. [default: console]")]
+LogLevel = Annotated[str | None, Option(help="debug, info, warning or error. [default: info]")]
+LogFormat = Annotated[str | None, Option(help="console or json. [default: console]")]
 # --help does not show this option, because only tests need a wrong clock.
 ClockOffset = Annotated[
-    int | None, typer.Option(hidden=True, help="For tests: shift the clock of the node process.")
+    int | None, Option(hidden=True, help="For tests: shift the clock of the node process.")
 ]
 MasterKey = Annotated[
     str | None,
-    typer.Option(
+    Option(
         "--master-key",
         metavar="file:PATH|environment:NAME|command:TEXT",
         help="Where the key is that encrypts the store: 64 hex digits.",
@@ -72,35 +69,35 @@ MasterKey = Annotated[
 def init(
     directory: Directory,
     name: Annotated[
-        str | None, typer.Option(help="Name of the node. [default: name of the directory]")
+        str | None, Option(help="Name of the node. [default: name of the directory]")
     ] = None,
     join: Annotated[
         str | None,
-        typer.Option(
+        Option(
             envvar="KVP2P_JOIN_TOKEN",
             help="Join a cluster: the output of `kvp2p join-token create` on one of its machines.",
             metavar="TOKEN",
         ),
     ] = None,
     site: Annotated[
-        str | None, typer.Option(help="For an edge: edges of one site pass data to each other.")
+        str | None, Option(help="For an edge: edges of one site pass data to each other.")
     ] = None,
     via: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="HOST:PORT",
             help="For an edge that reaches no member: the mesh port of an edge that does.",
         ),
     ] = None,
     cached_namespace: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="PATTERN",
             help="For an edge: keep the large values of these namespaces only in the cache.",
         ),
     ] = None,
     cache_bytes_max: Annotated[
-        int | None, typer.Option(help="Room on the disk for the cache. [default: 1 GiB]")
+        int | None, Option(help="Room on the disk for the cache. [default: 1 GiB]")
     ] = None,
     host: Host = None,
     advertise: Advertise = None,
@@ -225,7 +222,7 @@ def serve(
     config = load_config(directory / CONFIG_FILE, overrides)
     if is_edge(config):
         replace_process(config.directory, overrides)
-    raise typer.Exit(run(config))
+    raise SystemExit(run(config))
 
 
 def absolute_key_file(setting: str | None) -> str | None:
@@ -306,7 +303,7 @@ def compact(
     directory: Directory,
     drop_history: Annotated[
         bool,
-        typer.Option("--drop-history", help="Also drop this node's replaced and deleted values."),
+        Option("--drop-history", help="Also drop this node's replaced and deleted values."),
     ] = False,
     yes: Yes = False,
     as_json: Json = False,
@@ -351,7 +348,7 @@ def compact(
 
 def deploy(
     name: Annotated[
-        str | None, typer.Argument(help="The file to print. [default: list all files]")
+        str | None, Argument(help="The file to print. [default: list all files]")
     ] = None,
 ) -> None:
     """Print a file for systemd, containers, Kubernetes, Prometheus or Grafana.

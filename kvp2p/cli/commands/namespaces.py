@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Annotated, Final, Literal, TypeVar
 
-import typer
 from msgspec import structs
 
 from kvp2p.cli.commands.bucket import require_bucket, wait_for_move
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.cli.output import confirm, print_table, say
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.times import parse_duration_s
 from kvp2p.client.admin_documents import (
@@ -55,7 +55,7 @@ _ID: Final = re.compile(r"[0-9a-fA-F]{32}")
 _Storage = Literal["local", "bucket"]
 _Threshold = Annotated[
     str | None,
-    typer.Option(
+    Option(
         metavar="SIZE",
         help="Longer values go to the bucket: 1KiB to 32KiB. [default: 16KiB, or unchanged]",
     ),
@@ -65,12 +65,12 @@ _Threshold = Annotated[
 @with_session
 def create(
     session: Session,
-    title: Annotated[str, typer.Argument(help="Title; unique in the account.")],
+    title: Annotated[str, Argument(help="Title; unique in the account.")],
     storage: Annotated[
-        _Storage | None, typer.Option(help="Where its large values are. [default: local]")
+        _Storage | None, Option(help="Where its large values are. [default: local]")
     ] = None,
     threshold: _Threshold = None,
-    flags: Annotated[bool, typer.Option("--flags", help="Its keys are feature flags.")] = False,
+    flags: Annotated[bool, Option("--flags", help="Its keys are feature flags.")] = False,
 ) -> None:
     """Create a namespace and print its id. If the title exists, print the id of that namespace.
 
@@ -135,11 +135,11 @@ def _put_in_bucket(session: Session, new: Namespace, threshold_bytes: int | None
 @with_session
 def set_storage(
     session: Session,
-    namespace: Annotated[str, typer.Argument(help="Title, or the id in any account.")],
-    storage: Annotated[_Storage, typer.Argument(help="Where its large values will be.")],
+    namespace: Annotated[str, Argument(help="Title, or the id in any account.")],
+    storage: Annotated[_Storage, Argument(help="Where its large values will be.")],
     threshold: _Threshold = None,
     no_wait: Annotated[
-        bool, typer.Option("--no-wait", help="Do not wait for the end of the move.")
+        bool, Option("--no-wait", help="Do not wait for the end of the move.")
     ] = False,
 ) -> None:
     """Move the large values of a namespace to the bucket, or back to the disks of all members.
@@ -183,8 +183,8 @@ def _change_storage(
 @with_session
 def set_flags(
     session: Session,
-    namespace: Annotated[str, typer.Argument(help="Title or id.")],
-    state: Annotated[Literal["on", "off"], typer.Argument(help="Whether its keys are flags.")],
+    namespace: Annotated[str, Argument(help="Title or id.")],
+    state: Annotated[Literal["on", "off"], Argument(help="Whether its keys are flags.")],
 ) -> None:
     """Make a namespace one of feature flags, or an ordinary one again.
 
@@ -221,7 +221,7 @@ def _parse_threshold(storage: _Storage | None, text: str | None) -> int | None:
 def list_namespaces(
     session: Session,
     deleted: Annotated[
-        bool, typer.Option("--deleted", help="List those that can be undeleted instead.")
+        bool, Option("--deleted", help="List those that can be undeleted instead.")
     ] = False,
 ) -> None:
     """List the namespaces that the token may see, and where they store their values.
@@ -277,10 +277,10 @@ def _list_deleted(session: Session) -> None:
 @with_session
 def delete(
     session: Session,
-    namespace: Annotated[str, typer.Argument(help="Title or id.")],
+    namespace: Annotated[str, Argument(help="Title or id.")],
     forever: Annotated[
         bool,
-        typer.Option("--forever", help="Free its space at once. It may be a deleted namespace."),
+        Option("--forever", help="Free its space at once. It may be a deleted namespace."),
     ] = False,
     yes: Yes = False,
 ) -> None:
@@ -327,9 +327,9 @@ def _delete_forever(session: Session, name: str, *, is_confirmed: bool) -> None:
 @with_session
 def undelete(
     session: Session,
-    namespace: Annotated[str, typer.Argument(help="Title or id of a deleted namespace.")],
+    namespace: Annotated[str, Argument(help="Title or id of a deleted namespace.")],
     title: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Another title, if the old one is taken.")
+        str | None, Option(metavar="TEXT", help="Another title, if the old one is taken.")
     ] = None,
 ) -> None:
     """Bring a deleted namespace back, with its id and its keys. Its tokens work again.
@@ -355,7 +355,7 @@ def undelete(
 def keep_deleted(
     session: Session,
     duration: Annotated[
-        str | None, typer.Argument(metavar="DURATION", help="Such as 12h or '7 days'; 0 to a year.")
+        str | None, Argument(metavar="DURATION", help="Such as 12h or '7 days'; 0 to a year.")
     ] = None,
 ) -> None:
     """Show or choose for how long a deleted namespace can be undeleted. Default: seven days.
@@ -413,7 +413,7 @@ def _minute(seconds: int) -> str:
 @with_session
 def create_account(
     session: Session,
-    name: Annotated[str, typer.Argument(help="Name of the account.")],
+    name: Annotated[str, Argument(help="Name of the account.")],
 ) -> None:
     """Create an account and print its id.
 
@@ -455,13 +455,13 @@ def _print_accounts(accounts: list[AccountInfo]) -> None:
 @with_session
 def change_quota(
     session: Session,
-    account: Annotated[str, typer.Argument(help="Name or id of the account.")],
+    account: Annotated[str, Argument(help="Name or id of the account.")],
     size: Annotated[
-        str | None, typer.Option("--bytes", metavar="SIZE", help="Such as 5000, 20MB or 10GiB.")
+        str | None, Option("--bytes", metavar="SIZE", help="Such as 5000, 20MB or 10GiB.")
     ] = None,
-    keys: Annotated[str | None, typer.Option(metavar="N", help="In all its namespaces.")] = None,
-    tokens: Annotated[str | None, typer.Option(metavar="N", help="Also expired ones.")] = None,
-    namespaces: Annotated[str | None, typer.Option(metavar="N", help="Up to 1000.")] = None,
+    keys: Annotated[str | None, Option(metavar="N", help="In all its namespaces.")] = None,
+    tokens: Annotated[str | None, Option(metavar="N", help="Also expired ones.")] = None,
+    namespaces: Annotated[str | None, Option(metavar="N", help="Up to 1000.")] = None,
 ) -> None:
     """Show or change how much an account may have. Only an admin of the cluster can do this.
 

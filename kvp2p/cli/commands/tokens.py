@@ -19,13 +19,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, cast
 from urllib.parse import quote
 
-import typer
-
 from kvp2p.cli.commands.access import NAMED_MAX, describe_left, grants_left_by
 from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.commands.local_node import Directory
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
+from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Session, print_json, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.client.admin_requests import TokenRequest
@@ -46,24 +45,24 @@ WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARE
 @with_session
 def create(
     session: Session,
-    name: Annotated[str, typer.Argument(help="Name of the token.")],
+    name: Annotated[str, Argument(help="Name of the token.")],
     permission: Annotated[
-        list[str], typer.Option("--permission", "-p", help="One of those above. Repeatable.")
+        list[str], Option("--permission", "-p", help="One of those above. Repeatable.")
     ],
     namespace: Annotated[
         list[str] | None,
-        typer.Option("--namespace", "-n", help="Limit the token to this namespace. Repeatable."),
+        Option("--namespace", "-n", help="Limit the token to this namespace. Repeatable."),
     ] = None,
     prefix: Annotated[
-        list[str] | None, typer.Option(help="Limit the token to keys with this prefix. Repeatable.")
+        list[str] | None, Option(help="Limit the token to keys with this prefix. Repeatable.")
     ] = None,
-    account: Annotated[str | None, typer.Option(help="Account id. [default: your own]")] = None,
+    account: Annotated[str | None, Option(help="Account id. [default: your own]")] = None,
     expires_in: Annotated[
-        int | None, typer.Option(help="Seconds until the token expires.", min=EXPIRES_IN_S_MIN)
+        int | None, Option(help="Seconds until the token expires.", min=EXPIRES_IN_S_MIN)
     ] = None,
     requests_per_second: Annotated[
         int | None,
-        typer.Option(
+        Option(
             help="Limit for the requests to each node.",
             min=1,
             max=limits.TOKEN_REQUESTS_PER_SECOND_MAX,
@@ -71,7 +70,7 @@ def create(
     ] = None,
     bytes_per_second: Annotated[
         int | None,
-        typer.Option(
+        Option(
             help="Limit for requests and responses together, at each node.",
             min=1,
             max=limits.TOKEN_BYTES_PER_SECOND_MAX,
@@ -79,7 +78,7 @@ def create(
     ] = None,
     address: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             help="Address range that may use the token. With a ! before it, one that may not. "
             "Repeatable.",
             metavar="RANGE",
@@ -179,10 +178,10 @@ def list_tokens(session: Session) -> None:
 @with_session
 def revoke(
     session: Session,
-    token_id: Annotated[str, typer.Argument(help="Id of the token, from `token list`.")],
+    token_id: Annotated[str, Argument(help="Id of the token, from `token list`.")],
     with_children: Annotated[
         bool,
-        typer.Option("--with-children", help="Also revoke the tokens that it created, and theirs."),
+        Option("--with-children", help="Also revoke the tokens that it created, and theirs."),
     ] = False,
 ) -> None:
     """Revoke a token. Each node refuses the token as soon as it has received the revocation.
@@ -244,18 +243,18 @@ def url_token(
     prefix: Prefix = "",
     expires_in: Annotated[
         int,
-        typer.Option(
+        Option(
             help="Seconds until the token expires.",
             min=limits.URL_TOKEN_SECONDS_MIN,
             max=limits.URL_TOKEN_SECONDS_MAX,
         ),
     ] = limits.URL_TOKEN_SECONDS_DEFAULT,
     as_url: Annotated[
-        bool, typer.Option("--watch", help="Print the whole URL of a watch with values.")
+        bool, Option("--watch", help="Print the whole URL of a watch with values.")
     ] = False,
     key: Annotated[
         str | None,
-        typer.Option(help="Open only this key, and print its whole URL."),
+        Option(help="Open only this key, and print its whole URL."),
     ] = None,
 ) -> None:
     """Print a short-lived token for URLs, as a browser needs it.

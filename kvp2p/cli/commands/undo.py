@@ -22,8 +22,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-import typer
-
 from kvp2p.cli.bulk_writes import (
     KEYS_SHOWN_MAX,
     KeyWrite,
@@ -35,6 +33,7 @@ from kvp2p.cli.commands.import_formats import BulkFile
 from kvp2p.cli.commands.keys import Namespace, Prefix, is_version, moment
 from kvp2p.cli.failures import REFUSED, Failure, not_written
 from kvp2p.cli.output import confirm, count_progress, print_table, say
+from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, report, with_session
 from kvp2p.cli.spool import Spool, open_spool
 from kvp2p.cli.standard_streams import utf8_text
@@ -58,7 +57,7 @@ def undo(
     namespace: Namespace,
     to: Annotated[
         str,
-        typer.Option(
+        Option(
             metavar="TIME",
             help="'10 minutes ago', a time such as 2026-03-01T12:30:00Z, or a version.",
         ),

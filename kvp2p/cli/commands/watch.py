@@ -16,12 +16,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-import typer
-
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
 from kvp2p.cli.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import say, shown, without_none
+from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import Session, with_session
 from kvp2p.cli.spool import SpooledValue, open_spool
 from kvp2p.client import Change, RequestFailed, Unavailable
@@ -40,14 +39,14 @@ def watch(
     prefix: Prefix = "",
     after: Annotated[
         str | None,
-        typer.Option(help="Continue after the line that had this position.", metavar="POSITION"),
+        Option(help="Continue after the line that had this position.", metavar="POSITION"),
     ] = None,
     skip_existing: Annotated[
-        bool, typer.Option("--skip-existing", help="Leave out the keys that exist already.")
+        bool, Option("--skip-existing", help="Leave out the keys that exist already.")
     ] = False,
     command: Annotated[
         str | None,
-        typer.Option(
+        Option(
             "--exec",
             help="Run this shell command for each change, instead of printing it.",
             metavar="COMMAND",
@@ -99,7 +98,7 @@ def watch(
             else:
                 _run_for_each(command, client, namespace, outage.follow(events), after)
         except KeyboardInterrupt:
-            raise typer.Exit(INTERRUPTED) from None  # the usual end of a watch needs no message
+            raise SystemExit(INTERRUPTED) from None  # the usual end of a watch needs no message
         finally:
             events.close()
 

@@ -7,10 +7,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-import typer
 
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
-from kvp2p.cli.main import app
+from tests.cli.command_tree import parse
 from tests.documents.test_documents import run_shell, shell_environment
 
 
@@ -42,7 +41,4 @@ def test_commands_in_the_unit_the_image_and_the_alerts_exist() -> None:
     advised = re.findall("`kvp2p ([^`]+)`", alerts)
     assert len(advised) > 10
     for words in [shlex.split(started)[1:], json.loads(default), *map(str.split, advised)]:
-        command = typer.main.get_command(app)
-        while hasattr(command, "commands"):
-            command = command.commands[words.pop(0)]
-        command.make_context("kvp2p", words)  # raises an error for wrong arguments
+        parse(words)  # raises an error for wrong arguments

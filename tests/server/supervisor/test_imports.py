@@ -28,7 +28,6 @@ print(json.dumps([before, asyncio.__file__ is not None, hasattr(rich.console, "C
 """
 # Only the command line, coloured logs, the api process or the archiver need these modules.
 UNWANTED = {
-    "typer",
     "click",
     "httpcore2",
     "rich",

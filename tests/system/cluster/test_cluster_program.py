@@ -256,7 +256,7 @@ def test_kill_imports_no_slow_module(cluster: Cluster) -> None:
     imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
     assert imported >= {"argparse", "json", "scripts.programs.cluster.signals"}
     slow = {"dataclasses", "http.client", "concurrent.futures", "socket", "subprocess"}
-    assert not imported & (slow | {"trio", "typer"})
+    assert not imported & (slow | {"trio", "click"})
 
 
 def test_node_is_ready_again_after_its_node_process_is_killed(cluster: Cluster) -> None:

@@ -1,0 +1,140 @@
+"""The list of all commands, in the order of the help page.
+
+Decides: the name of each command, whether it only reads, and whether it needs the extra `server`.
+A command is named by text, so that only the module of the chosen one is imported.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class ListedCommand(NamedTuple):
+    """A command. `function` is "module.name" in `commands/`, and its docstring is the help."""
+
+    function: str
+    only_reads: bool = False
+    needs_server: bool = False
+
+
+class ListedGroup(NamedTuple):
+    """Commands below one name."""
+
+    help: str
+    commands: dict[str, ListedCommand | ListedGroup]
+
+
+COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
+    "init": ListedCommand("local_node.init", needs_server=True),
+    "serve": ListedCommand("local_node.serve", only_reads=True, needs_server=True),
+    "config": ListedCommand("local_node.config", only_reads=True, needs_server=True),
+    "deploy": ListedCommand("local_node.deploy", only_reads=True),
+    "dev": ListedCommand("dev.dev"),
+    "backup": ListedCommand("backups.backup", needs_server=True),
+    "restore": ListedCommand("backups.restore", needs_server=True),
+    "scrub": ListedCommand("backups.scrub", only_reads=True, needs_server=True),
+    "encrypt": ListedCommand("local_node.encrypt", needs_server=True),
+    "compact": ListedCommand("local_node.compact", needs_server=True),
+    "get": ListedCommand("keys.get", only_reads=True),
+    "put": ListedCommand("keys.put"),
+    "delete": ListedCommand("keys.delete"),
+    "list": ListedCommand("keys.list_keys", only_reads=True),
+    "watch": ListedCommand("watch.watch", only_reads=True),
+    "history": ListedCommand("history.history", only_reads=True),
+    "restore-key": ListedCommand("history.restore_key"),
+    "undo": ListedCommand("undo.undo"),
+    "import": ListedCommand("import_export.import_file"),
+    "export": ListedCommand("import_export.export", only_reads=True),
+    "status": ListedCommand("cluster.status", only_reads=True),
+    "access": ListedCommand("access.access", only_reads=True),
+    "archive": ListedGroup(
+        "Keep all data in an object store, to restore it as of any time.",
+        {
+            "start": ListedCommand("archive.start"),
+            "status": ListedCommand("archive.status", only_reads=True),
+            "verify": ListedCommand("archive.verify", only_reads=True, needs_server=True),
+            "stop": ListedCommand("archive.stop"),
+        },
+    ),
+    "bucket": ListedGroup(
+        "Keep large values in an object store, and only cache them on nodes.",
+        {
+            "set": ListedCommand("bucket.change"),
+            "status": ListedCommand("bucket.status", only_reads=True),
+        },
+    ),
+    "namespace": ListedGroup(
+        "Create, list, delete and undelete namespaces; move their values.",
+        {
+            "create": ListedCommand("namespaces.create"),
+            "list": ListedCommand("namespaces.list_namespaces", only_reads=True),
+            "set-storage": ListedCommand("namespaces.set_storage"),
+            "set-flags": ListedCommand("namespaces.set_flags"),
+            "delete": ListedCommand("namespaces.delete"),
+            "undelete": ListedCommand("namespaces.undelete"),
+            "keep-deleted": ListedCommand("namespaces.keep_deleted"),
+        },
+    ),
+    "account": ListedGroup(
+        "Create and list accounts, and set their quotas.",
+        {
+            "create": ListedCommand("namespaces.create_account"),
+            "list": ListedCommand("namespaces.list_accounts", only_reads=True),
+            "quota": ListedCommand("namespaces.change_quota"),
+        },
+    ),
+    "token": ListedGroup(
+        "Create, list, revoke and recover tokens; make tokens for URLs.",
+        {
+            "create": ListedCommand("tokens.create"),
+            "list": ListedCommand("tokens.list_tokens", only_reads=True),
+            "revoke": ListedCommand("tokens.revoke"),
+            "recover": ListedCommand("tokens.recover", needs_server=True),
+            "url": ListedCommand("tokens.url_token", only_reads=True),
+        },
+    ),
+    "leader": ListedGroup(
+        "Move the leadership, choose voters, and repair the cluster after losing members.",
+        {
+            "move": ListedCommand("leader.move"),
+            "force": ListedCommand("leader.force"),
+            "rejoin": ListedCommand("leader.rejoin"),
+            "journal": ListedCommand("journal.journal"),
+            "voters": ListedCommand("leader.voters"),
+            "acknowledge": ListedCommand("leader.acknowledge"),
+        },
+    ),
+    "member": ListedGroup(
+        "List and remove the members of the cluster.",
+        {
+            "list": ListedCommand("cluster.list_members", only_reads=True),
+            "remove": ListedCommand("cluster.remove_member"),
+        },
+    ),
+    "edge": ListedGroup(
+        "List, change and remove edges: nodes that hold only some namespaces.",
+        {
+            "list": ListedCommand("edges.list_edges", only_reads=True),
+            "set": ListedCommand("edges.change"),
+            "remove": ListedCommand("edges.remove"),
+            "rewind": ListedCommand("edges.rewind"),
+            "adopt": ListedCommand("edges.adopt"),
+        },
+    ),
+    "join-token": ListedGroup(
+        "Let new machines join the cluster.",
+        {
+            "create": ListedCommand("cluster.create_join_token"),
+            "list": ListedCommand("cluster.list_join_tokens", only_reads=True),
+            "revoke": ListedCommand("cluster.revoke_join_token"),
+        },
+    ),
+    "cluster": ListedGroup(
+        "Manage the certificate authority.",
+        {
+            "ca": ListedCommand("cluster.show_authority", only_reads=True),
+            "rotate-ca": ListedCommand("cluster.rotate_authority"),
+        },
+    ),
+    "completion": ListedCommand("completion.completion", only_reads=True),
+}
