@@ -6,9 +6,10 @@ from kvp2p.version import __version__
 
 if TYPE_CHECKING:
     from kvp2p.client.client import AsyncClient, Client
-    from kvp2p.store.reads.replica import Replica
+    from kvp2p.store.reads.replica import Replica as Replica
 
-__all__ = ["AsyncClient", "Client", "Replica", "__version__"]
+# Without `Replica`, or `from kvp2p import *` would need its extra.
+__all__ = ["AsyncClient", "Client", "__version__"]
 
 
 def __getattr__(name: str) -> object:
@@ -16,6 +17,9 @@ def __getattr__(name: str) -> object:
     node does not need the clients.
     """
     if name == "Replica":
+        from kvp2p.extras import require_extra
+
+        require_extra("replica", "kvp2p.Replica")
         from kvp2p.store.reads.replica import Replica
 
         return Replica

@@ -7,10 +7,8 @@ advertised address. Behind a proxy, the member that gets the command sends it on
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import cache
 from typing import Annotated, Final, TypeVar
 from urllib.parse import urlsplit
 
@@ -28,7 +26,6 @@ from kvp2p.client.admin_documents import (
 )
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S, with_status
 from kvp2p.net.addresses import is_loopback
-from kvp2p.net.linux import create_memory_file
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
 MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the member may hang; guess
@@ -77,15 +74,7 @@ def trusting_members(session: Session, urls: Iterable[str]) -> Session:
         if failure.status == INTERRUPTED:
             raise
         return session  # each member's error will say what is missing
-    return replace(session, ca_file=_file_with(authority.certificate))
-
-
-@cache
-def _file_with(certificate: str) -> str:
-    """Return the path of a file that exists only in the memory of this process."""
-    descriptor = create_memory_file("authority")
-    os.write(descriptor, certificate.encode())
-    return f"/proc/self/fd/{descriptor}"
+    return replace(session, ca_file=authority.certificate)
 
 
 def url_of(session: Session, member: MemberInfo) -> str:

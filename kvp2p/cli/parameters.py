@@ -76,6 +76,8 @@ def _parameter_of(parameter: inspect.Parameter) -> click.Parameter:
     settings: dict[str, Any] = {"required": is_required, **_conversion(kind, mark)}
     if is_list:
         settings["callback"] = lambda _context, _parameter, given: list(given) or None
+    elif kind is bool and parameter.default is None:
+        settings["default"] = lambda: None  # click 8.1 would turn a plain None into False
     elif not is_required:
         default = parameter.default
         settings["default"] = default.value if isinstance(default, Enum) else default

@@ -29,6 +29,10 @@ from kvp2p.cli.failures import INTERRUPTED, NOT_PRINTED
 
 INPUT_PART_BYTES_MAX: Final = 256 * 1024
 SIGNAL_CHECK_SECONDS: Final = 0.1
+# They end a program that does not handle them. Windows has no SIGHUP.
+ENDING_SIGNALS: Final = [
+    number for number in signal.Signals if number.name in ("SIGTERM", "SIGHUP")
+]
 
 
 class NotPrinted(Exception):
@@ -85,7 +89,8 @@ def parts_of(stream: IO[bytes]) -> Iterator[bytes]:
     Ctrl-C would keep waiting, so this function polls with a short timeout. Raises OSError.
     """
     while True:
-        if select.select([stream], [], [], SIGNAL_CHECK_SECONDS)[0]:
+        # On Windows, `select` accepts only sockets.
+        if os.name == "nt" or select.select([stream], [], [], SIGNAL_CHECK_SECONDS)[0]:
             if not (part := os.read(stream.fileno(), INPUT_PART_BYTES_MAX)):
                 return
             yield part
@@ -158,7 +163,7 @@ def exiting_on_signals() -> Iterator[None]:
     # A signal that is ignored, as under nohup, must stay ignored.
     deadly = [
         signal_number
-        for signal_number in (signal.SIGTERM, signal.SIGHUP)
+        for signal_number in ENDING_SIGNALS
         if signal.getsignal(signal_number) is signal.SIG_DFL
     ]
     for signal_number in deadly:

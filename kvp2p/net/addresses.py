@@ -15,6 +15,7 @@ import ssl
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
+LOOPBACK: Final = "127.0.0.1"  # only this address has ports without tokens
 URL_DEFAULT: Final = "http://127.0.0.1:8787"  # where commands and clients look for a node
 CONSOLE_PATH: Final = "/console/"
 

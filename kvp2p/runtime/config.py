@@ -59,7 +59,6 @@ BUCKET_SOCKET_FILE: Final = "bucket.sock"
 SOCKET_PATH_BYTES_MAX: Final = 107
 PIDS_FILE: Final = "pids.json"
 
-LOOPBACK: Final = "127.0.0.1"  # only this address has ports without tokens
 AUTO: Final = "auto"  # a value of `host`; `listeners.py` finds the address
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 PLAIN_HTTP: Final = ("loopback", "always", "never")

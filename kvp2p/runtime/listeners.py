@@ -19,9 +19,9 @@ from pathlib import Path
 import trio
 
 from kvp2p.core.limits import API_BACKLOG_MAX
-from kvp2p.net.addresses import is_loopback, parse_mesh_url
+from kvp2p.net.addresses import LOOPBACK, is_loopback, parse_mesh_url
 from kvp2p.runtime.child_process import EXIT_MOVED, ChildProcess, Drain
-from kvp2p.runtime.config import AUTO, LOOPBACK, NodeConfig
+from kvp2p.runtime.config import AUTO, NodeConfig
 from kvp2p.store.reads.cached_values import CACHE_SOCKET_FILE
 
 ADDRESS_CHECK_SECONDS = 1.0  # guess

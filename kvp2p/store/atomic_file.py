@@ -13,6 +13,7 @@ import secrets
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -33,15 +34,13 @@ def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[by
     # The process id would not be unique: the program of each container has the id 1.
     beside = target.with_name(f".{target.name[:200]}.{secrets.token_hex(4)}.part")
     try:
-        descriptor = os.open(
-            beside, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600 if is_secret else 0o666
-        )
-        with os.fdopen(descriptor, "w+b") as stream:
+        opener = partial(os.open, mode=0o600 if is_secret else 0o666)
+        with open(beside, "x+b", opener=opener) as stream:
             if target.exists() and not is_secret:
                 shutil.copymode(target, beside)
             yield stream
             stream.flush()
-            os.fsync(descriptor)
+            os.fsync(stream.fileno())
         beside.replace(target)
     finally:
         beside.unlink(missing_ok=True)
@@ -49,6 +48,8 @@ def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[by
 
 def sync_directory(path: Path) -> None:
     """Write all changes of the file names in a directory to the disk."""
+    if os.name == "nt":  # Windows cannot open a directory
+        return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 _LOST_DAMAGE: Final = "damage was found, but could not be printed"
 # Reading a damaged or truncated LMDB file can end the process with one of these signals.
-_DAMAGE_SIGNALS: Final = {signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV}
+_DAMAGE_SIGNALS: Final = ("SIGABRT", "SIGBUS", "SIGSEGV")  # by name: Windows has no SIGBUS
 # With such damage, a repair could end the node's process.
 _UNREADABLE: Final = ("file", "fact")
 _CONNECT_SECONDS: Final = 10.0  # the node process may be starting; guess
@@ -485,7 +485,7 @@ def _scrubbed(arguments: list[str]) -> Iterator[dict[str, Any]]:
             process.kill()
             raise
     how = signal.Signals(-status).name if status < 0 else f"status {status}"
-    if -status in _DAMAGE_SIGNALS:
+    if -status in [signal.Signals[name].value for name in _DAMAGE_SIGNALS]:
         message = f"the file is truncated or has damaged pages: reading it ended with {how}"
         damage = {"what": "file", "namespace": None, "title": "", "key": None, "message": message}
         yield {"damage": damage}

@@ -24,6 +24,7 @@ from kvp2p.client.status.bucket import bucket_remarks, describe_bucket, shown_mo
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX, BUCKET_KEEP_SECONDS_MIN
+from kvp2p.runtime.objects.bucket_urls import checked_url
 
 _T = TypeVar("_T")
 _SET_SECONDS_MAX: Final = 60.0  # the member checks the bucket
@@ -112,8 +113,6 @@ def put_with_consent(
 
 def bucket_url(text: str) -> str:
     """Return the URL of an object store in an argument. Raises Failure."""
-    from kvp2p.runtime.objects.object_store import checked_url
-
     try:
         return checked_url(text)
     except ArchiveError as error:

@@ -28,7 +28,10 @@ from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Token, Url, session_of
-from kvp2p.runtime.config import LOOPBACK
+from kvp2p.cli.standard_streams import ENDING_SIGNALS
+from kvp2p.net.addresses import LOOPBACK
+from kvp2p.net.free_ports import check_port
+from kvp2p.runtime.key_validation import LOOKS_LIKE_ID
 
 COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April 2025
 SOURCE: Final = "source"
@@ -92,8 +95,6 @@ def dev(
       kvp2p dev dist/index.js --var GREETING=hello --compatibility-flag nodejs_compat
       kvp2p dev worker.js --print-config > config.capnp
     """
-    from kvp2p.server.supervisor.startup_checks import check_port
-
     if not worker.is_file():
         usage(f"there is no file {worker}")
     program = "" if print_config else find_workerd(worker, workerd)
@@ -149,7 +150,7 @@ def _run(command: list[str]) -> int:
 
     # SIGHUP arrives when the terminal is closed. If nohup started this process, SIGHUP is already
     # ignored, and must stay ignored.
-    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for signal_number in (signal.SIGINT, *ENDING_SIGNALS):
         if signal.getsignal(signal_number) is not signal.SIG_IGN:
             signal.signal(signal_number, stop)
     process = subprocess.Popen(command)
@@ -206,8 +207,6 @@ def _namespaces(session: Session, wanted: Mapping[str, str]) -> tuple[str, dict[
 
     Missing namespaces are created.
     """
-    from kvp2p.runtime.key_validation import LOOKS_LIKE_ID
-
     with session.client() as client:
         known = {
             key: namespace

@@ -60,6 +60,7 @@ from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.extras import require_extra
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
@@ -242,6 +243,8 @@ def export(
         if (from_backup, from_archive) == (None, None):
             usage("--bucket is only for --from-backup and --from-archive")
         bucket = bucket_url(bucket)
+    if (from_backup, from_archive) != (None, None):
+        require_extra("server", "an export from a backup or an archive")
     if from_archive is not None:
         with (
             exiting_on_signals(),

@@ -23,10 +23,11 @@ from kvp2p.core.limits import HTTP_BACKLOG_MAX, HTTP_FORWARDED_MAX, HTTP_REFUSED
 from kvp2p.http.gateway.current_view import assume_stored_lag
 from kvp2p.http.gateway.server import Gateway
 from kvp2p.http.port_certificate import PortCertificate
+from kvp2p.net.addresses import LOOPBACK
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.child_process import ChildProcess
-from kvp2p.runtime.config import LOOPBACK, SOCKET_FILE, NodeConfig
+from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
 from kvp2p.runtime.ipc.member_client import client_for_writes
 from kvp2p.runtime.listeners import data_hosts, open_listener, open_unix_listener
 from kvp2p.runtime.tokens.token_limits import SharedRates

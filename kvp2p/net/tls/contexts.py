@@ -93,9 +93,10 @@ def client_port_context() -> ssl.SSLContext:
 
 def client_context(ca_file: str | None = None) -> ssl.SSLContext:
     """Return the settings of a client. It trusts the authorities of this machine, and those in
-    `ca_file`. Raises ConfigError if this file cannot be used.
+    `ca_file`: a path, or the text of such a file. Raises ConfigError if it cannot be used.
     """
-    changed_at = Path(ca_file).stat().st_mtime_ns if ca_file and Path(ca_file).exists() else 0
+    is_file = ca_file and ssl.PEM_HEADER not in ca_file and Path(ca_file).exists()
+    changed_at = Path(ca_file or "").stat().st_mtime_ns if is_file else 0
     return _client_context(ca_file, changed_at)
 
 
@@ -107,7 +108,10 @@ def _client_context(ca_file: str | None, _changed_at: int) -> ssl.SSLContext:
     context.hostname_checks_common_name = False
     if ca_file:
         try:
-            context.load_verify_locations(cafile=ca_file)
+            if ssl.PEM_HEADER in ca_file:
+                context.load_verify_locations(cadata=ca_file)
+            else:
+                context.load_verify_locations(cafile=ca_file)
         except OSError as error:  # also if the file has no certificate
             reason = error.strerror if error.errno else "it has no certificate in PEM"
             raise ConfigError(f"the CA file {ca_file} cannot be used: {reason}") from error

@@ -36,7 +36,8 @@ from kvp2p.core.ids import VERSION_ZERO, version_ms, version_term
 from kvp2p.core.limits import CHUNK_BYTES, LEADER_SKEW_MS_MAX
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.system_state import bucket_of
-from kvp2p.runtime.objects.object_store import ObjectStoreBucket, directory_of
+from kvp2p.runtime.objects.bucket_urls import directory_of
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
 from kvp2p.store.reads.large_values import read_chunk

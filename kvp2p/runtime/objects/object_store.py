@@ -17,7 +17,6 @@ encrypts one object, and the nonce can be 0. Head and name are authenticated.
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -26,7 +25,6 @@ from datetime import timedelta
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
-from urllib.parse import quote, unquote
 
 import msgspec
 import zstandard
@@ -38,7 +36,8 @@ from obstore.store import LocalStore, from_url
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
-from kvp2p.core.limits import URL_CHARS_MAX, VALUE_BYTES_MAX, WRITE_TIMEOUT_MS_MAX
+from kvp2p.core.limits import VALUE_BYTES_MAX, WRITE_TIMEOUT_MS_MAX
+from kvp2p.runtime.objects.bucket_urls import checked_url, directory_of
 from kvp2p.runtime.objects.folder_listing import list_directory, list_server
 from kvp2p.runtime.objects.store_errors import DELETE, explained
 from kvp2p.store.atomic_file import sync_directory
@@ -53,8 +52,6 @@ _FORMAT: Final = b"\x02"
 KEY_FINGERPRINT: Final = slice(1, 9)  # where an object has the fingerprint of its key
 _HEAD_BYTES: Final = 33
 _NONCE: Final = bytes(12)
-_URL: Final = re.compile(r"(s3|gs|az)://[\w.-]+(/[\w.=+-]+)*|file://(/[^/?#]+)+", re.ASCII)
-_FILE: Final = "file://"
 _T = TypeVar("_T")
 
 
@@ -75,40 +72,6 @@ class Bucket(Protocol):
 
     def delete(self, names: Sequence[str]) -> None:
         """Remove objects, if they exist."""
-
-
-def checked_url(url: str) -> str:
-    """Return the URL of a bucket in one spelling, so URLs can be compared. Raises ArchiveError."""
-    url = url.rstrip("/")
-    scheme, _, place = unquote(url, errors="surrogateescape").partition("://")
-    has_plain_segments = {"", ".", ".."}.isdisjoint(place.removeprefix("/").split("/"))
-    is_valid = _URL.fullmatch(url) and has_plain_segments and place.isprintable()
-    if is_valid and scheme == "file":
-        url = _FILE + quote(place)
-    if not is_valid or len(url) > URL_CHARS_MAX:
-        # Do not show the URL: it could have a password.
-        raise ArchiveError(
-            "invalid URL of a bucket; use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, "
-            f"az://CONTAINER/PREFIX or file:///ABSOLUTE/PATH, with at most {URL_CHARS_MAX} "
-            "printable characters, and no segment . or .. in it. Credentials and the address of "
-            "the server belong in the environment"
-        )
-    return url
-
-
-def directory_of(url: str) -> Path | None:
-    """Return the directory that a checked `file://` URL names, or None for any other URL."""
-    return Path(unquote(url.removeprefix(_FILE))) if url.startswith(_FILE) else None
-
-
-def create_directory(url: str) -> None:
-    """Create the directory of a `file://` URL, if it is missing. Raises ArchiveError."""
-    if (directory := directory_of(url)) is not None:
-        try:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except OSError as error:
-            message = f"{directory} cannot be created: {error.strerror}. Choose another directory"
-            raise ArchiveError(message) from error
 
 
 def repeated(request: Callable[[], _T], pauses_s: Sequence[float] = PROBE_PAUSES_SECONDS) -> _T:

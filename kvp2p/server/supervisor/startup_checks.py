@@ -20,8 +20,10 @@ import time
 from pathlib import Path
 
 from kvp2p.core.errors import ConfigError, StoreError, StoreLocked
+from kvp2p.net.addresses import LOOPBACK
+from kvp2p.net.free_ports import check_port
 from kvp2p.net.tls.contexts import client_port_context, load_certificate_files
-from kvp2p.runtime.config import LOOPBACK, STORE_DIRECTORY, NodeConfig
+from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
 from kvp2p.runtime.listeners import data_hosts
 from kvp2p.server.supervisor.process_group import read_process
 from kvp2p.store.lmdb_environment import open_environment
@@ -130,40 +132,6 @@ def check_ports(config: NodeConfig) -> None:
             check_port("bound", "port in bind_namespaces", LOOPBACK, bound.port)
         else:
             _check_socket(config.directory / bound.path)
-
-
-def check_port(word: str, setting: str, host: str, port: int) -> None:
-    """Bind a port and release it.
-
-    Raises ConfigError if this fails. The message calls the port "`word` port", and tells the
-    operator to change `setting`.
-    """
-    try:
-        family, kind, protocol, _, address = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
-        with socket.socket(family, kind, protocol) as claim:
-            # With this option, bind ignores connections that an earlier run has left in TIME_WAIT.
-            # It still fails when another program listens.
-            claim.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            claim.bind(address)
-            claim.listen(1)
-    except OSError as error:
-        name = f"{word} port {host}:{port}"
-        if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
-            message = (
-                f"{name}: {host} is not an address of this machine ({error.strerror});"
-                ' set another host. In a cluster, host = "auto" follows changes of the address'
-            )
-        elif isinstance(error, PermissionError):
-            message = (
-                f"{name} is not allowed for this user ({error.strerror}); set another {setting}"
-            )
-        else:
-            message = (
-                f"{name} is in use; stop the program that listens there, or set another {setting}"
-            )
-        raise ConfigError(message) from error
 
 
 def _check_socket(path: Path) -> None:

@@ -14,7 +14,8 @@ import pytest
 from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
 from kvp2p.core.limits import ARCHIVE_PROBLEM_CHARS_MAX
 from kvp2p.runtime.objects import object_store as bucket_module
-from kvp2p.runtime.objects.object_store import ObjectStoreBucket, checked_url, seal, unseal
+from kvp2p.runtime.objects.bucket_urls import checked_url, directory_of
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket, seal, unseal
 from scripts.programs.cluster.ports import choose_ports
 
 KEY = bytes(32)
@@ -59,7 +60,7 @@ def test_directory_has_one_url_and_is_decoded_once() -> None:
     for url in ("file:///a/my kv", "file:///a%2Fmy%20%6bv/"):
         assert checked_url(url) == "file:///a/my%20kv"
     twice = checked_url(checked_url("file:///a/%252e%252e"))
-    assert bucket_module.directory_of(twice) == Path("/a/%2e%2e")
+    assert directory_of(twice) == Path("/a/%2e%2e")
 
 
 def test_directory_is_listed_whatever_else_is_in_it(tmp_path: Path) -> None:

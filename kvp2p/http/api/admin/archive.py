@@ -42,6 +42,7 @@ from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
 from kvp2p.store.reads.replica import Replica
 
 _PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s
@@ -58,11 +59,7 @@ class AdminArchive:
 
     async def start(self, request: Request) -> Response:
         """Start the archive, or change its retention. Return its status."""
-        from kvp2p.runtime.objects.object_store import (
-            archive_key_of,
-            checked_url,
-            sealed_archive_key,
-        )
+        from kvp2p.runtime.objects.object_store import archive_key_of, sealed_archive_key
 
         with self._permissions.view(request, Permission.ADMIN) as (view, caller):
             cluster = view.transaction.identity.cluster
@@ -172,7 +169,7 @@ def _probe(url: str, key: bytes, cluster: ClusterId, *, deletes: bool) -> list[s
     from kvp2p.runtime.objects import object_store
     from kvp2p.runtime.objects.archive_reader import ArchiveReader
 
-    object_store.create_directory(url)
+    create_directory(url)
     bucket = object_store.ObjectStoreBucket(url)
     reader = ArchiveReader(bucket, key, pauses_s=object_store.PROBE_PAUSES_SECONDS)
     names = object_store.repeated(partial(bucket.list, "")).sizes

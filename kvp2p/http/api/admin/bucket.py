@@ -43,6 +43,7 @@ from kvp2p.http.api.guard import guarded
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.runtime.ipc.member_client import MemberClient
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
 from kvp2p.store.reads.replica import Replica
 
 _NO_BUCKET: Final = "the cluster has no bucket; set one with `kvp2p bucket set URL`"
@@ -63,8 +64,6 @@ class AdminBucket:
 
     async def change(self, request: Request) -> Response:
         """Set the bucket, or change how long unused objects stay. Return its status."""
-        from kvp2p.runtime.objects.object_store import checked_url
-
         lineage = self._permissions.require(request, Permission.ADMIN).lineage
         asked = await read_request(request, BucketRequest)
         await self._node.read_index()
@@ -152,7 +151,7 @@ def _with_storage(
 
 def _probe(url: str, marker: str, present: BucketRow) -> None:
     """Store a marker at a URL. Raise ArchiveError unless the cluster can keep its values there."""
-    from kvp2p.runtime.objects.object_store import ObjectStoreBucket, create_directory, repeated
+    from kvp2p.runtime.objects.object_store import ObjectStoreBucket, repeated
 
     # Never create the directory of a used bucket: it may be missing because it is not mounted.
     if not present.is_used:
