@@ -5,7 +5,9 @@ compares two measurements of one run: `Replica.get` with a plain LMDB get. Its b
 counts, because it varies least. The ratios of the other figures vary by more than LOSS_MAX from run
 to run, so only their instructions are compared.
 
-The file has instructions for each minor version of Python, because their bytecode differs. If a
+It also counts the modules that `kvp2p get` imports, which take most of that command's time.
+
+The file has both counts for each minor version of Python, because their bytecode differs. If a
 loss has a good reason, `scripts/guard --update` writes the new numbers.
 """
 
@@ -22,6 +24,7 @@ from kvp2p.cli.standard_streams import run_program
 from kvp2p.runtime import log_output
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import replica
+from tests.guard.counted_imports import count_imports
 from tests.guard.counted_work import count_all
 
 BASELINE: Final = Path(__file__).with_name("baseline.json")
@@ -39,7 +42,7 @@ class Change(NamedTuple):
 
 
 def read_baseline() -> dict[str, Any]:
-    """Return the committed numbers: `instructions` by Python version, and `ratios`."""
+    """Return the baseline: `instructions` and `imports` by Python version, and `ratios`."""
     document: dict[str, Any] = json.loads(BASELINE.read_text())
     return document
 
@@ -61,9 +64,11 @@ def run(*, updates: bool) -> int:
     effort = Effort(seconds=1.0, is_quick=True)  # always the same, so that ratios are comparable
     effort.show("counting instructions")
     instructions = count_all()
+    imports = count_imports()
     ratios = _measure_ratios(effort)
     if updates:
         baseline["instructions"][PYTHON] = instructions
+        baseline.setdefault("imports", {})[PYTHON] = imports
         baseline["ratios"] = ratios
         BASELINE.write_text(json.dumps(baseline, indent=1, sort_keys=True) + "\n")
         print(f"{BASELINE.name} has the new numbers")
@@ -72,10 +77,12 @@ def run(*, updates: bool) -> int:
         print(f"There is no baseline for Python {PYTHON}. Make one with --update.")
         return 1
     counted = compare(instructions, baseline["instructions"][PYTHON])
+    imported = compare(imports, baseline.get("imports", {}).get(PYTHON, {}))
     compared = compare(ratios, baseline["ratios"], more_is_better=True)
     _show("Python instructions for each request or row (fewer are better)", counted)
+    _show("imported modules (fewer are better)", imported)
     _show("speed, relative to a plain LMDB get (more is better)", compared)
-    lost = [change.name for change in counted + compared if change.added > LOSS_MAX]
+    lost = [change.name for change in counted + imported + compared if change.added > LOSS_MAX]
     print(f"\nMore than {LOSS_MAX:.0%} slower: {', '.join(lost) or 'nothing'}.")
     return int(bool(lost))
 
@@ -99,8 +106,9 @@ def _measure_ratios(effort: Effort) -> dict[str, float]:
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/guard",
-        description="Compare the instructions for each request, and the speed of Replica.get, with "
-        f"the committed baseline. The exit status is 1 if more than {LOSS_MAX:.0%} was lost.",
+        description="Compare the instructions for each request, the imports of `kvp2p get` and the "
+        "speed of Replica.get with the "
+        f"committed baseline. The exit status is 1 if more than {LOSS_MAX:.0%} was lost.",
     )
     parser.add_argument("--update", action="store_true", help="make this run the new baseline")
     updates = parser.parse_args().update

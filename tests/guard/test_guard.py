@@ -1,11 +1,13 @@
 """The comparison of this checkout's performance with the committed baseline."""
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.guard import guard
+from tests.guard.counted_imports import count_imports, imports_of_get
 from tests.guard.counted_work import WORK, count_all
 
 
@@ -17,6 +19,21 @@ def test_no_work_takes_more_instructions_than_the_baseline_allows() -> None:
     changes = guard.compare(count_all(), baseline.get(guard.PYTHON, {}))
     lost = {change.name: change.added for change in changes if change.added > guard.LOSS_MAX}
     assert not lost, "if the loss has a good reason, run scripts/guard --update"
+
+
+@pytest.mark.slow
+def test_get_imports_no_more_modules_than_the_baseline_allows() -> None:
+    changes = guard.compare(count_imports(), guard.read_baseline()["imports"].get(guard.PYTHON, {}))
+    lost = {change.name: change.added for change in changes if change.added > guard.LOSS_MAX}
+    assert not lost, "if the loss has a good reason, run scripts/guard --update"
+
+
+@pytest.mark.slow
+def test_get_imports_no_library_that_it_does_not_use() -> None:
+    packages = {name.partition(".")[0] for name in imports_of_get()}
+    used = {"click", "kvp2p", "msgspec", "typing_extensions", "xxhash"}
+    assert packages - sys.stdlib_module_names <= used
+    assert "asyncio" not in packages
 
 
 def test_more_instructions_and_smaller_ratios_are_losses() -> None:
@@ -36,6 +53,7 @@ def test_guard_fails_after_a_loss_until_the_baseline_is_updated(
     baseline.write_text(json.dumps(before))
     monkeypatch.setattr(guard, "BASELINE", baseline)
     monkeypatch.setattr(guard, "count_all", lambda: {"GET": 130})
+    monkeypatch.setattr(guard, "count_imports", dict)
     monkeypatch.setattr(guard, "_measure_ratios", lambda _: {"get": 0.9})
     assert guard.run(updates=False) == 1
     assert capsys.readouterr().out.endswith("More than 15% slower: GET.\n")
