@@ -99,6 +99,19 @@ class Session:
                     raise unknown("interrupted before the answer came") from error
                 raise interrupted() from error
 
+    @contextmanager
+    def reader(self, *, linearizable: bool = False) -> Iterator[Client]:
+        """Open a client as `client` does. At the end, warn if its reads may be out of date."""
+        with self.client() as client:
+            try:
+                yield client
+            finally:
+                if client.lag_s and not linearizable:
+                    say(
+                        f"Warning: the node may have missed the writes of the last {client.lag_s} "
+                        "seconds. Ask another node for the current state."
+                    )
+
     def namespace_id(self, namespace: str, *, linearizable: bool = True) -> str:
         """Look a title up once, so that all requests of a command go to one namespace.
 

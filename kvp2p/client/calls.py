@@ -113,7 +113,7 @@ class Calls:
             target = f"{target_of(namespace)}?{query}"
             response = yield from self._nodes.read(target, linearizable=linearizable)
             found = {}
-            for key in key_page(_document(response)).keys:
+            for key in key_page(_document(response), response.lag_s).keys:
                 whole = yield from self._with_value(namespace, key)
                 if whole is None or whole.version != key.version:
                     break
@@ -136,6 +136,7 @@ class Calls:
             fetched.expires_at,
             fetched.headers,
             fetched.value,
+            fetched.lag_s,
         )
 
     def download(
@@ -176,7 +177,9 @@ class Calls:
             done += len(part)
             if on_progress is not None:
                 on_progress(done, total)
-        return KeyInfo(key, head.version, head.metadata, head.expires_at, head.headers)
+        return KeyInfo(
+            key, head.version, head.metadata, head.expires_at, head.headers, lag_s=head.lag_s
+        )
 
     def put(
         self,
@@ -341,7 +344,8 @@ class Calls:
         target = target_of(
             namespace, prefix=prefix, delimiter=delimiter, limit=limit, cursor=cursor, values=values
         )
-        return key_page(_document((yield from self._nodes.read(target, linearizable=linearizable))))
+        response = yield from self._nodes.read(target, linearizable=linearizable)
+        return key_page(_document(response), response.lag_s)
 
     def history(self, namespace: str, key: str) -> Series[PastVersion]:
         """Yield the versions of a key that the node still knows, newest first."""

@@ -67,7 +67,8 @@ class _Base:
                      text with commas. Behind a proxy, it may have a path. Default: KVP2P_URL, or
                      else http://127.0.0.1:8787
         token        default: KVP2P_TOKEN
-        ca_file      certificates to trust besides those of this machine. Default: KVP2P_CA_FILE
+        ca_file      certificates to trust besides those of this machine: the path of a PEM file, or
+                     its text. Default: KVP2P_CA_FILE
         timeout_s    how long a node may be silent during a request. A write takes at most 6 s.
                      A value of over 32 KiB gets 70 s more, and 2 s for each MiB
         retry_s      how long a call retries when all nodes fail. 0 tries each node once
@@ -100,6 +101,11 @@ class _Base:
     def url(self) -> str:
         """The data port of the node that gets the next request."""
         return self._nodes.urls[self._nodes.current]
+
+    @property
+    def lag_s(self) -> int:
+        """The `lag_s` of the latest response, also of one that reports a missing key."""
+        return self._nodes.lag_s
 
     def _mirror_source(
         self, namespace: str, prefix: str, file: str | os.PathLike[str] | None, bytes_max: int

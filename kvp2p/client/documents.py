@@ -2,6 +2,7 @@
 
 A version is 40 hex digits. `expires_at` is a unix time in seconds. `headers` are those that a value
 keeps, by their names in lower case: `content-type`, `content-encoding` and `cache-control`.
+`lag_s` is for how many seconds the node that answered may have missed writes, or 0 below 10.
 """
 
 from __future__ import annotations
@@ -75,6 +76,11 @@ class Found:
         raw = self._response.headers.get(b"kv-expires-at")
         return None if raw is None else int(raw)
 
+    @property
+    def lag_s(self) -> int:
+        """For how many seconds the node may have missed writes, or 0 below 10."""
+        return self._response.lag_s
+
     def __repr__(self) -> str:
         return f"Found(value_bytes={len(self.value)}, version={self.version!r})"
 
@@ -89,6 +95,7 @@ class KeyInfo:
     expires_at: int | None = None
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
     value: bytes | None = None
+    lag_s: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +108,10 @@ class KeyPage:
     keys: tuple[KeyInfo, ...]
     cursor: str | None
     prefixes: tuple[str, ...] = ()
+    lag_s: int = field(default=0, compare=False)
 
 
-def key_page(document: dict[str, Any]) -> KeyPage:
+def key_page(document: dict[str, Any], lag_s: int = 0) -> KeyPage:
     """Return the page in the response to a list."""
     keys = tuple(
         KeyInfo(
@@ -113,10 +121,11 @@ def key_page(document: dict[str, Any]) -> KeyPage:
             key.get("expiration"),
             key.get("headers", {}),
             _value_of(key),
+            lag_s,
         )
         for key in document["keys"]
     )
-    return KeyPage(keys, document.get("cursor"), tuple(document.get("prefixes", ())))
+    return KeyPage(keys, document.get("cursor"), tuple(document.get("prefixes", ())), lag_s)
 
 
 def _value_of(data: dict[str, Any]) -> bytes | None:

@@ -55,6 +55,7 @@ class Nodes:
         self.timeout_s = timeout_s
         self.retry_s = retry_s
         self.current = 0  # the index of the node that gets the next request
+        self.lag_s = 0  # of the node that has answered last
         self._written = b""  # versions are hex digits of one length, so they compare as text
 
     def read(
@@ -136,8 +137,10 @@ class Nodes:
             result: Response | ConnectionLost = yield steps.SendRequest(
                 method, rounds.url, target, headers, body, self.timeout_s, is_write, is_stream
             )
-            if isinstance(result, Response) and 200 <= result.status < 300:
-                return result
+            if isinstance(result, Response):
+                self.lag_s = result.lag_s
+                if 200 <= result.status < 300:
+                    return result
             failure = failure_of(result, rounds.url, is_write=is_write, body_bytes=len(body))
             if isinstance(failure, Unavailable | OutcomeUnknown):
                 self.current = rounds.next_node

@@ -103,6 +103,12 @@ class Response:
             headers[name] = headers[name] + b", " + value if name in headers else value
         return headers
 
+    @property
+    def lag_s(self) -> int:
+        """For how many seconds the node may have missed writes. Nodes report 10 or more."""
+        lag = self.headers.get(b"kv-lag", b"")
+        return int(lag) if lag.isdigit() else 0
+
     def __repr__(self) -> str:
         return f"Response(status={self.status}, body_bytes={len(self.body)})"
 

@@ -72,7 +72,7 @@ def _follow(stream: EventStream, target: str) -> Series[Change]:
     result = yield SendRequest("GET", stream.url, target, (), b"", SILENCE_S_MAX, is_stream=True)
     if not (isinstance(result, Response) and result.status == 200):
         raise failure_of(result, stream.url, is_write=False)
-    stream.on_lag(int(result.headers.get(b"kv-lag", 0)))
+    stream.on_lag(result.lag_s)
     while received := (yield Receive()):
         if isinstance(received, ConnectionLost):
             raise failure_of(received, stream.url, is_write=False)

@@ -75,6 +75,7 @@ class FakeNode:
     created_tokens: list[dict[str, Any]] = field(default_factory=list)
     refuses_to_revoke: bool = False
     is_behind_proxy: bool = False
+    lag_s: int = 0
     url: str = ""
 
     @property
@@ -120,6 +121,8 @@ class Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         for name, value in (headers or {}).items():
             self.send_header(name, value)
+        if self.node.lag_s:
+            self.send_header("KV-Lag", str(self.node.lag_s))
         if status != 204:
             self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -289,8 +289,8 @@ def test_invalid_settings_are_explained(settings: dict[str, Any], message: str) 
 
 def test_clients_load_only_when_used_and_without_lmdb() -> None:
     program = (
-        "import sys, kvp2p.cli.main, kvp2p; assert 'httpx' not in sys.modules;"
-        "kvp2p.Client, kvp2p.AsyncClient; assert 'lmdb' not in sys.modules"
+        "import sys, kvp2p.cli.main, kvp2p; assert 'http.client' not in sys.modules;"
+        "kvp2p.Client, kvp2p.AsyncClient; assert not {'lmdb', 'anyio'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
 

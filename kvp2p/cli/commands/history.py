@@ -58,7 +58,7 @@ def history(
       kvp2p history settings theme --limit 1000 --json
     """
     name = keys.key_of(key, encoded=encoded)
-    with session.client() as client:
+    with session.reader() as client:
         versions = list(islice(client.history(namespace, name), min(limit + 1, sys.maxsize)))
     if not versions:
         message = f"the key {shown(key)!r} does not exist, and this node has no old versions of it"

@@ -95,7 +95,11 @@ def get(
     kept = BytesIO()  # keeps the value if it is printed as JSON
     sink = nullcontext(kept.write) if session.as_json and output is None else open_sink(output)
     try:
-        with session.client() as client, sink as write, _progress("reading") as on_progress:
+        with (
+            session.reader(linearizable=linearizable) as client,
+            sink as write,
+            _progress("reading") as on_progress,
+        ):
             found = client.download(
                 namespace,
                 name,
@@ -111,8 +115,9 @@ def get(
         raise not_written(output, error) from error
     if session.as_json:
         value = value_fields(kept.getvalue()) if output is None else {}
-        document = {"key": key, **value, "version": found.version}
+        document: dict[str, Any] = {"key": key, **value, "version": found.version}
         document |= {"headers": found.headers} if found.headers else {}
+        document |= {"lag_s": found.lag_s} if found.lag_s else {}
         print_json(document | {"metadata": found.metadata, "expires_at": found.expires_at})
 
 
@@ -288,7 +293,7 @@ def list_keys(
     listed: list[KeyInfo] = []
     if everything:
         namespace = session.namespace_id(namespace, linearizable=linearizable)
-    with session.client() as client:
+    with session.reader(linearizable=linearizable) as client:
         while True:
             page = client.list_page(
                 namespace, prefix, limit=limit, cursor=cursor, linearizable=linearizable

@@ -222,6 +222,8 @@ export class Value {
   headers: ValueHeaders;
   /** The unix time of the expiry, in seconds. */
   expiration: number | null;
+  /** For how long the node may have missed writes, or 0 below 10 seconds. */
+  lagSeconds: number;
   text(): string;
   json(): unknown;
 }
@@ -256,6 +258,9 @@ export interface Mirror extends Iterable<[string, Value]> {
 
 export class Client {
   constructor(options: ClientOptions);
+
+  /** The `lagSeconds` of the latest response, also of a list or of a missing key. */
+  readonly lagSeconds: number;
 
   /** Like the next form, but returns "unchanged" if the key still has `unlessVersion`. */
   get(

@@ -61,6 +61,7 @@ export class Value {
     this.metadata = JSON.parse(this.metadataText ?? "null");
     this.headers = JSON.parse(headers.get("KV-Headers") ?? "{}");
     this.expiration = Number(headers.get("KV-Expires-At")) || null;
+    this.lagSeconds = lagOf(headers);
   }
 
   text() {
@@ -72,7 +73,12 @@ export class Value {
   }
 }
 
+function lagOf(headers) {
+  return Number(headers.get("KV-Lag")) || 0;
+}
+
 export class Client {
+  lagSeconds = 0; // of the node that has answered last
   #urls;
   #token;
   #timeoutMs;
@@ -433,7 +439,7 @@ export class Client {
       timer.start(SILENCE_MS_MAX);
       const response = await fetch(target.url, { ...target.init, signal: timer.signal });
       if (!response.ok) throw responseError(response, await response.text(), false);
-      state.onLag?.(Number(response.headers.get("KV-Lag")));
+      state.onLag?.(lagOf(response.headers));
       let group = [];
       for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
         if (type === "end") throw new KvError(data.code, data.message, data);
@@ -531,6 +537,7 @@ export class Client {
     } finally {
       timer.close();
     }
+    this.lagSeconds = lagOf(response.headers);
     if (!response.ok && response.status !== 304) {
       const error = responseError(response, decodeText(bytes), isWrite, settleSeconds);
       if (error.code !== "version_lost" || !awaitsOwnWrite) throw error;
