@@ -13,20 +13,24 @@ Lags below LAG_SHOWN_MS_MIN count as 0. That is enough here: every valid `cacheT
 from __future__ import annotations
 
 import math
+from contextlib import closing
+from functools import partial
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from time import monotonic
 from typing import Final
 
 import structlog
 import trio
 
-from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, ResponseInvalid
-from kvp2p.client.steps import ConnectionLost, Response
+from kvp2p.client.steps import Headers, Response
 from kvp2p.core.data.row import row_body
 from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.http.gateway.current_view import CurrentView
+from kvp2p.net.addresses import parse_data_url
+from kvp2p.net.tls.contexts import client_context
 from kvp2p.runtime.config import CA_FILE
 
 ASK_SECONDS_MAX: Final = 2.0  # guess: most readers prefer an old value to a longer wait
@@ -34,8 +38,6 @@ REST_SECONDS: Final = 5.0
 ASKED_MAX: Final = 8  # open requests to the leader; guess
 RESPONSE_BYTES_MAX: Final = HTTP_RESPONSE_BUFFER_BYTES_MAX
 _LOG: Final = structlog.get_logger("kvp2p.gateway")
-# The process runs in the data directory, where the node stores the certificates of the cluster.
-_CONFIG: Final = PipelineConfig(response_bytes_max=RESPONSE_BYTES_MAX, ca_file=CA_FILE)
 
 
 class Freshness:
@@ -44,6 +46,7 @@ class Freshness:
     def __init__(self, view: CurrentView) -> None:
         self._current_view = view
         self._asked = 0
+        self._threads = trio.CapacityLimiter(ASKED_MAX)  # a thread may outlast its request
         self._rests_until = -math.inf
 
     @property
@@ -52,7 +55,7 @@ class Freshness:
         return self._asked < ASKED_MAX and monotonic() >= self._rests_until
 
     async def ask_leader(
-        self, method: bytes, target: bytes, headers: tuple[tuple[bytes, bytes], ...], body: bytes
+        self, method: bytes, target: bytes, headers: Headers, body: bytes
     ) -> Response | None:
         """Return the leader's response, or None if the leader sent no usable one in time."""
         url = self._leader_url()
@@ -60,23 +63,18 @@ class Freshness:
         if url is None:
             return None
         self._asked += 1
-        is_reachable = False
         try:
             with trio.move_on_after(ASK_SECONDS_MAX):
-                async with trio.open_nursery() as nursery:
-                    connection = await PipelinedConnection.open(nursery, url, config=_CONFIG)
-                    try:
-                        return await connection.request(method, target, headers, body)
-                    finally:
-                        connection.close()
-        except* ResponseInvalid:
-            is_reachable = True  # the leader answered, but its response is too large
-        except* (ConnectionLost, ConfigError) as errors:  # ConfigError: there is no CA_FILE
-            _LOG.info("leader_not_reached", url=url, reason=str(errors.exceptions[0]))
+                return await trio.to_thread.run_sync(
+                    partial(_request, url, method, target, headers, body),
+                    abandon_on_cancel=True,
+                    limiter=self._threads,
+                )
+        except (OSError, HTTPException, ConfigError) as error:  # ConfigError: there is no CA_FILE
+            _LOG.info("leader_not_reached", url=url, reason=str(error))
         finally:
             self._asked -= 1
-        if not is_reachable:
-            self._rests_until = monotonic() + REST_SECONDS
+        self._rests_until = monotonic() + REST_SECONDS
         return None
 
     def _leader_url(self) -> str | None:
@@ -88,3 +86,29 @@ class Freshness:
         return next(
             (member.data_url for member in transaction.members if member.node == leader), None
         )
+
+
+def _request(
+    url: str, method: bytes, target: bytes, headers: Headers, body: bytes
+) -> Response | None:
+    """Send one request, and block until its response. Return None if that is too large."""
+    host, port, path = parse_data_url(url)
+    # The process runs in the data directory, where the node stores the certificates of the cluster.
+    connection = (
+        HTTPSConnection(host, port, timeout=ASK_SECONDS_MAX, context=client_context(CA_FILE))
+        if url.startswith("https:")
+        else HTTPConnection(host, port, timeout=ASK_SECONDS_MAX)
+    )
+    with closing(connection):
+        fields = {name.decode(): value for name, value in headers}
+        connection.request(method.decode(), path + target.decode(), body or None, fields)
+        with connection.getresponse() as response:
+            content = response.read(RESPONSE_BYTES_MAX + 1)
+            if len(content) > RESPONSE_BYTES_MAX:
+                return None
+            if response.length:  # `read` with a size accepts a body that ends early
+                raise HTTPException("the connection ended within the response")
+            lines = [
+                (name.encode(), text.encode("latin-1")) for name, text in response.getheaders()
+            ]
+            return Response(response.status, lines, content, closes=True)
