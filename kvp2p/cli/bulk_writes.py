@@ -1,54 +1,71 @@
 """Sends many writes to one namespace: for `kvp2p import`, `undo` and `delete --prefix`.
 
-Decides: how many writes are in flight, and after which errors no more are sent.
+Decides: which writes share a request, how many requests are in flight, and after which errors no
+more are sent.
 Keeps true:
 * No write that may be stored is sent again. The report counts acknowledged, refused, unknown and
   unsent writes, even after Ctrl-C or SIGTERM [I10].
 * A value that expires too soon to be stored counts as expired.
 * If the state after an undo or a replacing import fits a quota, the order of keys does not matter.
-* The number and the total size of the writes in flight are limited. All other values wait in a
+* The number and the total size of the requests in flight are limited. All other values wait in a
   spool [I9].
 In and out: writes in; a `Tally` out, which `report_tally` prints.
+
+Each request has a thread, which only calls the client. The main thread does all the counting.
 """
 
 from __future__ import annotations
 
+import json
+import math
 import signal
+import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, interrupted
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.session import Session, failure_for, print_json
 from kvp2p.cli.spool import SpooledValue
-from kvp2p.client import ConditionFailed, OutcomeUnknown, RequestFailed
+from kvp2p.client import (
+    AtomicDelete,
+    AtomicPut,
+    BatchIncomplete,
+    ConditionFailed,
+    OutcomeUnknown,
+    RequestFailed,
+    Unavailable,
+)
+from kvp2p.client.many_writes import BATCH_BYTES
 from kvp2p.client.status.wording import counted
-from kvp2p.core.limits import TTL_SECONDS_MIN
+from kvp2p.core.limits import BATCH_OPERATIONS_MAX, INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
 
 if TYPE_CHECKING:
-    from kvp2p.client.bulk_client import BulkClient
+    from kvp2p.client.client import Client
 
-PARALLEL_DEFAULT: Final = 128
-KEYS_SHOWN_MAX: Final = 10  # before a command asks
-# A command stops after this many failed writes, because the others would probably fail too, for
-# example when there is no leader. With several nodes, it allows more unknown outcomes: when a node
-# fails, all writes in flight are unknown, but the next node can store the remaining keys.
+PARALLEL_DEFAULT: Final = 4  # so many batches fit into the share of a token
+KEYS_SHOWN_MAX: Final = 10  # before a command asks, and of those that have failed
+# A command stops when so many requests in a row have failed for all their keys. Guess.
 FAILURES_MAX: Final = 10
+RETRY_S: Final = 10.0  # as `Client` by default: long enough for a new leader, or a token's rate
 # The limit for the total size of the values that a command has in flight. A guess. Buffers make
 # them take about three times as much memory.
 UNDERWAY_BYTES_MAX: Final = 16 * 1024 * 1024
-_HOPELESS_CODES: Final = frozenset({"namespace_not_found"})
+_HOPELESS_CODES: Final = frozenset({"namespace_not_found", "unauthorized"})
+_BUSY_CODES: Final = frozenset({"overloaded", "rate_limited"})
+_POLL_S: Final = 0.05  # how soon Ctrl-C is noticed
 
 
-@dataclass(frozen=True, slots=True)
-class KeyWrite:
+class KeyWrite(NamedTuple):
     """A put, or without a `value` a delete. The other fields work as in `Client.put`.
 
-    With `replaces`, the key is deleted if the value expires too soon to be stored.
+    With `replaces`, the key is deleted if the value expires too soon to be stored. A delete has
+    `replaces` only if it stands for such a put.
     """
 
     key: str
@@ -61,33 +78,36 @@ class KeyWrite:
     replaces: bool = False
     headers: Mapping[str, str] | None = None
 
-
-_Postponed = dict[str, list[KeyWrite]]  # writes to send again, by the code of their refusal
+    @property
+    def size(self) -> int:
+        return 0 if self.value is None else self.value.size
 
 
 @dataclass(slots=True)
 class Tally:
     """The outcomes of the writes.
 
-    `last_key` is the key of the write that was started last. Once `is_over` is true, the workers
-    start no more writes. `cut_short` is an error that every other write would get, too, such as a
-    missing namespace. `left_alone` has the keys that did not meet their conditions. `expiring`
-    counts the puts that were skipped because they expire too soon; `total` and `begun` leave them
-    out. `deleted_instead` counts such puts that have deleted their keys.
+    `last_key` is the last key of the request that was started last. `cut_short` is the reason why
+    no more writes were started. `left_alone` has the keys that did not meet their conditions.
+    `expiring` counts the puts that were skipped because they expire too soon; `total` and `begun`
+    leave them out. `deleted_instead` counts such puts that have deleted their keys.
     """
 
     total: int
     begun: int = 0
     acked: int = 0
     refused: int = 0
-    unknown: int = 0
     expiring: int = 0
     deleted_instead: int = 0
     last_key: str | None = None
     left_alone: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
-    is_over: bool = False
     cut_short: Failure | None = None
+
+    @property
+    def unknown(self) -> int:
+        """This includes the writes without an answer."""
+        return self.begun - self.acked - self.refused - len(self.left_alone)
 
     @property
     def failed(self) -> int:
@@ -100,154 +120,258 @@ def expires_too_soon(expires_at: int | None) -> bool:
 
 
 def write_all(
-    session: Session, namespace: str, writes: Sequence[KeyWrite], parallel: int = PARALLEL_DEFAULT
+    session: Session,
+    namespace: str,
+    writes: Sequence[KeyWrite],
+    parallel: int = PARALLEL_DEFAULT,
+    *,
+    is_atomic: bool = False,
 ) -> Tally:
-    """Send the writes in their order, and show the progress.
+    """Send the writes of different keys, in batches or as one atomic write, and show the progress.
 
     Writes that delete or replace values may make room within a quota. If there are any, each write
-    that the quota refuses is sent once more at the end. Writes that were refused as `overloaded`
-    are also sent once more, one at a time. Many large flags can cause that refusal.
+    that the quota refuses is sent once more at the end. So are those that a node was too busy for,
+    one request at a time.
     """
-    may_make_room = any(write.value is None or write.replaces for write in writes)
     tally = Tally(len(writes))
-    failed_max = FAILURES_MAX + parallel * (len(session.urls) - 1)
-
-    async def send(client: BulkClient, advance: Callable[[], None]) -> None:
-        import trio
-
-        room = _Room()
-        postponed: _Postponed = {"overloaded": []}
-        if may_make_room:
-            postponed["quota_exceeded"] = []
-
-        async def work(waiting: Iterator[KeyWrite], postponed: _Postponed) -> None:
-            for write in waiting:
-                async with room.held(write.value.size if write.value else 0):
-                    if tally.is_over:
-                        return
-                    if not await _write(client, namespace, write, tally, postponed):
-                        continue
-                if tally.refused >= FAILURES_MAX or tally.failed >= failed_max:
-                    tally.is_over = True
-                advance()
-
-        async def work_in_parallel(waiting: Iterator[KeyWrite], postponed: _Postponed) -> None:
-            async with trio.open_nursery() as workers:
-                for _ in range(min(parallel, len(writes))):
-                    workers.start_soon(work, waiting, postponed)
-
-        async def stop_on_interrupt(signals: AsyncIterator[int]) -> None:
-            async for _ in signals:
-                # Set this before raising. The exception reaches the workers later, and until then
-                # they would start more writes.
-                tally.is_over = True
-                raise KeyboardInterrupt
-
-        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(stop_on_interrupt, signals)
-                # Send the first write alone, so that only one write fails if the namespace or the
-                # token is wrong.
-                waiting = iter(writes)
-                await work(islice(waiting, 1), postponed)
-                await work_in_parallel(waiting, postponed)
-                await work(iter(postponed.pop("overloaded")), postponed)
-                await work_in_parallel(iter(postponed.get("quota_exceeded", ())), {})
-                nursery.cancel_scope.cancel()
-
-    with count_progress("writing", len(writes)) as advance:
-        try:
-            if writes:
-                session.run_bulk(lambda client: send(client, advance), min(4, parallel))
-        except Failure as failure:
-            tally.cut_short = failure
-    # This includes the writes without an answer.
-    tally.unknown = tally.begun - tally.acked - tally.refused - len(tally.left_alone)
+    if not writes:
+        return tally
+    try:
+        with (
+            count_progress("writing", len(writes)) as advance,
+            session.client(RETRY_S) as client,
+        ):
+            sender = _KeySender(client, namespace, tally, advance, is_atomic=is_atomic)
+            with _calling_on_signals(sender.interrupt):
+                sender.send(writes, parallel)
+    except Failure as failure:
+        tally.cut_short = failure
     return tally
 
 
-class _Room:
-    """Limits the bytes of all writes in flight. A value above the limit is sent alone."""
+@contextmanager
+def _calling_on_signals(callback: Callable[[], None]) -> Iterator[None]:
+    """Call a function at Ctrl-C and SIGTERM. An exception could strike between two counts."""
+    numbers = (signal.SIGINT, signal.SIGTERM)
+    before = [signal.signal(number, lambda *_: callback()) for number in numbers]
+    try:
+        yield
+    finally:
+        for number, handler in zip(numbers, before, strict=True):
+            signal.signal(number, handler)
 
-    def __init__(self) -> None:
-        import trio
 
-        self._waiting = trio.lowlevel.ParkingLot()
-        self._bytes = 0
+_Errors = Mapping[str, RequestFailed | OutcomeUnknown]  # of the keys that were not acknowledged
 
-    @asynccontextmanager
-    async def held(self, count: int) -> AsyncIterator[None]:
-        """Wait until there is room for a value, and reserve this room until the block ends."""
-        while self._bytes and self._bytes + count > UNDERWAY_BYTES_MAX:
-            await self._waiting.park()
-        self._bytes += count
+
+class _KeySender:
+    """Starts the requests, and counts their outcomes."""
+
+    def __init__(
+        self,
+        client: Client,
+        namespace: str,
+        tally: Tally,
+        advance: Callable[[], None],
+        *,
+        is_atomic: bool,
+    ) -> None:
+        self._client = client
+        self._namespace = namespace
+        self._tally = tally
+        self._advance = advance
+        self._is_atomic = is_atomic
+        self._is_interrupted = False
+        self._waiting: deque[list[KeyWrite]] = deque()
+        self._ended: SimpleQueue[tuple[list[KeyWrite], _Errors | BaseException]] = SimpleQueue()
+        self._postponed_codes: frozenset[str] = frozenset()
+        self._postponed: list[KeyWrite] = []
+        self._failed_requests = 0  # in a row
+        self._last_refusal: RequestFailed | None = None
+        self._parallel = 1
+
+    def interrupt(self) -> None:
+        self._is_interrupted = True
+
+    def send(self, writes: Sequence[KeyWrite], parallel: int) -> None:
+        """Send all writes, or set `cut_short`. Raises Failure after Ctrl-C, or if a spool fails."""
+        if not self._is_atomic:
+            may_make_room = any(write.value is None or write.replaces for write in writes)
+            self._postponed_codes = _BUSY_CODES | ({"quota_exceeded"} if may_make_room else set())
+        self._send_each(writes, parallel)
+        self._postponed_codes = frozenset()
+        self._send_each(self._postponed, 1)
+        refusal = self._last_refusal
+        if refusal is not None and refusal.status == 403 and not self._tally.acked:
+            self._tally.cut_short = self._tally.cut_short or failure_for(refusal)
+
+    def _send_each(self, writes: Sequence[KeyWrite], parallel: int) -> None:
+        self._waiting = self._requests_for(writes)
+        self._parallel = parallel
+        open_count = open_bytes = 0
+        # Send the first request alone, so that only one fails if the token is wrong.
+        open_max = 1
+        while open_count or (self._waiting and self._tally.cut_short is None):
+            if self._is_interrupted and self._ended.empty():
+                raise interrupted()
+            if self._waiting and self._tally.cut_short is None and not self._is_interrupted:
+                size = _bytes_of(self._waiting[0])
+                has_room = open_count < open_max and open_bytes + size <= UNDERWAY_BYTES_MAX
+                if has_room or not open_count:
+                    self._start(self._waiting.popleft())
+                    open_count += 1
+                    open_bytes += size
+                    continue
+            try:
+                request, errors = self._ended.get(timeout=_POLL_S)
+            except Empty:
+                continue
+            if isinstance(errors, BaseException):
+                raise errors
+            open_count -= 1
+            open_bytes -= _bytes_of(request)
+            self._count(request, errors)
+            open_max = self._parallel
+
+    def _requests_for(self, writes: Sequence[KeyWrite]) -> deque[list[KeyWrite]]:
+        """Group writes so that the client sends each group in one request.
+
+        The deletes come first, because they make room within a quota.
+        """
+        if self._is_atomic:
+            return deque([list(writes)] if writes else [])
+        requests: deque[list[KeyWrite]] = deque()
+        deletes = [write for write in writes if write.value is None]
+        puts = [write for write in writes if write.value is not None]
+        for small in (deletes, [put for put in puts if put.size <= INLINE_VALUE_BYTES_MAX]):
+            room = 0
+            for write in small:
+                size = _json_bytes(write)
+                if size > room or len(requests[-1]) == BATCH_OPERATIONS_MAX:
+                    requests.append([])
+                    room = BATCH_BYTES
+                requests[-1].append(write)
+                room -= size
+        requests += ([put] for put in puts if put.size > INLINE_VALUE_BYTES_MAX)
+        return requests
+
+    def _start(self, request: list[KeyWrite]) -> None:
+        operations = list(map(_operation_of, request))
+        self._tally.begun += len(request)
+        self._tally.last_key = request[-1].key
+
+        def run() -> None:
+            try:
+                self._ended.put((request, self._write(operations)))
+            except Exception as error:  # noqa: BLE001  the main thread raises it
+                self._ended.put((request, error))
+
+        threading.Thread(target=run, daemon=True).start()  # Ctrl-C does not wait for it
+
+    def _write(self, operations: list[AtomicPut | AtomicDelete]) -> _Errors:
+        puts = [operation for operation in operations if isinstance(operation, AtomicPut)]
+        deletes = [operation for operation in operations if isinstance(operation, AtomicDelete)]
         try:
-            yield
-        finally:
-            self._bytes -= count
-            self._waiting.unpark_all()
+            if self._is_atomic:
+                self._client.write(self._namespace, operations)
+            elif puts:
+                self._client.put_many(self._namespace, puts)
+            else:
+                self._client.delete_many(self._namespace, deletes)
+        except BatchIncomplete as incomplete:
+            return {**incomplete.refused, **incomplete.unknown}
+        except (RequestFailed, OutcomeUnknown) as error:
+            return dict.fromkeys([operation.key for operation in operations], error)
+        return {}
 
+    def _count(self, request: list[KeyWrite], errors: _Errors) -> None:
+        tally = self._tally
+        failures = []
+        again = []
+        # The leader does not say which value of an atomic write has expired. The earliest one has.
+        earliest = min(map(_fixed_expiry, request)) if self._is_atomic else math.inf
+        for write in request:
+            error = errors.get(write.key)
+            code = error.code if isinstance(error, RequestFailed) else ""
+            if error is None:
+                tally.acked += 1
+                tally.deleted_instead += write.value is None and write.replaces
+            elif isinstance(error, ConditionFailed):
+                tally.left_alone.append(write.key)
+            elif code in self._postponed_codes:
+                tally.begun -= 1
+                self._postponed.append(write)
+                self._parallel = 1 if code in _BUSY_CODES else self._parallel
+                continue
+            elif code == "bad_expiry" and min(earliest, _fixed_expiry(write)) < math.inf:
+                tally.begun -= 1
+                if _fixed_expiry(write) > earliest:
+                    again.append(write)
+                    continue
+                if write.replaces:
+                    again.append(KeyWrite(write.key, if_version=write.if_version, replaces=True))
+                    continue
+                tally.expiring += 1
+                tally.total -= 1
+            else:
+                failures.append(error)
+                self._count_failure(write.key, error)
+            self._advance()
+        self._waiting += self._requests_for(again)
+        self._failed_requests = self._failed_requests + 1 if len(failures) == len(request) else 0
+        if self._failed_requests and tally.cut_short is None:
+            tally.cut_short = self._why_stop(failures[0])
 
-async def _write(
-    client: BulkClient,
-    namespace: str,
-    write: KeyWrite,
-    tally: Tally,
-    postponed: _Postponed,
-) -> bool:
-    """Send a write, and count its outcome. Return False if it was added to `postponed` instead."""
-    value = None if write.value is None else write.value.read()
-    tally.begun += 1
-    tally.last_key = write.key
-    try:
-        if value is not None and await _put(client, namespace, write, value):
-            tally.acked += 1
-        elif write.value is None or write.replaces:
-            await client.delete(namespace, write.key, if_version=write.if_version)
-            tally.acked += 1
-            tally.deleted_instead += write.value is not None
+    def _count_failure(self, key: str, error: RequestFailed | OutcomeUnknown) -> None:
+        if isinstance(error, RequestFailed):
+            self._tally.refused += 1
+            self._last_refusal = error
+            what = f"refused, {error.code}: {error.message}"
         else:
-            tally.expiring += 1
-            tally.begun -= 1
-            tally.total -= 1
-    except ConditionFailed:
-        tally.left_alone.append(write.key)
-    except RequestFailed as error:
-        if error.code in postponed:
-            postponed[error.code].append(write)
-            tally.begun -= 1
-            return False
-        tally.refused += 1
-        is_unreachable = error.code == "not_sent" and not tally.acked
-        if is_unreachable or error.code in _HOPELESS_CODES or error.status in (401, 403):
-            tally.is_over = True
-            tally.cut_short = failure_for(error)
-        tally.failures.append(f"{shown(write.key)}: refused, {error.code}: {error.message}")
-    except OutcomeUnknown as error:
-        tally.unknown += 1
-        tally.failures.append(f"{shown(write.key)}: unknown, {error.reason}")
-    return True
+            what = f"unknown, {error.reason}"
+        # The keys of an atomic write all have the error that `cut_short` reports.
+        if len(self._tally.failures) < KEYS_SHOWN_MAX and not self._is_atomic:
+            self._tally.failures.append(f"{shown(key)}: {what}")
 
-
-async def _put(client: BulkClient, namespace: str, write: KeyWrite, value: bytes) -> bool:
-    """Store a value. Return False if it expires too soon for that."""
-    try:
-        await client.put(
-            namespace,
-            write.key,
-            value,
-            metadata=write.metadata,
-            headers=write.headers,
-            expires_in_s=write.expires_in_s,
-            expires_at=write.expires_at,
-            if_version=write.if_version,
-            if_exists=write.if_exists,
+    def _why_stop(self, error: RequestFailed | OutcomeUnknown) -> Failure | None:
+        """Return a failure if the next requests would probably fail like a whole earlier one."""
+        is_hopeless = isinstance(error, Unavailable) or (  # the client has retried it
+            isinstance(error, RequestFailed) and error.code in _HOPELESS_CODES
         )
-    except RequestFailed as error:
-        if error.code == "bad_expiry" and write.expires_in_s is None:
-            return False
-        raise
-    return True
+        if is_hopeless or self._is_atomic or self._failed_requests >= FAILURES_MAX:
+            return failure_for(error)
+        return None
+
+
+def _bytes_of(request: list[KeyWrite]) -> int:
+    return sum([write.size for write in request])
+
+
+def _json_bytes(write: KeyWrite) -> int:
+    """Estimate the size of a write in a batch. If this is too low, the client sends two batches."""
+    size = 50 + len(write.key) + write.size * 4 // 3 + (60 if write.if_version else 0)
+    if write.metadata is not None or write.headers or write.expires_at or write.expires_in_s:
+        size += 50 + len(json.dumps([write.metadata, dict(write.headers or {})]))
+    return size
+
+
+def _fixed_expiry(write: KeyWrite) -> float:
+    return math.inf if write.expires_in_s or not write.expires_at else write.expires_at
+
+
+def _operation_of(write: KeyWrite) -> AtomicPut | AtomicDelete:
+    if write.value is None:
+        return AtomicDelete(write.key, if_version=write.if_version)
+    return AtomicPut(
+        write.key,
+        write.value.read(),
+        metadata=write.metadata,
+        headers=write.headers,
+        expires_in_s=write.expires_in_s,
+        expires_at=write.expires_at,
+        if_version=write.if_version,
+        if_exists=write.if_exists,
+    )
 
 
 def report_tally(
@@ -286,7 +410,7 @@ def report_tally(
         return
     if tally.last_key is not None:
         say(f"The last key that was sent: {shown(tally.last_key)}")
-    for failure in tally.failures[:FAILURES_MAX]:
+    for failure in tally.failures:
         say(f"  {failure}")
     status = REFUSED
     code = "incomplete"
@@ -298,16 +422,6 @@ def report_tally(
         message = f"{message}: {cut_short.message}"
         advice = f"{cut_short.advice} {advice}" if cut_short.advice else advice
     raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)
-
-
-def existing_keys(session: Session, namespace: str, prefix: str) -> list[str]:
-    """Return all keys with a prefix, also those that the asked node does not show yet."""
-    names = []
-    with session.client() as client, count_progress("listing", None) as advance:
-        for key in client.list(namespace, prefix, linearizable=True):
-            names.append(key.name)
-            advance()
-    return names
 
 
 def say_first_keys(names: Sequence[str]) -> None:

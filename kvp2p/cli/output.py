@@ -21,6 +21,8 @@ from kvp2p.client.steps import OnProgress
 
 def shown(text: str) -> str:
     """Return a name with all unprintable characters escaped."""
+    if text.isprintable():
+        return text
     return "".join(
         character if character.isprintable() else character.encode("unicode_escape").decode("ascii")
         for character in text

@@ -13,7 +13,7 @@ import inspect
 import json
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -30,7 +30,6 @@ from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
 
 if TYPE_CHECKING:
-    from kvp2p.client.bulk_client import BulkClient
     from kvp2p.client.client import Client
 
 TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write
@@ -79,8 +78,8 @@ class Session:
     proxy_to: str = ""
 
     @contextmanager
-    def client(self) -> Iterator[Client]:
-        """Open a client. A call tries each node once. Client errors are raised as Failure."""
+    def client(self, retry_s: float = 0) -> Iterator[Client]:
+        """Open a client. By default, a call tries each node once. Its errors become Failure."""
         from kvp2p.client.client import Client
 
         with Client(
@@ -88,7 +87,7 @@ class Session:
             self.token or "",
             ca_file=self.ca_file or "",
             timeout_s=self.timeout_s,
-            retry_s=0,
+            retry_s=retry_s,
         ) as client:
             try:
                 yield client
@@ -120,38 +119,6 @@ class Session:
         """
         with self.client() as client:
             return client.namespace_id(namespace, linearizable=linearizable)
-
-    def run_bulk(self, work: Callable[[BulkClient], Awaitable[None]], connections: int = 1) -> None:
-        """Call `work` with a client that pipelines its requests."""
-        import trio
-
-        from kvp2p.client.bulk_client import BulkClient
-
-        async def run() -> None:
-            async with (
-                trio.open_nursery() as nursery,
-                BulkClient(
-                    nursery, self.urls, self.token or "", self.ca_file or "", connections
-                ) as client,
-            ):
-                await work(client)
-
-        self.run(run)
-
-    @staticmethod
-    def run(work: Callable[[], Awaitable[T]]) -> T:
-        """Run an async function. Client errors and Ctrl-C are raised as Failure."""
-        import trio
-
-        try:
-            return trio.run(work)
-        except BaseException as raised:
-            error = _first_of(raised)
-            if isinstance(error, KeyboardInterrupt):
-                raise interrupted() from raised
-            if isinstance(error, RequestFailed | OutcomeUnknown):
-                raise failure_for(error) from raised
-            raise error from error.__cause__
 
     @cached_property
     def _first_answer(self) -> tuple[Health, str]:
@@ -235,13 +202,6 @@ def _advice(reason: str) -> str | None:
     if "another host name" in reason:
         return _OTHER_NAME
     return _UNKNOWN_AUTHORITY if "unknown authority" in reason or "not vouch" in reason else None
-
-
-def _first_of(error: BaseException) -> BaseException:
-    """Return the exception that trio has wrapped in groups. Ctrl-C comes before all others."""
-    while isinstance(error, BaseExceptionGroup):
-        error = (error.subgroup(KeyboardInterrupt) or error).exceptions[0]
-    return error
 
 
 def session_of(url: str | None, token: str | None, as_json: bool) -> Session:

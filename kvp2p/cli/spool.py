@@ -7,8 +7,7 @@ In and out: bytes in, a `SpooledValue` out. A disk that is full or fails raises 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, suppress
 from typing import IO, Final, NamedTuple
 
 from kvp2p.cli.failures import REFUSED, Failure
@@ -19,46 +18,57 @@ _MEMORY_BYTES_MAX: Final = 4 * 1024 * 1024  # a command with less needs no disk;
 class SpooledValue(NamedTuple):
     """The place of a value in a spool. It can be read as long as the spool is open."""
 
-    file: IO[bytes]
+    spool: Spool
     offset: int
     size: int
 
     def read(self) -> bytes:
-        try:
-            self.file.seek(self.offset)
-            return self.file.read(self.size)
-        except OSError as error:
-            raise _failure(error) from error
+        return self.spool.read(self.offset, self.size)
 
 
 class Spool:
-    """Values, one after another."""
+    """Values, one after another. The latest ones are in memory, and all others in the file."""
 
-    def __init__(self, file: IO[bytes]) -> None:
-        self._file = file
-        self._size = 0
+    def __init__(self) -> None:
+        self._file: IO[bytes] | None = None
+        self._file_bytes = 0
+        self._latest = bytearray()
 
     def add(self, value: bytes) -> SpooledValue:
-        spooled = SpooledValue(self._file, self._size, len(value))
+        spooled = SpooledValue(self, self._file_bytes + len(self._latest), len(value))
+        if len(self._latest) + len(value) <= _MEMORY_BYTES_MAX:
+            self._latest += value
+            return spooled
         try:
-            self._file.seek(self._size)
-            self._file.write(value)
+            self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115  `close` closes it
+            self._file.seek(self._file_bytes)
+            self._file.writelines((self._latest, value))
             self._file.flush()  # a full disk must show before the command has changed anything
         except OSError as error:
             raise _failure(error) from error
-        self._size += len(value)
+        self._file_bytes = spooled.offset + spooled.size
+        self._latest = bytearray()
         return spooled
 
+    def read(self, offset: int, size: int) -> bytes:
+        if self._file is None or offset >= self._file_bytes:
+            start = offset - self._file_bytes
+            return bytes(self._latest[start : start + size])
+        try:
+            self._file.seek(offset)
+            return self._file.read(size)
+        except OSError as error:
+            raise _failure(error) from error
 
-@contextmanager
-def open_spool() -> Iterator[Spool]:
-    """Yield an empty spool in TMPDIR."""
-    file = tempfile.SpooledTemporaryFile(_MEMORY_BYTES_MAX)  # noqa: SIM115
-    try:
-        yield Spool(file)
-    finally:
-        with suppress(OSError):  # it would repeat a write that has failed
-            file.close()
+    def close(self) -> None:
+        if self._file is not None:
+            with suppress(OSError):  # it would repeat a write that has failed
+                self._file.close()
+
+
+def open_spool() -> closing[Spool]:
+    """Return an empty spool in TMPDIR, for a `with` block."""
+    return closing(Spool())
 
 
 def _failure(error: OSError) -> Failure:

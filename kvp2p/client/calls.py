@@ -98,12 +98,18 @@ class Calls:
             raise
 
     def get_many(
-        self, namespace: str, keys: Iterable[str], *, linearizable: bool = False
+        self,
+        namespace: str,
+        keys: Iterable[str],
+        *,
+        large_values: bool = True,
+        linearizable: bool = False,
     ) -> Plan[dict[str, KeyInfo]]:
         """Read up to 100 keys as of one moment. Return the existing ones, each with its `value`.
 
         Each large value takes a request of its own. If one has changed by then, the call begins
-        again, and after a few attempts raises Unavailable. `linearizable` works as in `get`.
+        again, and after a few attempts raises Unavailable. Without `large_values`, such keys, and
+        those after the first MiB, have only a `size`. `linearizable` works as in `get`.
         """
         if isinstance(keys, str):
             raise TypeError("keys must be a list of keys, not one text")
@@ -114,7 +120,7 @@ class Calls:
             response = yield from self._nodes.read(target, linearizable=linearizable)
             found = {}
             for key in key_page(_document(response), response.lag_s).keys:
-                whole = yield from self._with_value(namespace, key)
+                whole = (yield from self._with_value(namespace, key)) if large_values else key
                 if whole is None or whole.version != key.version:
                     break
                 found[key.name] = whole
@@ -137,6 +143,7 @@ class Calls:
             fetched.headers,
             fetched.value,
             fetched.lag_s,
+            len(fetched.value),
         )
 
     def download(
@@ -366,14 +373,18 @@ class Calls:
         prefix: str = "",
         *,
         changed: bool = False,
+        values: bool = False,
         cursor: str | None = None,
     ) -> Plan[PageAt]:
         """Return a page of the keys as they were at a time in unix milliseconds, or at a version.
 
-        With `changed`, it has only the keys that differ now. `find` reads a value by its version.
+        With `changed`, it has only the keys that differ now. `values` adds all but large
+        values, to `now` only where it differs. `find` reads any value by its version.
         Raises RequestFailed `history_too_short` unless the node knows the exact state.
         """
-        target = target_of(namespace, at=str(at), changed=changed, prefix=prefix, cursor=cursor)
+        target = target_of(
+            namespace, at=str(at), changed=changed, values=values, prefix=prefix, cursor=cursor
+        )
         return page_at(_document((yield from self._nodes.read(target))))
 
     def watch(
@@ -454,9 +465,13 @@ class Calls:
 
         `linearizable` works as in `get`.
         """
+        return (yield from self.find_namespace(namespace, linearizable=linearizable)).id
+
+    def find_namespace(self, namespace: str, *, linearizable: bool = False) -> Plan[Namespace]:
+        """Return one namespace as `namespaces` does. The token must read or write there."""
         target = f"/v1?name={quote(namespace, safe='')}"
         document = _document((yield from self._nodes.read(target, linearizable=linearizable)))
-        return _typed(document.get("namespaces"), tuple[Namespace])[0].id
+        return _typed(document.get("namespaces"), tuple[Namespace])[0]
 
     def create_namespace(self, title: str) -> Plan[Namespace]:
         """Create a namespace, or return the one that has this title."""

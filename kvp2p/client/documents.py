@@ -87,7 +87,7 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class KeyInfo:
-    """One key of a list. Only a list with values sets `headers` and `value`."""
+    """One key of a list. Only a list with values sets `headers`, `value` and `size`."""
 
     name: str
     version: str
@@ -96,6 +96,7 @@ class KeyInfo:
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
     value: bytes | None = None
     lag_s: int = field(default=0, compare=False)
+    size: int | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +123,7 @@ def key_page(document: dict[str, Any], lag_s: int = 0) -> KeyPage:
             key.get("headers", {}),
             _value_of(key),
             lag_s,
+            key.get("size"),
         )
         for key in document["keys"]
     )
@@ -242,6 +244,7 @@ class ValueInfo:
     expires_at: int | None
     has_value: bool
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
+    value: bytes | None = None  # only in a page with values
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,6 +278,7 @@ def page_at(document: dict[str, Any]) -> PageAt:
             expires_at=fields.get("expiration"),
             has_value=fields.get("has_value", True),
             headers=fields.get("headers", {}),
+            value=_value_of(fields),
         )
 
     keys = (

@@ -24,8 +24,8 @@ from kvp2p.client.documents import key_page
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import LINEARIZABLE
 from kvp2p.client.many_writes import key_ends
-from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from kvp2p.client.steps import ConnectionLost, Headers, NotSent, Response
+from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 
 _NODE = "the node"
 

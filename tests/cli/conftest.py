@@ -1,5 +1,6 @@
 """A fake node that runs in a thread, and a fixture that runs commands."""
 
+import base64
 import io
 import json
 import os
@@ -15,7 +16,9 @@ from urllib.parse import parse_qs, unquote_to_bytes, urlsplit
 
 import pytest
 
+from kvp2p.cli import bulk_writes
 from kvp2p.cli.main import main
+from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from tests.client.status.statuses import PLACE
 
 TOKEN = "kv_secret"
@@ -188,8 +191,10 @@ class Handler(BaseHTTPRequestHandler):
                 self.error(404, "namespace_not_found")
             elif slash:
                 self.key(unquote_to_bytes(raw_key), body)
+            elif self.command == "POST":
+                self.write_keys(json.loads(body), is_batch=parts.query == "batch")
             else:
-                self.namespace(namespace, parse_qs(parts.query))
+                self.namespace(namespace, parse_qs(parts.query, keep_blank_values=True))
 
     def is_one_too_many(self) -> bool:
         return len(self.node.writes()) > (self.node.writes_answered_max or 0)
@@ -223,6 +228,24 @@ class Handler(BaseHTTPRequestHandler):
         else:
             self.error(404, "key_not_found")
 
+    def write_keys(self, operations: list[dict[str, Any]], *, is_batch: bool) -> None:
+        node = self.node
+        for operation in operations:
+            key = operation["key"].encode()
+            node.values.pop(key, None)
+            node.expiries.pop(key, None)
+            if operation["op"] == "put":
+                metadata = operation.get("metadata")
+                text = None if metadata is None else json.dumps(metadata, separators=(",", ":"))
+                node.values[key] = (base64.b64decode(operation["value"]), text)
+            if "expires_in" in operation:
+                node.expiries[key] = CLOCK + operation["expires_in"]
+            elif "expires_at" in operation:
+                node.expiries[key] = operation["expires_at"]
+        written = {"version": version_of(7)}
+        document = {"results": [written] * len(operations)} if is_batch else written
+        self.answer(200, document, headers={"KV-Version": version_of(7)})
+
     def namespace(self, title: str, query: dict[str, list[str]]) -> None:
         if self.command == "PUT":
             self.answer(201, {"id": NAMESPACE_ID, "title": title})
@@ -232,15 +255,21 @@ class Handler(BaseHTTPRequestHandler):
             return
         after = query.get("cursor", [""])[0].encode()
         prefix = query.get("prefix", [""])[0].encode()
-        limit = min(int(query["limit"][0]), self.node.page_keys_max)
+        limit = min(int(query.get("limit", ["1000"])[0]), self.node.page_keys_max)
         names = [key for key in sorted(self.node.values) if key > after and key.startswith(prefix)]
+        if "key" in query:
+            names, limit = [name for name in names if name.decode() in query["key"]], 100
         keys = []
         for name in names[:limit]:
-            metadata = self.node.values[name][1]
+            value, metadata = self.node.values[name]
             one: dict[str, Any] = {
                 "name": name.decode("utf-8", "replace"),
                 "version": version_of(7),
             }
+            if "values" in query or "key" in query:
+                one["size"] = len(value)
+                if len(value) <= INLINE_VALUE_BYTES_MAX:
+                    one |= {"value": base64.b64encode(value).decode(), "base64": True}
             if name in self.node.expiries:
                 one["expiration"] = self.node.expiries[name]
             keys.append(one if metadata is None else {**one, "metadata": json.loads(metadata)})
@@ -416,7 +445,8 @@ def run_command(
 def kvp2p(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, run_command: Callable[..., Result]
 ) -> Callable[..., Result]:
-    """Return a function that runs `kvp2p` against the fake node."""
+    """Return a function that runs `kvp2p` against the fake node. Its refusals last."""
+    monkeypatch.setattr(bulk_writes, "RETRY_S", 0)
     monkeypatch.setenv("KVP2P_URL", node.url)
     monkeypatch.setenv("KVP2P_TOKEN", TOKEN)
     return run_command

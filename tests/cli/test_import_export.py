@@ -3,16 +3,18 @@
 import base64
 import json
 import os
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-import trio
 
+from kvp2p import Client
 from kvp2p.cli import bulk_writes
 from kvp2p.core.limits import VALUE_BYTES_MAX
-from tests.cli.conftest import CLOCK
+from tests.cli.conftest import CLOCK, version_of
 
 Run = Callable[..., Any]
 Node = Any
@@ -89,6 +91,7 @@ def test_last_entry_wins_when_a_key_occurs_twice(kvp2p: Run, node: Node, tmp_pat
     entries = [{"key": "k", "value": "first"}, {"key": "k", "value": "bGFzdA==", "base64": True}]
     result = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--json")
     assert result.document == {
+        "unchanged": 0,
         "total": 1,
         "acked": 1,
         "refused": 0,
@@ -165,30 +168,18 @@ def test_file_with_an_invalid_entry_is_refused_before_the_first_write(
     assert node.requests == []
 
 
+def keys_file(directory: Path, count: int, value: str = "v", **fields: object) -> str:
+    entries = [{"key": f"k{number:05}", "value": value, **fields} for number in range(count)]
+    return bulk_file(directory, entries)
+
+
 def test_import_sends_writes_once_more_that_have_overloaded_the_leader(
     kvp2p: Run, node: Node, tmp_path: Path
 ) -> None:
     node.refusal = (503, "overloaded", "the leader has too many flags to check")
-    entries = [{"key": f"k{number}", "value": "v"} for number in range(30)]
-    tally = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--json").document
-    # The second tries go one at a time, so the import stops after exactly ten of them.
-    assert (len(node.writes()), tally["refused"], tally["unknown"]) == (30 + 10, 10, 0)
-
-
-def test_import_stops_after_several_refused_writes_and_counts_the_rest(
-    kvp2p: Run, node: Node, tmp_path: Path
-) -> None:
-    node.refusal = (503, "no_leader", "nobody leads")
-    entries = [{"key": f"k{number}", "value": "v"} for number in range(500)]
-    result = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--parallel", "8", "--json")
-    assert result.status == 3
-    tally = result.document
-    assert tally["error"]["code"] == "incomplete"
-    assert tally["acked"] == tally["unknown"] == 0
-    assert 10 <= tally["refused"] <= 18
-    assert tally["not_begun"] == 500 - tally["refused"]
-    assert len(node.writes()) == tally["refused"]
-    assert "no_leader" in result.err
+    tally = kvp2p("import", "settings", keys_file(tmp_path, 3_000), "--json").document
+    # The second tries go one at a time, so the import stops after exactly one of them.
+    assert (len(node.writes()), tally["refused"], tally["unknown"]) == (3 + 1, 1_000, 0)
 
 
 @pytest.mark.parametrize(
@@ -196,17 +187,16 @@ def test_import_stops_after_several_refused_writes_and_counts_the_rest(
     [
         ((404, "namespace_not_found", "gone"), 1),
         ((401, "unauthorized", "who"), 3),
-        ((403, "forbidden", "no"), 3),
+        ((503, "no_leader", "nobody leads"), 3),
     ],
 )
 def test_import_stops_at_the_first_error_that_every_write_would_get(
     kvp2p: Run, node: Node, tmp_path: Path, refusal: Any, status: int
 ) -> None:
     node.refusal = refusal
-    entries = [{"key": f"k{number}", "value": "v"} for number in range(500)]
-    result = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--json")
+    result = kvp2p("import", "settings", keys_file(tmp_path, 1_500), "--json")
     assert (result.status, len(node.writes())) == (status, 1)
-    assert (result.document["refused"], result.document["not_begun"]) == (1, 499)
+    assert (result.document["refused"], result.document["not_begun"]) == (1_000, 500)
     assert result.document["error"]["code"] == refusal[1]
 
 
@@ -219,25 +209,47 @@ def test_import_with_an_unknown_outcome_exits_with_4(
     assert len(node.writes()) == 1
 
 
-@pytest.mark.parametrize(("nodes", "unknown"), [(1, 10), (3, 12)])
-def test_import_stops_after_ten_unknown_outcomes_plus_those_in_flight_for_each_further_node(
-    kvp2p: Run, node: Node, tmp_path: Path, nodes: int, unknown: int
+@pytest.mark.parametrize(
+    ("refusal", "status", "count"),
+    [((504, "outcome_unknown", "ended"), 4, "unknown"), ((403, "forbidden", "no"), 3, "refused")],
+)
+def test_import_stops_after_ten_requests_in_a_row_that_have_failed(
+    kvp2p: Run, node: Node, tmp_path: Path, refusal: Any, status: int, count: str
 ) -> None:
-    node.refusal = (504, "outcome_unknown", "the link has ended")
-    file = bulk_file(tmp_path, [{"key": f"k{number}", "value": "v"} for number in range(50)])
-    urls = ",".join([node.url] * nodes)
-    result = kvp2p("import", "settings", file, "--parallel", "1", "--json", "--url", urls)
-    assert (result.status, result.document["unknown"], len(node.writes())) == (4, unknown, unknown)
+    node.refusal = refusal
+    file = keys_file(tmp_path, 15, "v" * 40_000)
+    result = kvp2p("import", "settings", file, "--parallel", "1", "--json")
+    told = result.document
+    assert (result.status, told[count], told["not_begun"]) == (status, 10, 5)
+    assert (len(node.writes()), told["error"]["code"]) == (10, refusal[1])
 
 
+@pytest.mark.parametrize("count", [30, 300], ids=["atomic", "batch"])
 def test_keys_that_are_about_to_expire_are_counted_and_do_not_stop_the_import(
-    kvp2p: Run, node: Node, tmp_path: Path
+    kvp2p: Run, node: Node, tmp_path: Path, count: int
 ) -> None:
     node.refusal = (400, "bad_expiry", "too soon")
-    entries = [{"key": f"k{number}", "value": "v", "expiration": CLOCK} for number in range(30)]
-    result = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--parallel", "1")
-    assert (result.status, len(node.writes())) == (0, 30)
-    assert result.err.startswith("Skipped, because they have expired meanwhile: 30\n")
+    result = kvp2p("import", "settings", keys_file(tmp_path, count, expiration=CLOCK))
+    assert (result.status, len(node.writes())) == (0, 1)
+    assert result.err.startswith(f"Skipped, because they have expired meanwhile: {count}\n")
+
+
+def test_small_file_does_not_list_a_large_namespace(kvp2p: Run, node: Node, tmp_path: Path) -> None:
+    node.values = {b"k%05d" % number: (b"v", None) for number in range(10_000)}
+    entries = [{"key": f"k{number:05}", "value": "v"} for number in range(0, 10_000, 50)]
+    result = kvp2p("import", "settings", bulk_file(tmp_path, entries), "--json")
+    assert (result.document["unchanged"], node.writes()) == (200, [])
+    assert sum("values" in target for target in node.targets) <= 2
+
+
+def test_export_asks_for_the_listed_version_of_a_large_value(
+    kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a node that lags would report the key as deleted."""
+    node.values = {b"k": (bytes(40_000), None)}
+    monkeypatch.setattr(Client, "find", find := Mock(return_value=None))
+    assert kvp2p("export", "settings").document == []
+    assert find.call_args.kwargs["min_version"] == version_of(7)
 
 
 def test_expiration_in_milliseconds_gets_a_warning(kvp2p: Run, tmp_path: Path) -> None:
@@ -314,25 +326,27 @@ def test_large_values_can_be_exported_and_imported_up_to_the_limit(
     assert node.requests == []
 
 
-async def test_bytes_of_all_writes_in_flight_are_limited(
-    monkeypatch: pytest.MonkeyPatch,
+def test_bytes_of_all_writes_in_flight_are_limited(
+    kvp2p: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk_writes, "UNDERWAY_BYTES_MAX", 100)
-    room = bulk_writes._Room()
-    underway = most = done = 0
+    monkeypatch.setattr(bulk_writes, "UNDERWAY_BYTES_MAX", 100_000)
+    underway: dict[str, int] = {}
+    seen = []
+    lock = threading.Lock()
+    pair = threading.Barrier(2, timeout=20)
 
-    async def write(count: int) -> None:
-        nonlocal underway, most, done
-        async with room.held(count):
-            underway += count
-            most = max(most, underway if count < 100 else 0)
-            assert underway == count or underway <= 100, "a value above the limit is sent alone"
-            await trio.sleep(0.001)
-            underway -= count
-            done += 1
+    def put_many(_client: Client, _namespace: str, puts: list[Any]) -> None:
+        (put,) = puts
+        with lock:
+            underway[put.key] = len(put.value)
+            seen.append(sorted(underway.values()))
+        if len(put.value) == 45_000:
+            pair.wait()
+        with lock:
+            del underway[put.key]
 
-    async with trio.open_nursery() as nursery:
-        for count in [30, 60, 250, 10, 100, 0, 40] * 5:
-            nursery.start_soon(write, count)
-    assert (done, room._bytes) == (35, 0)
-    assert most > 60
+    monkeypatch.setattr(Client, "put_many", put_many)
+    sizes = [40_000, 45_000, 45_000, 250_000, 60_000, 70_000]
+    entries = [{"key": f"k{index}", "value": "v" * size} for index, size in enumerate(sizes)]
+    assert kvp2p("import", "settings", bulk_file(tmp_path, entries)).status == 0
+    assert [sizes for sizes in seen if len(sizes) > 1] == [[45_000, 45_000]]

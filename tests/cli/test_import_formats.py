@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -180,7 +181,9 @@ def test_dump_of_a_real_etcd_is_imported(kvp2p: Run, node: Node, tmp_path: Path)
 def test_import_without_room_for_its_values_writes_nothing(
     kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tempfile.SpooledTemporaryFile", lambda _: Path("/dev/full").open("r+b"))  # noqa: SIM115
+    full = SimpleNamespace(TemporaryFile=lambda: Path("/dev/full").open("r+b"))  # noqa: SIM115
+    monkeypatch.setattr("kvp2p.cli.spool.tempfile", full)
+    monkeypatch.setattr("kvp2p.cli.spool._MEMORY_BYTES_MAX", 0)
     result = imported(kvp2p, CONSUL, "--format consul")
     assert (result.status, node.requests) == (3, [])
     assert "No space left on device\nSet TMPDIR" in result.err

@@ -18,10 +18,9 @@ from typing import Any
 
 import pytest
 
+from kvp2p import Client
 from kvp2p.cli.main import main
 from kvp2p.cli.standard_streams import parts_of
-from kvp2p.client.bulk_client import BulkClient
-from kvp2p.client.pipelining import ResponseParser
 
 Run = Callable[..., Any]
 Node = Any
@@ -133,8 +132,9 @@ def test_namespace_is_deleted_only_after_the_answer_yes(
 @pytest.mark.long
 def test_interrupted_import_reports_its_progress(node: Node, tmp_path: Path, parallel: int) -> None:
     node.writes_answered_max = 20
+    large = "v" * 40_000  # each takes a request
     file = tmp_path / "bulk.json"
-    file.write_text(json.dumps([{"key": f"k{number:03}", "value": "v"} for number in range(100)]))
+    file.write_text(json.dumps([{"key": f"k{number:03}", "value": large} for number in range(100)]))
     status, out, err = interrupted(
         node, "import", "settings", str(file), "--parallel", str(parallel), "--json"
     )
@@ -153,37 +153,26 @@ def test_interrupted_import_reports_its_progress(node: Node, tmp_path: Path, par
     assert f"The last key that was sent: {told['last_key']}" in err
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_import_starts_no_more_writes(
-    kvp2p: Run, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kvp2p: Run, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     file = tmp_path / "bulk.json"
-    file.write_text(json.dumps([{"key": f"k{number}", "value": "v"} for number in range(2_000)]))
-    fed = begun = 0
-    feed, put = ResponseParser.feed, BulkClient.put
+    file.write_text(json.dumps([{"key": f"k{index}", "value": "v"} for index in range(5_000)]))
+    batches = []
 
-    def feed_and_interrupt(parser: ResponseParser, data: Any) -> None:
-        """Press Ctrl-C while a connection parses a response. This ends the connection, which wakes
-        all waiting writes at the same time.
-        """
-        nonlocal fed
-        feed(parser, data)
-        fed += 1
-        if fed == 100:
-            signal.raise_signal(signal.SIGINT)
+    def put_many(_client: Client, _namespace: str, puts: list[object]) -> None:
+        batches.append(puts)
+        if len(batches) == 3:
+            os.kill(os.getpid(), number)
+            node.is_over.wait(30)
 
-    def put_and_count(*arguments: Any, **options: Any) -> Any:
-        nonlocal begun
-        begun += 1
-        return put(*arguments, **options)
-
-    monkeypatch.setattr(ResponseParser, "feed", feed_and_interrupt)
-    monkeypatch.setattr(BulkClient, "put", put_and_count)
-    result = kvp2p("import", "settings", str(file), "--json")
+    monkeypatch.setattr(Client, "put_many", put_many)
+    result = kvp2p("import", "settings", str(file), "--json", "--parallel", "1")
     told = result.document
     assert (result.status, told["refused"], told["error"]["code"]) == (4, 0, "interrupted")
-    assert 1 <= told["unknown"] <= 128
-    assert told["acked"] + told["unknown"] == begun == 2_000 - told["not_begun"]
+    assert (told["acked"], told["unknown"], told["not_begun"]) == (2_000, 1_000, 2_000)
+    assert len(batches) == 3
 
 
 @pytest.mark.slow

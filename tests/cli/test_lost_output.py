@@ -121,6 +121,7 @@ def test_change_whose_result_is_lost_exits_with_5(kvp2p: Run, node: Node, line: 
         (closed_pipe(), "Broken pipe"),
         (bad_descriptor(), "Bad file descriptor"),
     ):
+        node.values.clear()  # or the import would find nothing to change
         with descriptor_replaced(1, stdout):
             result = kvp2p(*line.split(), stdin=b'[{"key": "k", "value": "v"}]')
         assert (result.status, result.err.splitlines()[-1]) == (5, DONE + reason)

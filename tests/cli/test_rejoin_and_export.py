@@ -111,7 +111,7 @@ def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
         # This value expires between the export and the import.
         plain.write_text(plain.read_text().replace(str(EXPIRING["expiration"]), "1"))
         planned = run("n3", f"import things {plain} --dry-run --json").document
-        assert planned == {"create": 2, "overwrite": 0, "delete": 3}
+        assert [planned[count] for count in ("create", "overwrite", "delete")] == [2, 0, 3]
         for wrong in (b'[{"key":"k","delete":true,"value":""}]', b'[{"key":"k","delete":"no"}]'):
             assert cli("import", "things", "-", stdin=wrong).status == 2
         assert cli("list", "things", token=revoked["token"]).status == 0

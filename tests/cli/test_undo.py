@@ -18,7 +18,6 @@ import pytest
 from kvp2p import Client
 from kvp2p.cli.commands import import_export, keys, undo
 from kvp2p.client import RequestFailed
-from kvp2p.client.bulk_client import BulkClient
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
 from tests.system.cluster.rig import Cluster, running_cluster
@@ -138,7 +137,7 @@ def test_undo_announces_the_delete_of_a_key_whose_earlier_value_is_about_to_expi
     before = kv.put(space, "session", "old", expires_in_s=60)
     kv.put(space, "session", "renewed")
     monkeypatch.setattr(undo, "expires_too_soon", bool)
-    monkeypatch.setattr(BulkClient, "put", Mock(side_effect=RequestFailed("bad_expiry", "")))
+    monkeypatch.setattr(Client, "put_many", Mock(side_effect=RequestFailed("bad_expiry", "")))
     questions: list[str] = []
     monkeypatch.setattr(undo, "confirm", lambda question, _: questions.append(question))
     done = run_command("undo", space, "--to", before)
@@ -174,10 +173,10 @@ def test_undo_beyond_the_history_changes_nothing_and_names_the_archive(
     assert run_command("undo", space, "--to", time_of(last)).status == 0
 
 
-def test_undo_writes_nothing_if_the_history_drops_a_value_while_it_asks(
+def test_undo_writes_nothing_if_the_history_drops_a_large_value_while_it_asks(
     run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before = kv.put(space, "k", "good")
+    before = kv.put(space, "k", "good" * 10_000)
     for key in ("k", "created"):
         kv.put(space, key, "wrong")
     flood = (bytes(HISTORY_BYTES), b"")
@@ -197,13 +196,132 @@ def test_import_with_replace_makes_the_keys_equal_to_the_file(
     file, command = json.dumps(entries).encode(), ("import", space, "-", "--prefix", "a")
     before = run_command("export", space).out
     preview = run_command(*command, "--replace", "--dry-run", "--json", stdin=file)
-    assert preview.document == {"create": 1, "overwrite": 1, "delete": 2}
+    told = preview.document
+    assert told.pop("first")[0] == {"key": "a_expiring", "change": "delete"}
+    assert told == {"create": 1, "overwrite": 1, "delete": 2, "unchanged": 0}
     assert "and deletes 0." in run_command(*command, "--dry-run", stdin=file).err
     assert run_command(*command, "--replace", stdin=file).status == 2
     assert run_command("export", space).out == before
     assert run_command(*command, "--replace", "--yes", stdin=file).status == 0
     expected = as_file(a_kept="new", a_new="new", b="old")
     assert run_command("export", space).document == json.loads(expected)
+
+
+def versions_in(kv: Client, space: str) -> dict[str, str]:
+    return {key.name: key.version for key in kv.list(space)}
+
+
+def token_for(kv: Client, *permissions: str, **fields: object) -> tuple[str, str]:
+    fields |= {"name": "importer", "permissions": permissions}
+    return "--token", kv.admin("POST", "/tokens", fields)["token"]
+
+
+@pytest.mark.parametrize("others", [0, 1_500], ids=["by name", "by list"])
+def test_import_writes_only_what_differs(
+    run_command: Run, kv: Client, space: str, others: int
+) -> None:
+    later = int(time.time()) + 3_600
+    css, large = {"content-type": "text/css"}, "x" * 40_000
+    same: dict[str, dict[str, Any]] = {
+        "all": {"metadata": {"a": "é"}, "headers": {"Content-Type": " a/b"}, "expiration": later},
+        "default type": {"headers": {"content-type": "application/octet-stream"}},
+        "large": {"value": large},
+        "absent": {"delete": True},
+        **{f"other/{number}": {} for number in range(others)},
+    }
+    changed: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+        "value": ({}, {"value": "w"}),
+        "large value": ({"value": large}, {"value": large.upper()}),
+        "metadata": ({"metadata": 1}, {"metadata": True}),
+        "headers": ({"headers": css}, {}),
+        "expiry": ({"expiration": later}, {}),
+        "ttl": ({"expiration_ttl": 600}, {"expiration_ttl": 600}),
+        "gone": ({}, {"delete": True}),
+    }
+
+    def imported(side: int, *options: str) -> Any:
+        entries = same | {key: pair[side] for key, pair in changed.items()}
+        listed = [
+            {"key": key} | (fields if "delete" in fields else {"value": "v"} | fields)
+            for key, fields in entries.items()
+        ]
+        return run_command("import", space, "-", *options, stdin=json.dumps(listed).encode())
+
+    assert imported(0).status == 0
+    before = versions_in(kv, space)
+    preview = imported(1, "--dry-run")
+    assert f"overwrites 6, and deletes 1. Unchanged: {len(same)}." in preview.err
+    assert b'value\toverwrite\t"v"\t"w"\n' in preview.out
+    assert b'gone\tdelete\t"v"\t-\n' in preview.out
+    assert versions_in(kv, space) == before
+    assert imported(1, "--json").document["acked"] == len(changed)
+    after = versions_in(kv, space)
+    assert {key for key in before if before[key] != after.get(key)} == set(changed)
+
+
+def test_import_compares_what_its_token_may_read(run_command: Run, kv: Client, space: str) -> None:
+    file = as_file(**{f"{prefix}{number}": "v" for prefix in "ab" for number in range(200)})
+    for options, acked in (
+        ((), 400),
+        (token_for(kv, "read", "write", prefixes=["a", "b"]), 0),
+        (token_for(kv, "write"), 400),
+    ):
+        done = run_command("import", space, "-", "--json", *options, stdin=file)
+        assert (done.status, done.document["acked"]) == (0, acked)
+    preview = run_command("import", space, "-", "--dry-run", *options, stdin=file)
+    assert "Written without a comparison: 400." in preview.err
+
+
+@pytest.mark.parametrize(("count", "stored"), [(255, 0), (256, 256)])
+def test_refused_key_fails_only_an_import_that_fits_into_one_atomic_write(
+    run_command: Run, kv: Client, space: str, count: int, stored: int
+) -> None:
+    file = as_file(outside="v", **{f"own/{number}": "v" for number in range(count)})
+    done = run_command("import", space, "-", *token_for(kv, "write", prefixes=["own/"]), stdin=file)
+    assert (done.status, len(versions_in(kv, space))) == (3, stored)
+    assert "only for keys that begin with 'own/'" in done.err
+
+
+def test_atomic_import_leaves_out_only_the_entries_that_have_expired(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    kv.put(space, "expired", "old")
+    entries = json.loads(as_file(expired="v", later="v", never="v"))
+    entries[0] |= {"expiration": 1_000, "delete_if_expired": True}
+    entries[1] |= {"expiration": int(time.time()) + 600}
+    done = run_command("import", space, "-", stdin=json.dumps(entries).encode())
+    versions = versions_in(kv, space)
+    assert (done.status, list(versions), len(set(versions.values()))) == (0, ["later", "never"], 1)
+
+
+def test_flags_that_the_leader_cannot_check_at_once_are_imported_in_batches(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    kv.admin("PUT", f"/namespaces/{kv.namespace_id(space)}/flags", {"has_flags": True})
+    flag = json.dumps({"lists": [[]] * 1_000})
+    file = as_file(**{f"f{number}": flag for number in range(40)})
+    assert run_command("import", space, "-", stdin=file).status == 0
+    assert len(versions_in(kv, space)) == 40
+
+
+def test_import_waits_for_the_rate_of_its_token(run_command: Run, kv: Client, space: str) -> None:
+    file = as_file(**{f"k{number}": "v" for number in range(2_500)})
+    options = token_for(kv, "read", "write", requests_per_second=1_000)
+    assert run_command("import", space, "-", *options, stdin=file).status == 0
+
+
+def test_undo_and_export_at_a_time_read_pages_of_values(
+    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = {f"k{number}": b"\xff%d" % number for number in range(1_200)}
+    before = max(kv.put_many(space, values).values())
+    good = run_command("export", space).out
+    assert run_command("delete", space, "--prefix", "k1", "--yes").status == 0
+    kv.put_many(space, {f"k{number}": "wrong" for number in range(200, 1_300)})
+    monkeypatch.setattr(Client, "find", Mock(side_effect=AssertionError("a request for one key")))
+    assert run_command("export", space, "--at", before).out == good
+    assert run_command("undo", space, "--to", before, "--yes", "--json").status == 0
+    assert run_command("export", space).out == good
 
 
 def test_delete_with_a_prefix_counts_the_keys_and_asks(

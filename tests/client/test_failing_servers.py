@@ -5,11 +5,9 @@ import io
 import os
 
 import pytest
-import trio
 
 from kvp2p import AsyncClient, Client
-from kvp2p.client import FileChanged, KeyInfo, OutcomeUnknown, RequestFailed, Unavailable
-from kvp2p.client.bulk_client import BulkClient
+from kvp2p.client import FileChanged, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from tests.client.fake_server import Caller, Seen, answer, fake_server, refusal, saying
 
@@ -124,16 +122,3 @@ async def test_answer_of_a_node_is_raised_instead_of_a_later_failed_connection()
     ):
         with pytest.raises(Unavailable, check=lambda error: error.code == "no_leader"):
             await client.put("n", "k", "v")
-
-
-async def test_export_does_not_take_the_404_of_a_node_that_lags_for_a_delete() -> None:
-    seen: list[Seen] = []
-    said = saying(refusal(404, "key_not_found"), refusal(503, "not_caught_up"), seen=seen)
-    async with (
-        fake_server(said) as url,
-        trio.open_nursery() as nursery,
-        BulkClient(nursery, [url], "", None, 1) as client,
-    ):
-        with pytest.raises(Unavailable):
-            await client.find_each("n", [KeyInfo("k", "01" * 20)], lambda *_: None)
-    assert seen[1].headers[b"kv-min-version"] == b"01" * 20

@@ -69,9 +69,9 @@ def test_import_sends_the_remaining_keys_to_the_next_node(
     run_command: Callable[..., Result], space: str, urls: list[str], tmp_path: Path
 ) -> None:
     file = tmp_path / "bulk.json"
-    file.write_text(json.dumps([{"key": f"k{number}", "value": "v"} for number in range(400)]))
+    file.write_text(json.dumps([{"key": f"k{number}", "value": "v"} for number in range(4_000)]))
     with CuttingProxy(urls[0], b"HTTP/1.1", responses_passed=1) as proxy:
-        options = ("--url", f"{proxy.url},{urls[1]}", "--parallel", "32", "--json")
+        options = ("--url", f"{proxy.url},{urls[1]}", "--json")
         result = run_command("import", space, str(file), *options)
     assert result.status == 4
     assert "0 refused" in result.err

@@ -1,10 +1,11 @@
 """`kvp2p import` and `export`: copy a namespace from or to a file in Cloudflare's bulk format.
 
-Decides: what `import --replace` deletes: the keys with the prefix that the file lacks.
+Decides: when an import asks, and whether it is one atomic write. `import_changes.py` finds what it
+writes.
 Keeps true:
 * An import checks the whole file before the first write (`import_formats.py`).
 * An export gives the same text for the same keys, whether from a node, a backup or an archive.
-* An export holds one value in memory at a time [I9].
+* An export holds two pages of small values, or one large value, in memory [I9].
 * An export replaces an existing file only when the new one is complete.
 * An export prints nothing if the namespace is missing.
 
@@ -18,15 +19,12 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
+from kvp2p.cli.bulk_reads import find_large, pages_ahead
 from kvp2p.cli.bulk_writes import (
     PARALLEL_DEFAULT,
-    KeyWrite,
-    existing_keys,
-    expires_too_soon,
     report_tally,
     say_first_keys,
     write_all,
@@ -34,10 +32,11 @@ from kvp2p.cli.bulk_writes import (
 from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
 from kvp2p.cli.commands.backups import open_backup_file, warn_of_removed_values
 from kvp2p.cli.commands.bucket import bucket_url
+from kvp2p.cli.commands.import_changes import compare, fits_atomic_write, print_first_changes
 from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
-from kvp2p.cli.commands.undo import find_earlier, keys_at, point_of
+from kvp2p.cli.commands.undo import Point, find_earlier, keys_at, point_of
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, not_written, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
 from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown
@@ -58,13 +57,11 @@ from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.extras import require_extra
 from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
-    from kvp2p.client.bulk_client import BulkClient
     from kvp2p.runtime.objects.bucket_values import BucketObjects
     from kvp2p.store.reads.replica import Replica, StoredValue
 
@@ -91,7 +88,9 @@ def import_file(
         str | None,
         Option(metavar="skip|keep|SECONDS", help="What to do with etcd's keys with a lease."),
     ] = None,
-    parallel: Annotated[int, Option(help="Writes in flight.", min=1, max=1024)] = PARALLEL_DEFAULT,
+    parallel: Annotated[
+        int, Option(help="Requests in flight: batches, or large values.", min=1, max=64)
+    ] = PARALLEL_DEFAULT,
     prefix: Prefix = "",
     replaces: Annotated[
         bool, Option("--replace", help="Also delete the keys that the file lacks.")
@@ -100,6 +99,10 @@ def import_file(
     yes: Yes = False,
 ) -> None:
     """Store the entries of a JSON file.
+
+    Only keys that differ in value, metadata, headers or expiry are written. --dry-run shows them.
+    An entry with expiration_ttl always differs. A token that may not read writes all entries.
+    Up to 256 changes with 192 KiB together are one atomic write: all are stored, or none.
 
     The format kvp2p is also Cloudflare's bulk format: an array of objects with these fields.
       key             required
@@ -142,37 +145,25 @@ def import_file(
         if len(writes) < len(items):
             say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
         namespace = session.namespace_id(namespace)
-        counts: dict[str, object] = {}
+        changes = compare(session, namespace, prefix, writes, replaces=replaces)
+        counts: dict[str, object] = {"unchanged": changes.unchanged}
         if replaces or is_dry_run:
-            existing = set(existing_keys(session, namespace, prefix))
-            extra = sorted(existing - {write.key for write in writes}) if replaces else []
-            stored = {write.key for write in writes if _stores_value(write)}
-            deleting = {write.key for write in writes if write.value is None or write.replaces}
-            gone = sorted((existing if replaces else existing & deleting) - stored)
-            kept = len(existing & stored)
-            counts = {"create": len(stored) - kept, "overwrite": kept, "delete": len(gone)}
-            say(
-                f"The import creates {counted(len(stored) - kept, 'key')}, overwrites {kept}, "
-                f"and deletes {len(gone)}{':' if gone else '.'}"
-            )
+            counts |= changes.counts()
+            say(changes.summary())
+        elif changes.unchanged:
+            say(f"Skipped, because they are unchanged: {changes.unchanged}")
+        if is_dry_run:
+            if not session.as_json:
+                print_first_changes(session, namespace, changes)
+            report(session, counts | {"first": changes.first()}, DRY_RUN_REMARK)
+            return
+        if replaces and (gone := changes.keys_of("delete")):
             say_first_keys(gone)
-            if is_dry_run:
-                report(session, counts, DRY_RUN_REMARK)
-                return
-            if gone and not yes:
+            if not yes:
                 confirm("Import the file, and delete these keys?", "nothing was imported")
-            # The deletes come first, because they make room within a quota.
-            puts = [replace(write, replaces=write.key in existing) for write in writes]
-            writes = [*map(KeyWrite, extra), *puts]
-        tally = write_all(session, namespace, writes, parallel)
-    report_tally(
-        session, tally, "import", "Importing the file again writes all keys again.", counts
-    )
-
-
-def _stores_value(write: KeyWrite) -> bool:
-    is_alive = bool(write.expires_in_s) or not expires_too_soon(write.expires_at)
-    return write.value is not None and is_alive
+        is_atomic = fits_atomic_write(session, namespace, changes.writes)
+        tally = write_all(session, namespace, changes.writes, parallel, is_atomic=is_atomic)
+    report_tally(session, tally, "import", "Importing the file again completes it.", counts)
 
 
 def export(
@@ -268,12 +259,9 @@ def export(
     with _bulk_file(output) as bulk:
         namespace = session.namespace_id(namespace, linearizable=point is not None)
         if point is None:
-            session.run_bulk(lambda client: _copy_node(client, namespace, prefix, bulk))
+            _copy_node(session, namespace, prefix, bulk)
         else:
-            keys, _ = keys_at(session, namespace, point, prefix, changed=False)
-            # On the same terminal, the bar would overwrite the entries.
-            is_shown = not bulk.stream.isatty()
-            find_earlier(session, namespace, point, prefix, keys, bulk.add_found, is_shown=is_shown)
+            _copy_past(session, namespace, point, prefix, bulk)
 
 
 @contextmanager
@@ -294,14 +282,24 @@ def _bulk_file(output: Path | None) -> Iterator[BulkFile]:
     say(counted(bulk.count, "key"))
 
 
-async def _copy_node(client: BulkClient, namespace: str, prefix: str, bulk: BulkFile) -> None:
-    cursor = None
-    while True:
-        page = await client.list_page(namespace, prefix, limit=LIST_KEYS_MAX, cursor=cursor)
-        await client.find_each(namespace, page.keys, bulk.add_found)
-        cursor = page.cursor
-        if cursor is None:
-            return
+def _copy_node(session: Session, namespace: str, prefix: str, bulk: BulkFile) -> None:
+    with session.client() as client:
+        for page in pages_ahead(
+            lambda cursor: client.list_page(namespace, prefix, cursor=cursor, values=True)
+        ):
+            for key in page.keys:
+                if key.value is not None:
+                    bulk.add(key.name, key.value, key.metadata, key.expires_at, key.headers)
+                # With the version, a node that lags does not report the key as deleted.
+                elif found := find_large(client, namespace, key.name, min_version=key.version):
+                    bulk.add(key.name, found.value, found.metadata, found.expires_at, found.headers)
+
+
+def _copy_past(session: Session, namespace: str, point: Point, prefix: str, bulk: BulkFile) -> None:
+    with open_spool() as spool:
+        past = keys_at(session, namespace, point, prefix, changed=False, spool=spool)
+        # On the same terminal, the bar would overwrite the entries.
+        find_earlier(session, past, bulk.add_version, is_shown=not bulk.stream.isatty())
 
 
 def _copy_backup(

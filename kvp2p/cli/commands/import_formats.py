@@ -30,7 +30,7 @@ from kvp2p.cli.file_arguments import open_input
 from kvp2p.cli.large_json import read_large_json
 from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.spool import Spool, SpooledValue, open_spool
-from kvp2p.client import Found
+from kvp2p.client import ValueInfo
 from kvp2p.client.status.wording import counted
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
@@ -65,6 +65,7 @@ _FIELDS: Final = {
     DumpFormat.ETCD: ("key", "value", "lease", "version", "create_revision", "mod_revision"),
 }
 _YEAR_10000: Final = 253_402_300_800  # in unix seconds; today's time in milliseconds is greater
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
 
 Entry = Mapping[str, Any]
 
@@ -278,26 +279,24 @@ class BulkFile:
         *,
         delete_if_expired: bool = False,
     ) -> None:
-        document = {
-            "key": key,
-            **value_fields(value),
+        options = {
             "metadata": metadata,
             "headers": headers or None,
             "expiration": expires_at,
             "delete_if_expired": delete_if_expired or None,
         }
-        self._add_entry(document)
+        self._add_entry({"key": key, **value_fields(value), **without_none(options)})
 
     def add_delete(self, key: str) -> None:
         self._add_entry({"key": key, "delete": True})
 
     def _add_entry(self, document: dict[str, Any]) -> None:
-        text = json.dumps(without_none(document), ensure_ascii=False)
+        text = _ENCODER.encode(document)
         self.stream.write((",\n" if self.count else "[\n") + text)
         self.count += 1
 
-    def add_found(self, key: str, found: Found) -> None:
-        self.add(key, found.value, found.metadata, found.expires_at, found.headers)
+    def add_version(self, key: str, value: bytes, info: ValueInfo) -> None:
+        self.add(key, value, info.metadata, info.expires_at, info.headers)
 
     def end(self) -> None:
         self.stream.write("\n]\n" if self.count else "[]\n")

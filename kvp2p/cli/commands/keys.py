@@ -29,7 +29,8 @@ from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
 from urllib.parse import unquote_to_bytes
 
-from kvp2p.cli.bulk_writes import KeyWrite, existing_keys, report_tally, say_first_keys, write_all
+from kvp2p.cli.bulk_reads import existing_keys
+from kvp2p.cli.bulk_writes import KeyWrite, report_tally, say_first_keys, write_all
 from kvp2p.cli.failures import not_written, refused, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash, open_file
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, without_none

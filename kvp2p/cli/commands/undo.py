@@ -17,13 +17,17 @@ import secrets
 import shlex
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from kvp2p.cli.bulk_reads import find_large, pages_ahead
 from kvp2p.cli.bulk_writes import (
     KEYS_SHOWN_MAX,
+    RETRY_S,
     KeyWrite,
     expires_too_soon,
     report_tally,
@@ -35,10 +39,10 @@ from kvp2p.cli.failures import REFUSED, Failure, not_written
 from kvp2p.cli.output import confirm, count_progress, print_table, say
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, report, with_session
-from kvp2p.cli.spool import Spool, open_spool
+from kvp2p.cli.spool import Spool, SpooledValue, open_spool
 from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.cli.times import parse_past_time
-from kvp2p.client import Found, KeyAt, KeyInfo, ValueInfo
+from kvp2p.client import KeyAt, ValueInfo
 from kvp2p.client.status.wording import counted, shown_size, shown_time
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
@@ -48,6 +52,7 @@ if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
 Point = int | str  # a time in unix milliseconds, or a version
+_Take = Callable[[str, bytes, ValueInfo], None]  # gets a key and one of its values
 _VALUE_CHARS_MAX: Final = 24  # in the preview
 
 
@@ -84,7 +89,16 @@ def undo(
     """
     point = point_of(to)
     namespace = session.namespace_id(namespace)
-    keys, version = keys_at(session, namespace, point, prefix, changed=True)
+    with open_spool() as spool:
+        past = keys_at(
+            session, namespace, point, prefix, changed=True, spool=None if is_dry_run else spool
+        )
+        _undo(session, past, spool, is_dry_run=is_dry_run, yes=yes)
+
+
+def _undo(session: Session, past: PastKeys, spool: Spool, *, is_dry_run: bool, yes: bool) -> None:
+    namespace, point, prefix = past.namespace, past.point, past.prefix
+    keys, version = past.keys, past.version
     counts = Counter(map(_since, keys))
     document: dict[str, object] = {
         "to": _shown(point),
@@ -114,12 +128,11 @@ def undo(
         confirm(f"Bring {back} back, and delete {gone}?", "nothing was undone")
     saved = Path(tempfile.gettempdir(), f"kvp2p-undo-{secrets.token_hex(4)}.json")
     replaced = saved.with_suffix(".replaced.json")
-    with open_spool() as spool:
-        with _saving(saved) as earlier_file, _saving(replaced) as replaced_file:
-            writes = _prepare_writes(session, namespace, point, prefix, keys, earlier_file, spool)
-            present = [KeyInfo(k.name, k.now.version, None, None) for k in keys if k.now]
-            _find_versions(session, namespace, present, replaced_file.add_found)
-        tally = write_all(session, namespace, writes)
+    with _saving(saved) as earlier_file, _saving(replaced) as replaced_file:
+        writes = _prepare_writes(session, past, earlier_file, spool)
+        present = {key.name: key.now for key in keys if key.now}
+        _find_versions(session, past, present, replaced_file.add_version)
+    tally = write_all(session, namespace, writes)
     command = f"kvp2p undo {_arguments(namespace, prefix)} --to"
     advice = f"To complete it: {command} {_shown(point)}"
     has_written = tally.acked or tally.unknown
@@ -171,82 +184,109 @@ def point_of(text: str) -> Point:
     return text if is_version(text) else parse_past_time(text)
 
 
-def keys_at(
-    session: Session, namespace: str, point: Point, prefix: str, *, changed: bool
-) -> tuple[list[KeyAt], str]:
-    """Return the keys that had a value at a point, or with `changed` the keys changed since.
+@dataclass(slots=True)
+class PastKeys:
+    """Keys at a point, and now. `version` is the latest write when the last page was read.
 
-    Also return the version of the latest write when the last page was read. Raises Failure unless
-    the node has each of these values.
+    The small values are not in `keys`, but in `values`, by key and version.
     """
-    try:
-        with session.client() as client, count_progress("comparing", None) as advance:
-            keys: list[KeyAt] = []
-            page = client.list_at(namespace, point, prefix, changed=changed)
-            while True:
-                for key in page.keys:
-                    keys.append(key)
-                    advance()
-                if page.cursor is None:
-                    break
-                page = client.list_at(namespace, point, prefix, changed=changed, cursor=page.cursor)
-    except Failure as failure:
-        if failure.code == "history_too_short":
-            failure.advice = _other_ways(namespace, point, prefix)
-        raise
-    lacking = [key.name for key in keys if key.then and not key.then.has_value]
-    if lacking:
-        raise _lacks(lacking, namespace, point, prefix)
-    return [key for key in keys if changed or key.then], page.version
+
+    namespace: str
+    point: Point
+    prefix: str
+    keys: list[KeyAt] = field(default_factory=list)
+    values: dict[tuple[str, str], SpooledValue] = field(default_factory=dict)
+    version: str = ""
+
+    def lacks(self, names: list[str]) -> Failure:
+        message = (
+            f"the history of this node lacks the earlier value of {counted(len(names), 'key')}, "
+            f"such as {names[0]!r}"
+        )
+        advice = _other_ways(self.namespace, self.point, self.prefix)
+        return Failure(REFUSED, "history_too_short", message, advice)
 
 
-def find_earlier(
+def keys_at(
     session: Session,
     namespace: str,
     point: Point,
     prefix: str,
-    keys: Sequence[KeyAt],
-    take: Callable[[str, Found], None],
     *,
-    is_shown: bool = True,
-) -> None:
+    changed: bool,
+    spool: Spool | None,
+) -> PastKeys:
+    """Return the keys that had a value at a point, or with `changed` the keys changed since.
+
+    With a `spool`, also read the small values. Raises Failure unless the node has each earlier one.
+    """
+    past = PastKeys(namespace, point, prefix)
+
+    def spooled(name: str, info: ValueInfo | None) -> ValueInfo | None:
+        if spool is None or info is None or info.value is None:
+            return info
+        past.values[name, info.version] = spool.add(info.value)
+        return ValueInfo(
+            info.version, info.size, info.metadata, info.expires_at, info.has_value, info.headers
+        )
+
+    try:
+        with session.client(RETRY_S) as client, count_progress("comparing", None) as advance:
+            has_values = spool is not None
+            read = partial(
+                client.list_at, namespace, point, prefix, changed=changed, values=has_values
+            )
+            for page in pages_ahead(lambda cursor: read(cursor=cursor)):
+                past.version = page.version
+                for key in page.keys:
+                    now = spooled(key.name, key.now) if changed else None
+                    past.keys.append(KeyAt(key.name, spooled(key.name, key.then), now))
+                    advance()
+    except Failure as failure:
+        if failure.code == "history_too_short":
+            failure.advice = _other_ways(namespace, point, prefix)
+        raise
+    if lacking := [key.name for key in past.keys if key.then and not key.then.has_value]:
+        raise past.lacks(lacking)
+    return past
+
+
+def find_earlier(session: Session, past: PastKeys, take: _Take, *, is_shown: bool = True) -> None:
     """Call `take` with each earlier value, in order. Raises Failure if the history has dropped one.
 
-    A value that has expired meanwhile is left out.
+    A large value that has expired meanwhile is left out.
     """
-    wanted = [KeyInfo(k.name, k.then.version, None, k.then.expires_at) for k in keys if k.then]
-    missing = _find_versions(session, namespace, wanted, take, is_shown=is_shown)
-    if lacking := [key.name for key in missing if not expires_too_soon(key.expires_at)]:
-        raise _lacks(lacking, namespace, point, prefix)
+    wanted = {key.name: key.then for key in past.keys if key.then}
+    missing = _find_versions(session, past, wanted, take, is_shown=is_shown)
+    if lacking := [name for name in missing if not expires_too_soon(wanted[name].expires_at)]:
+        raise past.lacks(lacking)
 
 
 def _find_versions(
     session: Session,
-    namespace: str,
-    wanted: Sequence[KeyInfo],
-    take: Callable[[str, Found], None],
+    past: PastKeys,
+    wanted: Mapping[str, ValueInfo],
+    take: _Take,
     *,
     is_shown: bool = True,
-) -> list[KeyInfo]:
-    """Call `take` with the value of each version that the node has. Return the other versions."""
-    taken: set[str] = set()
-    with count_progress("reading", len(wanted), is_shown=is_shown) as advance:
-
-        def note(key: str, found: Found) -> None:
-            taken.add(key)
-            take(key, found)
+) -> list[str]:
+    """Call `take` with the value of each version that can still be read. Return the other keys."""
+    missing = []
+    with (
+        session.client() as client,
+        count_progress("reading", len(wanted), is_shown=is_shown) as advance,
+    ):
+        for name, info in wanted.items():
+            if (small := past.values.get((name, info.version))) is not None:
+                take(name, small.read(), info)
+            elif found := find_large(
+                client, past.namespace, name, version=info.version, min_version=info.version
+            ):
+                take(name, found.value, info)
+            else:
+                missing.append(name)
             advance()
-
-        session.run_bulk(lambda client: client.find_each(namespace, wanted, note, by_version=True))
-    return [key for key in wanted if key.name not in taken]
-
-
-def _lacks(names: list[str], namespace: str, point: Point, prefix: str) -> Failure:
-    message = (
-        f"the history of this node lacks the earlier value of {counted(len(names), 'key')}, "
-        f"such as {names[0]!r}"
-    )
-    return Failure(REFUSED, "history_too_short", message, _other_ways(namespace, point, prefix))
+    return missing
 
 
 def _other_ways(namespace: str, point: Point, prefix: str) -> str:
@@ -280,35 +320,28 @@ def _after(key: KeyAt) -> ValueInfo | None:
 
 
 def _prepare_writes(
-    session: Session,
-    namespace: str,
-    point: Point,
-    prefix: str,
-    keys: Sequence[KeyAt],
-    earlier_file: BulkFile,
-    spool: Spool,
+    session: Session, past: PastKeys, earlier_file: BulkFile, spool: Spool
 ) -> list[KeyWrite]:
-    """Read the earlier values into a file and a spool. Return the writes of the undo."""
-    present = {key.name: key.now.version for key in keys if key.now}
+    """Put the earlier values into a file and a spool. Return the writes of the undo."""
+    present = {key.name: key.now.version for key in past.keys if key.now}
     puts: list[KeyWrite] = []
 
-    def add_put(key: str, then: Found) -> None:
-        earlier_file.add_found(key, then)
+    def add_put(key: str, value: bytes, then: ValueInfo) -> None:
+        earlier_file.add_version(key, value, then)
         version = present.pop(key, None)
         put = KeyWrite(
             key,
-            spool.add(then.value),
+            past.values.get((key, then.version)) or spool.add(value),
             then.metadata,
             then.expires_at,
             if_version=version,
-            if_exists=version is not None,
+            if_exists=None if version else False,
             replaces=version is not None,
             headers=then.headers,
         )
         puts.append(put)
 
-    find_earlier(session, namespace, point, prefix, keys, add_put)
-    # The deletes come first, because they make room within a quota.
+    find_earlier(session, past, add_put)
     return [*(KeyWrite(key, if_version=version) for key, version in present.items()), *puts]
 
 
@@ -327,19 +360,35 @@ def _print_first(session: Session, namespace: str, keys: Sequence[KeyAt]) -> Non
         say(f"and {len(keys) - KEYS_SHOWN_MAX} more")
 
 
-def _described(client: Client, namespace: str, key: str, value: ValueInfo | None) -> str:
-    """Return the start of a text or else the size of the value, with its metadata and expiry."""
-    if value is None:
+def _described(client: Client, namespace: str, key: str, info: ValueInfo | None) -> str:
+    if info is None:
         return "-"
-    is_small = value.size <= INLINE_VALUE_BYTES_MAX
-    found = client.find(namespace, key, version=value.version) if is_small else None
-    text = "\ufffd" if found is None else found.value.decode("utf-8", "replace")
-    parts = [shown_size(value.size) if "\ufffd" in text else _brief(text)]
-    if value.metadata is not None:
-        parts.append(f"metadata {_brief(value.metadata)}")
-    parts += [f"{name} {_brief(text)}" for name, text in value.headers.items()]
-    if value.expires_at is not None:
-        parts.append(f"expires {moment(value.expires_at)}")
+    is_small = info.size <= INLINE_VALUE_BYTES_MAX
+    found = client.find(namespace, key, version=info.version) if is_small else None
+    return described(
+        None if found is None else found.value,
+        info.size,
+        info.metadata,
+        info.headers,
+        info.expires_at,
+    )
+
+
+def described(
+    value: bytes | None,
+    size: int,
+    metadata: Any,
+    headers: Mapping[str, str],
+    expires_at: int | None,
+) -> str:
+    """Return the start of a text or else the size of the value, with its metadata and expiry."""
+    text = "\ufffd" if value is None else value.decode("utf-8", "replace")
+    parts = [shown_size(size) if "\ufffd" in text else _brief(text)]
+    if metadata is not None:
+        parts.append(f"metadata {_brief(metadata)}")
+    parts += [f"{name} {_brief(text)}" for name, text in headers.items()]
+    if expires_at is not None:
+        parts.append(f"expires {moment(expires_at)}")
     return ", ".join(parts)
 
 

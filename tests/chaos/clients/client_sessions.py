@@ -21,7 +21,6 @@ from typing import Final
 import trio
 
 from kvp2p.client import Found, RequestFailed
-from kvp2p.client.pipelining import PipelineConfig
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     INLINE_VALUE_BYTES_MAX,
@@ -38,6 +37,7 @@ from scripts.programs.outcome_client import (
     Unknown,
     WriteOutcome,
 )
+from scripts.programs.pipelining import PipelineConfig
 from tests.chaos.clients.linearizable_reads import (
     PAGE_KEYS,
     list_prefix,

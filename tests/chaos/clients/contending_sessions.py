@@ -16,11 +16,11 @@ from typing import Final
 import trio
 
 from kvp2p.client import Namespace
-from kvp2p.client.pipelining import PipelinedConnection
 from kvp2p.client.steps import ConnectionLost, Headers, Response
 from kvp2p.core.data.system_rows import hash_token, token_key
 from scripts.programs.cluster.state_file import State
 from scripts.programs.outcome_client import Acked, OutcomeClient, WriteOutcome, written
+from scripts.programs.pipelining import PipelinedConnection
 from tests.chaos.clients.client_sessions import CLIENT, Session
 from tests.chaos.journal import Journal
 from tests.simulator.checkers.violations import SYSTEM

@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from kvp2p.client import Found, Unavailable
-from kvp2p.client.pipelining import PipelineConfig
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
@@ -19,6 +18,7 @@ from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.tls.authority import Issued, create_private_key, issue
 from kvp2p.runtime.config import HttpSettings
 from scripts.programs.outcome_client import Acked, ClientConfig, open_client
+from scripts.programs.pipelining import PipelineConfig
 from tests.http.gateway.rig import READER, TITLE, WRITER, Rig, request, rig
 from tests.net.tls.connections import AUTHORITY, KEY, PRIVATE_KEY
 from tests.waiting import until

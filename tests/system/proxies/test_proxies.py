@@ -30,10 +30,10 @@ from playwright.sync_api import expect
 
 from kvp2p import AsyncClient, Client
 from kvp2p.client import OutcomeUnknown, RequestFailed
-from kvp2p.client.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from kvp2p.client.steps import Response, large_s
 from kvp2p.core import limits
 from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from scripts.programs.screenshots.browser import button, chromium, link, sign_in
 from scripts.programs.third_party.installing import NPM, installed, workerd_program
 from tests.documents.test_documents import ROOT, code_blocks

@@ -14,13 +14,13 @@ from contextlib import AsyncExitStack
 from functools import partial
 from urllib.parse import urlsplit
 
-from kvp2p.client.pipelining import PipelineConfig
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.load_generator import Operation, run_closed_loop
 from scripts.programs.outcome_client import ClientConfig, OutcomeClient, open_client
+from scripts.programs.pipelining import PipelineConfig
 from scripts.programs.process_usage import cpu_seconds
 
 CONNECTIONS = 32

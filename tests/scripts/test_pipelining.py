@@ -6,13 +6,6 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.client.pipelining import (
-    PipelineConfig,
-    PipelinedConnection,
-    PipelinedRequest,
-    ResponseInvalid,
-    _Exchange,
-)
 from kvp2p.client.steps import NotSent, Response, Unanswered, large_s
 from kvp2p.core.limits import (
     HTTP_BUFFER_WAIT_SECONDS,
@@ -20,6 +13,13 @@ from kvp2p.core.limits import (
     INLINE_VALUE_BYTES_MAX,
     VALUE_BYTES_MAX,
     WRITE_LARGE_MS_PER_MIB,
+)
+from scripts.programs.pipelining import (
+    PipelineConfig,
+    PipelinedConnection,
+    PipelinedRequest,
+    ResponseInvalid,
+    _Exchange,
 )
 from tests.client.fake_server import Caller, Seen, answer, fake_server, saying
 

@@ -1,4 +1,4 @@
-"""One pipelined HTTP/1.1 connection to a data port: the private transport for bulk work.
+"""One pipelined HTTP/1.1 connection to a data port: the transport of the load tools.
 
 Decides: when requests are sent, which response belongs to which request, and what a lost connection
 means for each request.
@@ -12,8 +12,9 @@ tasks run in the caller's nursery.
 Source: RFC 9112 (2022), section 9.3.2. One difference: a HEAD request is never pipelined, because
 the parser llhttp cannot be told that the response to HEAD has no body.
 
-The socket is used without `trio.SocketStream`, which lets other tasks run at each call. That would
-double the number of task switches.
+A request needs no task or cancel scope of its own: the caller adds its bytes to a queue and sleeps,
+and one timeout serves the whole connection. The socket is used without `trio.SocketStream`, which
+lets other tasks run at each call. That would double the number of task switches.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvp2p.client.pipelining import InvalidBytes, ResponseParser
 from kvp2p.client.steps import Response
+from scripts.programs.pipelining import InvalidBytes, ResponseParser
 
 STREAM = (
     b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nKV-Version: abc\r\n\r\nhello"
