@@ -6,7 +6,7 @@ Keeps true: a token with an invalid address range is refused everywhere. A token
 holds for the whole node, however many gateways it has. It also holds for a token and all its
 descendants together: a request counts for each ancestor that has a rate.
 In and out: `admit` before each request, `add_bytes` as soon as their number is known, and
-`require_bytes` before a response that had to wait.
+`require_bytes` before a response that had to wait. `spend` is for a response that is ready at once.
 
 A request is not slowed down, however large it is. The next request waits for as long as the last
 one has exceeded the limit.
@@ -49,7 +49,7 @@ class TokenRules:
 
     def admit(self, token: Token, address: str) -> None:
         """Count a request. Raises RequestError `address_not_allowed` or `rate_limited`."""
-        if token.addresses and not is_allowed(token.addresses, address):
+        if not allows_address(token, address):
             self.refused_addresses += 1
             raise RequestError(
                 "address_not_allowed",
@@ -59,28 +59,34 @@ class TokenRules:
 
     def count_request(self, token: Token) -> None:
         """Count a request, or a further key of a batch. Raises RequestError `rate_limited`."""
+        if (refusal := self.spend(token)) is not None:
+            raise self._over_limit(*refusal)
+
+    def spend(self, token: Token, byte_count: int = 0) -> tuple[str, int] | None:
+        """Count a request and some of its bytes, if the rates of its token allow it.
+
+        Otherwise count nothing, and return the description of the rate and the time to wait in ns.
+        """
         rates = self._rates
         now_ns = self._clock_ns()
         wait_ns = 0
         limit = ""
         costs = []
-        for owner, requests_per_second, bytes_per_second in _rates_of(token):
-            if requests_per_second:
-                cost_ns = SECOND_NS // requests_per_second
-                costs.append((owner, cost_ns))
-                if (own_wait_ns := rates.wait_ns(owner, REQUESTS, cost_ns, now_ns)) > wait_ns:
-                    wait_ns = own_wait_ns
-                    limit = _limit(token, owner, requests_per_second, "request")
-            if (
-                bytes_per_second
-                and (own_wait_ns := rates.wait_ns(owner, BYTES, 1, now_ns)) > wait_ns
-            ):
-                wait_ns = own_wait_ns
-                limit = _limit(token, owner, bytes_per_second, "byte")
+        for owner, request_rate, byte_rate in _rates_of(token):
+            request_ns = request_rate and SECOND_NS // request_rate
+            spare_for_requests_ns, spare_for_bytes_ns = rates.spare_ns(owner, now_ns)
+            if request_rate and request_ns - spare_for_requests_ns > wait_ns:
+                wait_ns = request_ns - spare_for_requests_ns
+                limit = _limit(token, owner, request_rate, "request")
+            if byte_rate and 1 - spare_for_bytes_ns > wait_ns:
+                wait_ns = 1 - spare_for_bytes_ns
+                limit = _limit(token, owner, byte_rate, "byte")
+            costs.append((owner, request_ns, byte_rate and byte_count * SECOND_NS // byte_rate))
         if wait_ns:
-            raise self._over_limit(limit, wait_ns)
-        for owner, cost_ns in costs:
-            rates.add(owner, REQUESTS, cost_ns, now_ns)
+            return limit, wait_ns
+        for owner, request_ns, bytes_ns in costs:
+            rates.add(owner, request_ns, bytes_ns, now_ns)
+        return None
 
     def require_bytes(self, token: Token, own_bytes: int = 0) -> None:
         """Raise RequestError `rate_limited` if other requests have used the bytes of a token.
@@ -90,8 +96,9 @@ class TokenRules:
         for owner, _, rate in _rates_of(token):
             if rate:
                 own_ns = own_bytes * SECOND_NS // rate
-                if wait_ns := self._rates.wait_ns(owner, BYTES, -own_ns, self._clock_ns()):
-                    raise self._over_limit(_limit(token, owner, rate, "byte"), wait_ns + own_ns)
+                _, spare_ns = self._rates.spare_ns(owner, self._clock_ns())
+                if spare_ns + own_ns < 0:
+                    raise self._over_limit(_limit(token, owner, rate, "byte"), -spare_ns)
 
     def _over_limit(self, limit: str, wait_ns: int) -> RequestError:
         self.refused_rates += 1
@@ -102,12 +109,12 @@ class TokenRules:
         for owner, _, bytes_per_second in _rates_of(token):
             if bytes_per_second:
                 cost_ns = count * SECOND_NS // bytes_per_second
-                self._rates.add(owner, BYTES, cost_ns, self._clock_ns())
+                self._rates.add(owner, 0, cost_ns, self._clock_ns())
 
     def has_used_its_bytes(self, token: Token) -> bool:
         """Return whether a token must wait because of a limit for bytes."""
         return any(
-            bytes_per_second and self._rates.wait_ns(owner, BYTES, 1, self._clock_ns())
+            bytes_per_second and self._rates.spare_ns(owner, self._clock_ns())[1] < 1
             for owner, _, bytes_per_second in _rates_of(token)
         )
 
@@ -117,6 +124,11 @@ class TokenRules:
             'kvp2p_token_refused_requests_total{reason="address"}': self.refused_addresses,
             'kvp2p_token_refused_requests_total{reason="rate"}': self.refused_rates,
         }
+
+
+def allows_address(token: Token, address: str) -> bool:
+    """Return whether a token may be used from an address."""
+    return not token.addresses or is_allowed(token.addresses, address)
 
 
 def for_revocations(token: Token) -> Token:
@@ -132,11 +144,10 @@ def for_revocations(token: Token) -> Token:
 def _rates_of(token: Token) -> list[tuple[bytes, int, int]]:
     """Return the hash or id, and the two rates, of a token and of its ancestors with rates."""
     rates = [(token.token_hash, token.requests_per_second, token.bytes_per_second)]
-    rates += [
-        (bytes.fromhex(ancestor.token_id), ancestor.requests_per_second, ancestor.bytes_per_second)
-        for ancestor in token.ancestors
-        if ancestor.has_rates
-    ]
+    for ancestor in token.ancestors:
+        if ancestor.has_rates:
+            owner = bytes.fromhex(ancestor.token_id)
+            rates.append((owner, ancestor.requests_per_second, ancestor.bytes_per_second))
     return rates
 
 
@@ -231,7 +242,7 @@ class SharedRates:
 
     The generic cell rate algorithm (ITU-T I.371, 2004) needs one number for each token and rate:
     the time at which everything used so far is paid for. A request moves this time forward by its
-    `cost_ns`. A token may be ahead of the clock by BURST_NS. So a token that was idle may use its
+    cost. A token may be ahead of the clock by BURST_NS. So a token that was idle may use its
     rate of one second at once.
 
     There are no locks. If two processes change the same number at the same moment, one of the two
@@ -244,25 +255,32 @@ class SharedRates:
         # provides memory only for the pages that are written.
         self._numbers = memoryview(mmap.mmap(-1, 8 * _SLOT_NUMBERS * _SLOTS)).cast("Q")
 
-    def wait_ns(self, token: bytes, rate: int, cost_ns: int, now_ns: int) -> int:
-        """Return how long a token must wait before it may use `cost_ns`. This counts nothing.
+    def spare_ns(self, token: bytes, now_ns: int) -> tuple[int, int]:
+        """Return the greatest costs that a token may add now: for requests, and for bytes.
 
-        `token` is the hash of the token, `rate` is REQUESTS or BYTES, and `now_ns` is a time of
-        CLOCK_MONOTONIC. `cost_ns` is at most BURST_NS.
+        For a higher cost, it must wait for the difference. `token` is the hash of the token, and
+        `now_ns` is a time of CLOCK_MONOTONIC. This counts nothing.
         """
-        paid_at = self._numbers[self._slot(token, now_ns) + rate]
-        return max(0, paid_at + cost_ns - BURST_NS - now_ns)
+        at = self._slot(token, now_ns)
+        ahead_ns = now_ns + BURST_NS
+        return ahead_ns - self._numbers[at + REQUESTS], ahead_ns - self._numbers[at + BYTES]
 
-    def add(self, token: bytes, rate: int, cost_ns: int, now_ns: int) -> None:
-        """Add what a token has used, even if it is over its rate. A negative cost is a refund."""
-        at = self._slot(token, now_ns) + rate
-        self._numbers[at] = max(0, max(self._numbers[at], now_ns) + cost_ns)
+    def add(self, token: bytes, requests_ns: int, bytes_ns: int, now_ns: int) -> None:
+        """Add what a token has used, even if it is over its rate. Only bytes may be refunded."""
+        numbers = self._numbers
+        at = self._slot(token, now_ns)
+        if requests_ns:
+            numbers[at + REQUESTS] = max(numbers[at + REQUESTS], now_ns) + requests_ns
+        if bytes_ns:
+            numbers[at + BYTES] = max(0, max(numbers[at + BYTES], now_ns) + bytes_ns)
 
     def _slot(self, token: bytes, now_ns: int) -> int:
         """Return where the slot of a token begins. Take a free slot if the token has none."""
         numbers = self._numbers
-        owner = int.from_bytes(token[:8], "big")
+        owner = int.from_bytes(token[:8])
         first = owner % _SLOTS
+        if numbers[first * _SLOT_NUMBERS] == owner:  # the usual case
+            return first * _SLOT_NUMBERS
         free = -1
         for probe in range(_PROBES_MAX):
             at = (first + probe) % _SLOTS * _SLOT_NUMBERS

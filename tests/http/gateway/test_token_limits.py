@@ -13,7 +13,6 @@ from kvp2p.net.addresses import plain_address
 from kvp2p.runtime.tokens.token_limits import (
     _SLOTS,
     BURST_NS,
-    REQUESTS,
     SharedRates,
     TokenRules,
     client_address,
@@ -91,15 +90,15 @@ def test_tokens_do_not_share_their_rates() -> None:
     rates = SharedRates()
     hashes = [number.to_bytes(8, "big") * 4 for number in range(5, 5 + 32 * _SLOTS, _SLOTS)]
     for token_hash in hashes:  # all of them have the same first slot
-        assert rates.wait_ns(token_hash, REQUESTS, BURST_NS, SECOND) == 0
-        rates.add(token_hash, REQUESTS, BURST_NS, SECOND)
+        assert rates.spare_ns(token_hash, SECOND)[0] >= BURST_NS
+        rates.add(token_hash, BURST_NS, 0, SECOND)
     for token_hash in hashes:
-        assert rates.wait_ns(token_hash, REQUESTS, BURST_NS, SECOND) == BURST_NS
+        assert rates.spare_ns(token_hash, SECOND)[0] == 0
     later = SECOND + BURST_NS
     others = [number.to_bytes(8, "big") * 4 for number in range(6, 6 + 32 * _SLOTS, _SLOTS)]
     for token_hash in others:  # now their slots are free for other tokens
-        rates.add(token_hash, REQUESTS, BURST_NS, later)
-    assert {rates.wait_ns(other, REQUESTS, BURST_NS, later) for other in others} == {BURST_NS}
+        rates.add(token_hash, BURST_NS, 0, later)
+    assert {rates.spare_ns(other, later)[0] for other in others} == {0}
 
 
 def test_limit_holds_for_all_processes_together() -> None:
