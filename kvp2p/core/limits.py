@@ -210,6 +210,8 @@ HTTP_TIME_SLICE_SECONDS_MIN: Final = 0.00025
 HTTP_FORWARDED_MAX: Final = 256
 HTTP_FORWARDED_PER_TOKEN_MAX: Final = 64
 ACCESS_CACHED_MAX: Final = 16_384  # cached permissions, one for each token and namespace; guess
+# What a gateway keeps of GETs that may be repeated: enough for about 6 000 usual ones. Guess.
+HTTP_REPEATED_GETS_BYTES_MAX: Final = 8 * 1024 * 1024
 
 # --- HTTP bodies and large values in one gateway
 

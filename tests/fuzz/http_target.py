@@ -38,7 +38,7 @@ from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.audit.settings import AuditSettings
-from kvp2p.runtime.config import NodeConfig
+from kvp2p.runtime.config import HttpSettings, NodeConfig
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 from tests.fuzz.fake_node import FakeNode
@@ -152,12 +152,20 @@ def audit_log() -> AuditLog:
     return AuditLog(AuditSettings(to="file:/dev/null"), Path(), "n1")
 
 
-def start_gateway(nursery: trio.Nursery, node: FakeNode, store: Replica | None = None) -> Gateway:
+def start_gateway(
+    nursery: trio.Nursery,
+    node: FakeNode,
+    store: Replica | None = None,
+    settings: HttpSettings | None = None,
+    log: AuditLog | None = None,
+) -> Gateway:
     """Run a gateway without listeners on a store, by default that of `replica`."""
     store = store or replica()
-    config = NodeConfig(directory=Path.cwd(), gateways=1)  # a gateway does not use the directory
+    log = log or audit_log()
+    # A gateway does not use the directory.
+    config = NodeConfig(directory=Path.cwd(), gateways=1, http=settings or HttpSettings())
     certificate = PortCertificate(client_port_context(), config.http, store)
-    gateway = Gateway(nursery, config, [], {}, store, node, certificate, audit_log(), SharedRates())
+    gateway = Gateway(nursery, config, [], {}, store, node, certificate, log, SharedRates())
     # There is no api process, so let its requests get 429 at once.
     for places in gateway.context.api.places.values():
         places.add(None, HTTP_FORWARDED_MAX)

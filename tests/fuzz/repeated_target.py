@@ -2,7 +2,8 @@
 
 A gateway answers GETs that repeat an earlier one on a shorter path (`repeated_get.py`). Whatever
 the bytes are, a client must get the same bytes as from the general path, and both must send the
-same writes to the node process.
+same writes to the node process. `tests/http/gateway/test_repeated_gets.py` compares both paths
+while tokens and namespaces change.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ import trio
 from structlog.testing import capture_logs
 
 from kvp2p.core.data.operations import Operation
-from kvp2p.http.gateway.connection import pipeline
+from kvp2p.http.gateway.connection.repeated_get import RepeatedGets
 from tests.fuzz.fake_node import FakeNode
 from tests.fuzz.http_target import (
     AUTH,
     REST,
     exchange,
+    replica,
     start_gateway,
     without_random_ids,
 )
@@ -44,7 +46,7 @@ def feed_repeated(data: bytes) -> None:
     pieces = data.split(_SEPARATOR, _PIECES_MAX - 1)
     with capture_logs() as logs:
         short = trio.run(_converse, pieces)
-        with patch.object(pipeline, "repeated_get_of", lambda *_: None):
+        with patch.object(RepeatedGets, "remember", lambda *_: None):
             general = trio.run(_converse, pieces)
     faults = [line for line in logs if line["event"] in ("connection_failed", "read_failed")]
     assert not faults, f"the gateway raised an error: {faults[0]}"
@@ -73,12 +75,24 @@ def seeds() -> list[bytes]:
     )
     keys = (b"none", b"a/b", b"", b"..", b"%6b", b"%6", b"k?", b"k#", b"a b", b"k" * 600)
     lines = (b"X: 1", b"X : 1", b"Connection: close", b"if-none-match: *", b"Host: other")
+    with replica().view() as view:
+        version = view.position.hex().encode()  # that of the key
+    tag, min_version = b'If-None-Match: "%b"' % version, b"KV-Min-Version: " + version
+    conditions = (tag, tag + b', "0"', b'if-none-match: W/"0"', min_version, min_version + b"0")
+    more = (b"\r\nX: 1", b"%b\r\n%b" % (min_version, min_version), b"X: 1\r\n" * 98 + tag)
     conversations = []
     for template in templates:
         get = template % b"k" + b"\r\n"
         changes = [template % key + b"\r\n" for key in keys]
-        changes += [template % b"k" + line + b"\r\n\r\n" for line in lines]
-        changes += [get + get, get[:-1], get + b"\r\n", get.replace(b"-token", b"-other")]
+        changes += [template % b"k" + line + b"\r\n\r\n" for line in lines + conditions + more]
+        changes += [
+            get + get,
+            get[:-1],
+            get + b"\r\n",
+            get + b"X: 1\r\n",
+            get[:-2] + b"X:",
+            get.replace(b"-token", b"-other"),
+        ]
         changes += [get.replace(b"1.1", b"1.0"), get.replace(b"GET", b"DELETE")]
         conversations += [_SEPARATOR.join((get, get, changed, get)) for changed in changes]
         traced = template % b"k" + b"X: %b\r\nY: 1\r\n\r\n"

@@ -17,7 +17,7 @@ from msgspec import structs
 
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission, Token
 from kvp2p.core.errors import StoreError
-from kvp2p.core.ids import NamespaceId
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.core.state.apply import current_ms_of
 from kvp2p.runtime.cache.reads import CacheReads
@@ -41,6 +41,8 @@ class CurrentView:
         self.token_checker = token_checker
         self.cache = CacheReads(replica.data_directory)  # for the values that the store lacks
         self.view: View | None = None
+        # A commit, and its position if readers see all writes up to it. Otherwise VERSION_ZERO.
+        self._shown = (-1, VERSION_ZERO)
 
     def open(self) -> View:
         """Return the open view, or open one. Raises StoreError."""
@@ -80,6 +82,20 @@ class CurrentView:
         """Raise RequestError unless the token of a request may use these keys or prefixes."""
         if authorization not in self.token_checker.unlimited:
             require_keys(self.token(authorization), keys)
+
+    def has_version(self, version: Version) -> bool:
+        """Return what `View.has_all_chunks` returns. Raises StoreError.
+
+        A client that has written asks this with each read, so most answers come from memory.
+        """
+        view = self.view or self.open()
+        commit, shown = self._shown
+        if commit != view.commit:
+            shown = view.position if view.has_all_chunks(view.position) else VERSION_ZERO
+            self._shown = view.commit, shown
+        return (
+            VERSION_ZERO < version <= shown and version_epoch(version) == version_epoch(shown)
+        ) or view.has_all_chunks(version)
 
     def hand_over(self) -> None:
         """Give the open view to a stream, which ends it. The next request gets a new view."""

@@ -39,6 +39,7 @@ from kvp2p.http.gateway.connection.context import (
 )
 from kvp2p.http.gateway.connection.forwarding import ApiProcess
 from kvp2p.http.gateway.connection.new_client import NewClient, RefusedClients
+from kvp2p.http.gateway.connection.repeated_get import RepeatedGets
 from kvp2p.http.gateway.connection.slow_requests import SlowRequests
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.http.gateway.current_view import CurrentView, node_lag_s
@@ -135,9 +136,11 @@ class Gateway:
             batch, node, pauses, bucket_writes, max(2, bucket_uploads // config.gateways)
         )
         self._flags = OfrepHandler(values, self._watchers, node, wait_ms)
+        policy = RequestPolicy(self._rules, audit)
+        slow_requests = SlowRequests(nursery, view, self.streams.steps, resume_queue.resume_all)
         router = Router(
             config,
-            DataPortGuard(view, RequestPolicy(self._rules, audit)),
+            DataPortGuard(view, policy),
             submitter,
             ReadRouter(
                 view,
@@ -167,7 +170,8 @@ class Gateway:
             router=router,
             submitter=submitter,
             resume_queue=resume_queue,
-            slow_requests=SlowRequests(nursery, view, self.streams.steps, resume_queue.resume_all),
+            slow_requests=slow_requests,
+            repeated_gets=RepeatedGets(view, policy, slow_requests),
             poll=ClientPoll(batch, pauses, counters),
         )
         self._listeners: dict[socket.socket, Resolver] = dict.fromkeys(listeners, resolve)

@@ -153,6 +153,10 @@ class TokenChecker:
         except RequestError:
             return None
 
+    def checked_token(self, authorization: bytes) -> Token:
+        """Return the token of a header that was granted a permission in this `generation`."""
+        return self._tokens[authorization]
+
     def needs_verifying(self, authorization: bytes) -> bool:
         """Return whether this is a URL token that is not cached. Its signature takes long."""
         return authorization.startswith(IN_URL) and authorization not in self._tokens

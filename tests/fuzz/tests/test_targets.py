@@ -22,7 +22,7 @@ def test_saved_inputs_break_the_target_no_more(name: str) -> None:
     } == {}
 
 
-@pytest.mark.parametrize("name", ["join", "connection", "certificate", "delta"])
+@pytest.mark.parametrize("name", ["join", "connection", "certificate", "delta", "repeated"])
 def test_first_inputs_do_not_break_the_target(name: str) -> None:
     target = TARGETS[name]
     assert [find_fault(target, seed) for seed in target.seeds()] == [""] * len(target.seeds())

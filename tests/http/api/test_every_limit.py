@@ -248,7 +248,7 @@ async def test_repeated_get_escapes_no_limit(short_tmp_path: Path, limit: str) -
             get = request("GET", target, token=token, headers=headers)
             async with rest.wire() as wire:
                 assert [(await wire.ask(get)).status for _ in range(2)] == [200, 200]
-                assert any(connection.repeated_get for connection in rest.gateway._connections)
+                assert rest.gateway.context.repeated_gets._kept
                 if limit == "requests":
                     add(rest, token, requests_per_second=1)
                     assert (await wire.ask(get)).status == 200

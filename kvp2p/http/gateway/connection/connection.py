@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 import socket
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 
 import structlog
@@ -26,8 +27,8 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import HTTP_LINGER_SECONDS
 from kvp2p.http.gateway.connection.context import ConnectionContext
 from kvp2p.http.gateway.connection.pipeline import Pipeline
-from kvp2p.http.gateway.connection.repeated_get import RepeatedGet
 from kvp2p.http.gateway.connection.response_sender import ResponseSender
+from kvp2p.http.gateway.request.client_address import Sender
 from kvp2p.http.gateway.request.parser import RequestParser
 from kvp2p.http.gateway.request.routes import Resolver
 from kvp2p.net.tls.tls_socket import TlsSocket
@@ -60,14 +61,17 @@ class Connection:
             self._resume_after_sending,
             self.abort,
         )
-        self.pipeline = Pipeline(context, self._sender, self, client_address(sock))
+        other_end = Sender(client_address(sock), context.settings.trusted_proxies)
+        self.pipeline = Pipeline(context, self._sender, self, resolve, other_end)
         self._parser = RequestParser(self.pipeline, resolve, context.bodies)
         self._unparsed = b""  # received bytes that must wait, because the connection has to pause
         self._client_has_finished = False  # whether the client sends nothing more
         self._is_head_timed = False  # whether `read_deadline` is that of the incomplete head
         self._is_shut = False  # whether the sending side of the socket is closed
         self._is_reading = True  # whether the socket is read, and the gateway is not stopping
-        self.repeated_get: RepeatedGet | None = None  # set only while the connection is idle
+        self._repeated_get = partial(context.repeated_gets.answer, resolve, other_end)
+        # Answers a GET that repeats an earlier one. It is set only while the connection is idle.
+        self.repeated_get: Callable[[bytes], bytes | None] | None = None
         self._idle_seconds = context.settings.idle_timeout_seconds
         self.read_deadline = monotonic() + self._idle_seconds
         self.is_closed = False
@@ -159,7 +163,7 @@ class Connection:
                     self.read_deadline = math.inf
                 else:
                     self.read_deadline = monotonic() + self._idle_seconds
-                    self.repeated_get = pipeline.repeated_get
+                    self.repeated_get = self._repeated_get
             elif not self.is_closed:
                 pipeline.work()
                 self._read_or_wait()

@@ -7,6 +7,7 @@ Decides: when each connection is read (`ClientPoll`), when it continues after a 
 from __future__ import annotations
 
 import select
+from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic
 from typing import Protocol
@@ -21,7 +22,7 @@ from kvp2p.core.limits import (
     HTTP_TIME_SLICE_SECONDS_MIN,
 )
 from kvp2p.http.gateway.connection.forwarding import ApiProcess
-from kvp2p.http.gateway.connection.repeated_get import RepeatedGet
+from kvp2p.http.gateway.connection.repeated_get import RepeatedGets
 from kvp2p.http.gateway.connection.slow_requests import SlowRequests
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.http.gateway.merged_puts import RequestBatch
@@ -53,6 +54,7 @@ class ConnectionContext:
     submitter: Submitter
     resume_queue: ResumeQueue
     slow_requests: SlowRequests
+    repeated_gets: RepeatedGets
     poll: ClientPoll
     is_draining: bool = False
 
@@ -132,7 +134,7 @@ class PolledClient(Protocol):
     def socket(self) -> Readable: ...
 
     @property
-    def repeated_get(self) -> RepeatedGet | None: ...
+    def repeated_get(self) -> Callable[[bytes], bytes | None] | None: ...
 
     def abort(self) -> None: ...
 
@@ -227,7 +229,7 @@ class ClientPoll:
         for client, data in received:
             counters.bytes_received += len(data)
             try:
-                response = (get := client.repeated_get) and get.answer(data)
+                response = (get := client.repeated_get) and get(data)
             except Exception:  # noqa: BLE001  the general path reports the bug
                 response = None
             if response:

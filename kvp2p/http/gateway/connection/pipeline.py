@@ -35,7 +35,6 @@ from kvp2p.core.limits import (
 )
 from kvp2p.http.gateway.connection.context import ConnectionContext, Resumable
 from kvp2p.http.gateway.connection.forwarding import Forwarding
-from kvp2p.http.gateway.connection.repeated_get import RepeatedGet, repeated_get_of
 from kvp2p.http.gateway.connection.response_sender import ResponseSender
 from kvp2p.http.gateway.request.client_address import Sender
 from kvp2p.http.gateway.request.exchange import (
@@ -45,6 +44,7 @@ from kvp2p.http.gateway.request.exchange import (
     EventSource,
     Exchange,
 )
+from kvp2p.http.gateway.request.routes import Resolver
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.event_stream import for_event_source
 from kvp2p.http.gateway.response.responses import (
@@ -63,8 +63,8 @@ _STOPPING: Final = RequestError("unavailable", "this node is stopping; use anoth
 class Pipeline:
     """The requests of one connection that have no response yet.
 
-    `connection` is resumed when one of its requests has got its response. `address` is the
-    IP address of its other end.
+    `connection` is resumed when one of its requests has got its response. `resolve` is that of
+    its port.
     """
 
     def __init__(
@@ -72,11 +72,13 @@ class Pipeline:
         context: ConnectionContext,
         sender: ResponseSender,
         connection: Resumable,
-        address: str,
+        resolve: Resolver,
+        other_end: Sender,
     ) -> None:
         self._context = context
         self._sender = sender
-        self._other_end = Sender(address, context.settings.trusted_proxies)
+        self._resolve = resolve
+        self._other_end = other_end
         self._continue_soon = partial(context.resume_queue.resume_soon, connection)
         self._on_response = partial(context.resume_queue.add, connection)
         self.pending: deque[Exchange] = deque()
@@ -92,7 +94,6 @@ class Pipeline:
         self._slice_ends = 0.0
         self.is_preempted = False  # whether this connection has paused to let others run
         self.arrived_at = 0.0  # when the bytes that are parsed now reached this machine
-        self.repeated_get: RepeatedGet | None = None  # answers the GETs that repeat an earlier one
         self.is_ending = False  # whether `_sender` has the last response of the connection
         self.watcher: EventSource | None = None  # set while it adds events to the last response
 
@@ -418,9 +419,7 @@ class Pipeline:
             latencies = counters.writes if exchange.is_write else counters.reads
             latencies.observe(monotonic() - exchange.arrived_at)
         if exchange.read is not None and not self.pending:
-            self.repeated_get = (
-                repeated_get_of(self._context.batch.view, exchange) or self.repeated_get
-            )
+            self._context.repeated_gets.remember(self._resolve, exchange)
         if exchange.method == b"HEAD":
             response = without_body(response)
         if exchange.has_url_token and not exchange.watcher:

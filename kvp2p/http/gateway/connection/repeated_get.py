@@ -1,123 +1,207 @@
-"""Answers a GET of a key that differs from an earlier one only in the key and in unknown headers.
+"""Answers a GET of a key that repeats an earlier one of this gateway, on any connection.
 
-Decides: which requests may skip the routing, the check of their token and the queue. Programs send
-such requests in all three protocols, also with escapes in the key and with tracing headers.
-Keeps true: the response has the same bytes as that of the general path, which uses the same
-functions to check the head, to decode the key and to build the response. `scripts/fuzz repeated`
-compares them. Anything unusual, and every error, is left to the general path. So is every request
-for which the client's address matters: on the connection of a proxy, it changes with each request.
+Decides: which requests may skip the routing and the queue. They may differ from the earlier one in
+the key, in unknown headers, in one ETag of If-None-Match, and in KV-Min-Version.
+Keeps true:
+* The response has the same bytes as that of the general path, and counts for the same limits. Both
+  use the same functions for this. `scripts/fuzz repeated` and `test_repeated_gets.py` compare them.
+* Anything unusual, and every error, is left to the general path. Nothing was counted by then.
+* Only what follows from the port, the bytes of a request and the system rows is kept. The client's
+  address, the prefixes and the rates are checked for each request.
+* I9. The kept GETs are limited, and each one was permitted. When they are dropped, a client pays
+  with one request on the general path.
+In and out: `remember` gets the GETs that the general path has answered. `answer` gets the bytes
+that an idle connection has received.
 """
 
 from __future__ import annotations
 
+import re
+from binascii import hexlify, unhexlify
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from time import monotonic
 from typing import Final
 
-from kvp2p.core.data.row import is_object, is_value
-from kvp2p.core.limits import HTTP_URL_BYTES_MAX
+from kvp2p.core.data.row import ROW_VERSION, is_object, is_value
+from kvp2p.core.data.system_rows import Token
+from kvp2p.core.ids import NamespaceId, Version
+from kvp2p.core.limits import (
+    HTTP_HEADERS_MAX,
+    HTTP_REPEATED_GETS_BYTES_MAX,
+    HTTP_SLOW_REQUEST_SECONDS,
+    HTTP_URL_BYTES_MAX,
+)
+from kvp2p.http.gateway.connection.slow_requests import SlowRequests
 from kvp2p.http.gateway.current_view import CurrentView
-from kvp2p.http.gateway.request.client_address import is_from_proxy
-from kvp2p.http.gateway.request.exchange import BINDING, REFUSALS, Exchange
-from kvp2p.http.gateway.request.parser import check_head, known_lines_of
-from kvp2p.http.gateway.response.values import cached_head
+from kvp2p.http.gateway.request.client_address import Sender, is_from_proxy
+from kvp2p.http.gateway.request.exchange import REFUSALS, Exchange, ValueFormat
+from kvp2p.http.gateway.request.headers import KNOWN_NAME, HeaderFields
+from kvp2p.http.gateway.request.routes import Resolver
+from kvp2p.http.gateway.response.values import cached_head, not_modified
+from kvp2p.runtime.audit.audit_log import GET_KEY
+from kvp2p.runtime.tokens.request_policy import RequestPolicy
+from kvp2p.runtime.tokens.token_limits import allows_address
 from kvp2p.runtime.url_paths import decode_key
 
-# The characters of a path segment (RFC 3986, section 3.3).
-_SEGMENT: Final = (
-    b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~!$&'()*+,;=:@%"
+# A request line with the path before the key, the key, and the query. This only finds the parts:
+# `routes.py` has decided what they mean.
+_GET: Final = re.compile(
+    rb"GET (/v1/[^/]++/|/client/v4/accounts/[^/]++/(?:storage/kv|workers)/namespaces/[^/]++/values/"
+    rb"|/)([-A-Za-z0-9._~!$&'()*+,;=:@%/]++)([^ ]*+) HTTP/1\.1\r"
 )
-_VALUE: Final = bytes(range(0x20, 0x7F))  # the usual characters in the value of a header
+_END: Final = b"\n\r\n"  # of a head. So each header line begins with an LF, and ends with a CR
+_SLASH: Final = ord("/")
+_UNKNOWN: Final = re.compile(rb"(?!%b:)[-A-Za-z0-9_]++:[ -~]*+\r" % KNOWN_NAME)  # a valid line
+# A valid header line that may change, with its ETag or its version.
+_CHANGING: Final = re.compile(
+    rb'\n(?:%b|(?i:if-none-match): (?:W/)?"([!#-~]++)"\r|(?i:kv-min-version): ([0-9a-f]{40})\r)'
+    rb"(?![^\n])" % _UNKNOWN.pattern
+)
+_OVERHEAD_BYTES: Final = 1_024  # for the objects of a kept GET, besides the bytes of its head
 
 
-def repeated_get_of(view: CurrentView, exchange: Exchange) -> RepeatedGet | None:
-    """Return a `RepeatedGet` for this GET, or None if later GETs need the general path."""
-    fields = exchange.fields
-    line = exchange.head.partition(b"\n")[0]
-    after_key = (b"?" + exchange.query if exchange.query else b"") + b" HTTP/1.1\r"
-    if (
-        exchange.method != b"GET"
-        or exchange.observer is not None  # it is logged, or its token has limits or prefixes
-        or not fields.is_usual
-        or fields.has_body
-        or len(exchange.head) > HTTP_URL_BYTES_MAX
-        or not line.endswith(exchange.key + after_key)
-    ):
-        return None
-    return RepeatedGet(view, exchange, line.removesuffix(exchange.key + after_key), after_key)
+@dataclass(frozen=True, slots=True)
+class _KeptGet:
+    """What the general path has derived from a GET. `token` is None on a port without tokens."""
+
+    namespace: NamespaceId
+    value_format: ValueFormat
+    exchange: Exchange  # it has no key, no sender and no response
+    token: Token | None
+    is_restricted: bool
 
 
-class RepeatedGet:
-    """An answered GET, and the bytes of its request line around the key."""
+class RepeatedGets:
+    """The GETs that one gateway has answered since the last change of a token or a namespace."""
 
-    def __init__(
-        self, view: CurrentView, exchange: Exchange, before_key: bytes, after_key: bytes
-    ) -> None:
-        assert exchange.read is not None, "it has read a key"
-        self._namespace, self._format, self._generation = exchange.read
+    def __init__(self, view: CurrentView, policy: RequestPolicy, slow: SlowRequests) -> None:
         self._view = view
-        self._known_lines = exchange.fields.lines
-        # The original holds its response, which may be large.
-        self._exchange = Exchange(exchange.method, exchange.route, exchange.fields)
-        self._needs_no_token = exchange.authorization is None
-        self._before_key = before_key
-        self._after_key = after_key
-        self._key_at = slice(len(before_key), -len(after_key))
-        self._headers = exchange.head.partition(b"\n")[2]
-        # The headers before and after the value of an unknown header that has changed.
-        self._before_value = self._after_value = b""
-        # A slash in the key of a Worker may select another route.
-        self._characters = _SEGMENT if exchange.route in BINDING else _SEGMENT + b"/"
+        self._checker = view.token_checker
+        self._rules = policy.rules
+        self._slow = slow
+        self._are_logged = policy.log.may_log(GET_KEY)
+        # By the kind of port, the path before the key, the query, and the headers that stay.
+        self._kept: dict[tuple[Resolver, bytes, bytes, bytes], _KeptGet] = {}
+        self._kept_bytes = 0
+        self._generation = self._checker.generation  # the one for which `_kept` is valid
 
-    def answer(self, data: bytes) -> bytes | None:
-        """Return the response if `data` is exactly one such request. Otherwise return None."""
-        line, _, headers = data.partition(b"\n")
-        key = line[self._key_at]
-        value_format = self._format
+    def remember(self, resolve: Resolver, exchange: Exchange) -> None:
+        """Keep what was derived from a request that has read a key, if later ones may repeat it."""
+        assert exchange.read is not None, "it has read a key"
+        namespace, value_format, generation = exchange.read
         if (
-            not line.startswith(self._before_key)
-            or not line.endswith(self._after_key)
-            or key.translate(None, self._characters)
-            or len(data) > HTTP_URL_BYTES_MAX
+            self._are_logged
+            or generation != self._checker.generation
+            or exchange.has_url_token
+            or len(exchange.head) > HTTP_URL_BYTES_MAX
+            or (found := _GET.match(exchange.head)) is None
+            or found[2] != exchange.key
+            or b"?" in found[1]
         ):
+            return
+        before_key, _, query = found.groups()
+        staying, _, _ = _split_headers(exchange.head[found.end() : -3])
+        fields = HeaderFields(staying.split(b"\n"))
+        if not fields.is_usual or fields.has_body:
+            return
+        authorization = exchange.authorization
+        token = None if authorization is None else self._checker.checked_token(authorization)
+        like = Exchange(exchange.method, exchange.route, fields)
+        like.authorization = authorization
+        if generation != self._generation or self._kept_bytes >= HTTP_REPEATED_GETS_BYTES_MAX:
+            self._kept.clear()
+            self._kept_bytes = 0
+            self._generation = generation
+        name = resolve, before_key, query, staying
+        if name not in self._kept:
+            # `fields` has two more copies of the headers.
+            self._kept_bytes += _OVERHEAD_BYTES + len(before_key + query) + 3 * len(staying)
+        is_restricted = token is not None and token.is_restricted
+        self._kept[name] = _KeptGet(namespace, value_format, like, token, is_restricted)
+
+    def answer(self, resolve: Resolver, sender: Sender, data: bytes) -> bytes | None:
+        """Return the response if `data` is exactly one repeated GET. Otherwise return None."""
+        found = _GET.match(data)
+        if found is None or len(data) > HTTP_URL_BYTES_MAX or data[-3:] != _END:
             return None
+        before_key, key, query = found.groups()
+        headers = data[found.end() : -3]
+        # Often only the last line changes. Then `_split_headers` has the others in its cache.
+        front, _, last = headers.rpartition(b"\n")
+        staying, tags, min_version = _split_headers(front if _UNKNOWN.fullmatch(last) else headers)
+        get = self._kept.get((resolve, before_key, query, staying))
+        # A slash in the key of a Worker may select another route.
+        if get is None or (before_key == b"/" and _SLASH in key):
+            return None
+        value_format = get.value_format
+        token = get.token
         try:
-            if headers != self._headers and not self._has_same_known_headers(data, headers):
-                return None
             view = self._view.view or self._view.open()
-            if self._view.token_checker.generation != self._generation or (
-                value_format.is_outdated is not None and value_format.is_outdated()
+            if (
+                self._checker.generation != self._generation
+                or (value_format.is_outdated is not None and value_format.is_outdated())
+                or (self._slow.queues and self._slow.queue_of(get.exchange) is not None)
+                or (min_version is not None and not self._view.has_version(min_version))
             ):
                 return None
             key = decode_key(key)
-            row = view.visible_row(self._namespace, key)
-            if row is not None and not is_value(row):
-                return self._hit(key, row) if is_object(row) else None
+            if token is None:
+                if is_from_proxy(data):
+                    return None
+            elif token.prefixes and not token.allows_key(key):
+                return None
+            row = view.visible_row(get.namespace, key)
+            if row is None:
+                response = value_format.missing(get.exchange)
+            elif tags and hexlify(row[ROW_VERSION]) in tags:
+                response = not_modified(value_format, row)
+            elif is_value(row):
+                response = value_format.response(row)
+            else:
+                return self._from_cache(get, key, row)
         except REFUSALS:
             return None
-        if row is None:
-            return value_format.missing(self._exchange)
-        return value_format.response(row)
+        if get.is_restricted and not self._admit(get, sender, data, response):
+            return None
+        return response
 
-    def _hit(self, key: bytes, row: bytes) -> bytes | None:
+    def _from_cache(self, get: _KeptGet, key: bytes, row: bytes) -> bytes | None:
         """Return the response if the cache has the value, and it needs no stream."""
-        value = self._view.cache.small_hit((self._namespace, key), row)
-        return value and cached_head(self._format, row, is_hit=True) + value
+        if get.is_restricted or not is_object(row):  # a refused request must not count as a hit
+            return None
+        value = self._view.cache.small_hit((get.namespace, key), row)
+        return value and cached_head(get.value_format, row, is_hit=True) + value
 
-    def _has_same_known_headers(self, data: bytes, headers: bytes) -> bool:
-        """Return whether `data` is one valid head, with these `headers`. Raises RequestError."""
-        before, after = self._before_value, self._after_value
-        value = headers[len(before) : -len(after)]
-        if value and headers == before + value + after and not value.translate(None, _VALUE):
-            return True  # most clients change only one header, and always the same
-        if self._needs_no_token and is_from_proxy(data):
-            return False
-        lines = check_head(data)
-        if data.find(b"\r\n\r\n") + 4 != len(data) or known_lines_of(lines) != self._known_lines:
-            return False
-        if not before:
-            first = self._headers.split(b"\n")
-            at = next((at for at, line in enumerate(lines[1:-2], 1) if line not in first), 0)
-            name, _, _ = lines[at].partition(b":")
-            if at:  # it is not a known header, because those have not changed
-                self._before_value = b"\n".join([*lines[1:at], name + b":"])
-                self._after_value = b"\n".join([b"\r", *lines[at + 1 :]])
-        return True
+    def _admit(self, get: _KeptGet, sender: Sender, data: bytes, response: bytes) -> bool:
+        """Count a request for the limits of its token. Return False if they refuse it."""
+        token = get.token
+        assert token is not None, "only a token has limits"
+        if token.addresses:
+            slow_at = monotonic() + HTTP_SLOW_REQUEST_SECONDS
+            is_allowed = allows_address(token, sender.client_of(data))
+            if monotonic() > slow_at:  # a new address is compared with up to a hundred ranges
+                self._slow.open_queue(get.exchange)
+            if not is_allowed:
+                return False
+        return self._rules.spend(token, len(data) + len(response)) is None
+
+
+@lru_cache(256)  # guess. Many clients send the same headers with each request
+def _split_headers(headers: bytes) -> tuple[bytes, Sequence[bytes | None], Version | None]:
+    """Return the headers without the lines that may change, their ETags, and KV-Min-Version.
+
+    The result is not checked. But if its first part equals that of a valid head, then these headers
+    are valid too, and have no empty line.
+    """
+    if headers.count(b"\n") >= HTTP_HEADERS_MAX:  # `answer` may have left out one more
+        return b"", (), None
+    parts = _CHANGING.split(headers)
+    min_version = None
+    for digits in parts[2::3]:
+        if digits is not None:
+            if min_version is not None:  # the header must not be repeated
+                return b"", (), None
+            min_version = Version(unhexlify(digits))
+    return b"".join(parts[::3]), parts[1::3], min_version

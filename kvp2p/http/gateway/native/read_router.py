@@ -98,7 +98,7 @@ class ReadRouter:
 
     def _has_version(self, version: Version | None) -> bool:
         """Return whether readers see the write with this version, and all earlier writes [I3]."""
-        return version is None or self.view.open().has_all_chunks(version)
+        return version is None or self.view.has_version(version)
 
     def _wait(
         self,

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from itertools import product
+from itertools import groupby, product
+from operator import itemgetter
 from typing import Final
 
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
@@ -76,6 +77,11 @@ _KNOWN: Final = (
 # The first four bytes of the known names, in every mix of upper and lower case.
 KNOWN_STARTS: Final = frozenset(
     bytes(start) for name in _KNOWN for start in product(*zip(name[:4], name.upper(), strict=False))
+)
+# A pattern for the known names. `re` skips a branch fastest if it begins with a set of characters.
+KNOWN_NAME: Final = b"(?:%b)" % b"|".join(
+    b"[%c%c](?i:%b)" % (first, first ^ 0x20, b"|".join(name[1:] for name in names))
+    for first, names in groupby(sorted(_KNOWN), itemgetter(0))
 )
 # These headers are lists (RFC 9110), or are then rejected or ignored. Repeated values are joined.
 _LISTS: Final = _CONDITIONS | _RANGES | {b"connection", b"cache-control", *_UNSUPPORTED}

@@ -10,6 +10,7 @@ from __future__ import annotations
 from binascii import hexlify
 from contextlib import closing
 from dataclasses import dataclass
+from functools import lru_cache
 from io import BytesIO
 from typing import Final
 
@@ -74,11 +75,12 @@ class ValueResponses:
     ) -> Response | None:
         """Answer GET or HEAD of the key at `at`. Return None if the value must be fetched first."""
         row = (self.view.view or self.view.open()).visible_row(at[0], at[1])
+        if attempt == 1:  # for a later one, the permission was checked in an earlier view
+            exchange.read = (at[0], value_format, self.view.token_checker.generation)
         if exchange.fields.has_conditions and (
             response := _unmet_condition(exchange, row, value_format)
         ):
             return response
-        exchange.read = (at[0], value_format, self.view.token_checker.generation)
         if row is None:
             return value_format.missing(exchange)
         return self.respond(exchange, at, row, value_format, attempt)
@@ -243,12 +245,20 @@ def _unmet_condition(
         error = RequestError("precondition_failed", f"the key {why}")
         return with_lines(error_response_for(exchange, error), version_lines(version))
     if row is not None and exchange.fields.if_none_match(hexlify(row_version(row))):
-        lines = version_lines(version)
-        served = value_format.default_lines
-        if row[ROW_FLAGS] & FLAG_METADATA and value_format.headers:
-            served = value_format.headers(row_header_lines(row))
-        for line in served.splitlines(keepends=True):
-            if line.startswith((b"Cache-", b"Vary")):  # RFC 9110, section 15.4.5
-                lines += line
-        return b"%b%b\r\n" % (HEADS[304], lines)
+        return not_modified(value_format, row)
     return None
+
+
+def not_modified(value_format: ValueFormat, row: bytes) -> bytes:
+    """Return the 304 for a row."""
+    served = value_format.default_lines
+    if row[ROW_FLAGS] & FLAG_METADATA and value_format.headers:
+        served = value_format.headers(row_header_lines(row))
+    return b"%b%b%b\r\n" % (HEADS[304], version_lines(row_version(row)), _lines_for_caches(served))
+
+
+@lru_cache(64)  # guess: the values of a cluster have few combinations of headers
+def _lines_for_caches(served: bytes) -> bytes:
+    """Return those header lines of a 200 that a 304 repeats (RFC 9110, section 15.4.5)."""
+    lines = served.splitlines(keepends=True)
+    return b"".join(line for line in lines if line.startswith((b"Cache-", b"Vary")))

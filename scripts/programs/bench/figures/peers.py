@@ -39,7 +39,7 @@ GETS: Final = {
 MORE_GETS: Final = {
     "REST, TypeScript SDK": templates.TYPESCRIPT_GET,
     "REST, wrangler": templates.WRANGLER_GET,
-    "conditional": templates.CONDITIONAL_GET,  # it has no goal
+    "conditional": templates.CONDITIONAL_GET,  # the figure `clients` has its goal
 }
 PUTS: Final = {
     "native": templates.NATIVE_PUT,

@@ -87,7 +87,6 @@ _TRACE = "traceparent: 00-{random}-{span}-01\n"
 PLAIN_GET: Final = Template(PLAIN_KEY, "GET " + _NATIVE)
 TRACED_GET: Final = Template(PLAIN_KEY, "GET " + _NATIVE + _TRACE)
 NATIVE_GET: Final = Template(_ESCAPED, "GET " + _NATIVE + _TRACE)
-# A gateway answers it on its general path, and not as a repetition of an earlier GET.
 CONDITIONAL_GET: Final = Template(_ESCAPED, "GET " + _NATIVE + _TRACE + 'If-None-Match: "0"\n')
 PROXIED_GET: Final = Template(
     PLAIN_KEY, "GET " + _NATIVE + "X-Forwarded-For: 2001:db8::{group}\nX-Request-Id: {random}\n"
