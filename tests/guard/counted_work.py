@@ -25,6 +25,8 @@ import trio
 import kvp2p
 from kvp2p.core.data.messages import Pull, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.data.row import row_version
+from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.ids import AccountId, ClusterId, NamespaceId, NodeId
 from kvp2p.core.state.apply import apply_batch, write_alone
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, SnapshotBatch
@@ -32,6 +34,7 @@ from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire.mesh_codec import encode_message, pack
+from kvp2p.http.gateway.connection.repeated_get import _split_headers
 from kvp2p.runtime.ipc.messages import LocalDecoder, SubmitWrite, encode_local
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.peers import templates
@@ -107,6 +110,10 @@ def _replica() -> tuple[Replica, TemporaryDirectory[str]]:
     with rig.make_store(Path(directory.name)) as store:
         writer = rig.Writer(store)
         writer.populate()
+        writer.add_token("prefix", Permission.READ, prefixes=(b"user",))
+        writer.add_token(
+            "rates", Permission.READ, requests_per_second=10**6, bytes_per_second=10**9
+        )
         for number, value in enumerate(templates.VALUES[:_MANY]):
             for form in (templates.KEY, templates.PLAIN_KEY):
                 key = (form % number).encode()
@@ -117,29 +124,51 @@ def _replica() -> tuple[Replica, TemporaryDirectory[str]]:
     return Replica(directory.name), directory
 
 
+def _address(namespace: NamespaceId = rig.NAMESPACE, token: str = rig.ADMIN) -> Address:
+    return Address("127.0.0.1:8787", rig.ACCOUNT.hex(), namespace.hex(), token)
+
+
+def _with_version(request: bytes, number: int) -> bytes:
+    """Replace VERSION with the version of a plain key."""
+    with _replica()[0].view() as view:
+        row = view.visible_row(rig.NAMESPACE, (templates.PLAIN_KEY % number).encode())
+    assert row is not None, "the store has all keys"
+    return request.replace(b"VERSION", row_version(row).hex().encode())
+
+
 def _ask_gateway(
-    template: Template, namespace: NamespaceId = rig.NAMESPACE
+    template: Template, *addresses: Address, status: bytes = b"200"
 ) -> Callable[[int], None]:
-    """Return work that sends each request for another key. All responses must be 200."""
-    address = Address("127.0.0.1:8787", rig.ACCOUNT.hex(), namespace.hex(), rig.ADMIN)
+    """Return work that sends each request for another key, to the `addresses` in turn."""
+
+    @cache  # so the lookups of the versions are not counted
+    def all_requests() -> list[bytes]:
+        each = [[*template.requests(to, iter(range(_MANY)))] for to in addresses or [_address()]]
+        return [_with_version(each[number % len(each)][number], number) for number in range(_MANY)]
 
     async def ask(repetitions: int) -> None:
         async with trio.open_nursery() as nursery:
             gateway = start_gateway(nursery, FakeNode(nursery), _replica()[0])
+            _split_headers.cache_clear()  # it has the changing headers of the last run
             ours, theirs = socket.socketpair()
             ours.setblocking(False)
             gateway.serve(ours)
-            requests = list(template.requests(address, iter(range(repetitions))))
+            requests = all_requests()[:repetitions]
             answers = await exchange(theirs, requests, _TURNS)
             nursery.cancel_scope.cancel()
         statuses = re.findall(rb"HTTP/1\.1 (\d+)", answers)
-        assert statuses == [b"200"] * repetitions, f"{requests[0]!r} got {answers[:500]!r}"
+        assert statuses == [status] * repetitions, f"{requests[0]!r} got {answers[:500]!r}"
 
     return lambda repetitions: trio.run(ask, repetitions)
 
 
+def _with_line(line: str) -> Template:
+    return _PLAIN._replace(head=f"{_PLAIN.head}{line}\n")
+
+
+_PLAIN: Final = templates.PLAIN_GET
 _GETS: Final = {
-    "GET with repeated headers": templates.PLAIN_GET,
+    "GET with repeated headers": _PLAIN,
     "GET with a traceparent and escapes": templates.NATIVE_GET,
     "GET of a Worker": templates.WORKER_GET,
     "GET with a condition": templates.CONDITIONAL_GET,
@@ -200,9 +229,21 @@ def _join(count: int) -> None:
 WORK: Final[dict[str, Callable[[int], None]]] = {
     **{name: _ask_gateway(template) for name, template in _GETS.items()},
     **{
-        f"{name}, metadata and expiry": _ask_gateway(template, rig.OTHER_NAMESPACE)
+        f"{name}, metadata and expiry": _ask_gateway(template, _address(rig.OTHER_NAMESPACE))
         for name, template in _GETS.items()
     },
+    "GET with a prefix": _ask_gateway(_PLAIN, _address(token="prefix")),
+    "GET with rates": _ask_gateway(_PLAIN, _address(token="rates")),
+    "GET with the ETag of its key": _ask_gateway(
+        _with_line('If-None-Match: "VERSION"'), status=b"304"
+    ),
+    "GET with KV-Min-Version": _ask_gateway(_with_line("KV-Min-Version: VERSION")),
+    "GET with two tokens in turn": _ask_gateway(_PLAIN, _address(), _address(token=rig.READER)),
+    "GET with two namespaces in turn": _ask_gateway(
+        _PLAIN, _address(), _address(rig.OTHER_NAMESPACE)
+    ),
+    "GET through a proxy": _ask_gateway(templates.PROXIED_GET),
+    "GET on the general path": _ask_gateway(_with_line("Range: bytes=1-"), status=b"206"),
     "PUT with a traceparent and escapes": _ask_gateway(templates.NATIVE_PUT),
     "PUT of a Worker": _ask_gateway(templates.WORKER_PUT),
     "PUT by REST": _ask_gateway(templates.PYTHON_PUT),
