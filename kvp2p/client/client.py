@@ -317,7 +317,7 @@ class Client(_Base):
         """Close all mirrors and connections."""
         for mirror in tuple(self._mirrors.values()):
             mirror.close()
-        self._transport.close()
+        self._transport.pool.close()
 
     def __enter__(self) -> Self:
         return self
@@ -379,26 +379,34 @@ class AsyncClient(_Base):
 
     @property
     def _transport(self) -> AsyncTransport:
-        from kvp2p.client.transport import asynchronous
-
+        asynchronous = _asynchronous()
         transports = self._async_transports
         owner = os.getpid(), asynchronous.running_loop()
         if owner not in transports:
             for process, loop in list(transports):
-                if process == os.getpid() and asynchronous.has_ended(loop):
-                    transports.pop((process, loop), None)
+                has_ended = process == os.getpid() and asynchronous.has_ended(loop)
+                if has_ended and (ended := transports.pop((process, loop), None)):
+                    ended.pool.close()
             transports[owner] = asynchronous.AsyncTransport(self._headers, self._trust)
         return transports[owner]
 
     async def aclose(self) -> None:
         """Close all connections."""
-        await self._transport.aclose()
+        self._transport.pool.close()
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
+
+
+@functools.cache
+def _asynchronous() -> Any:
+    """Return the module of the async transport. An `import` in each call would take longer."""
+    from kvp2p.client.transport import asynchronous
+
+    return asynchronous
 
 
 def _checked_url(url: str) -> str:

@@ -20,7 +20,6 @@ import json
 import logging
 import math
 import os
-import socket
 import tempfile
 import threading
 import time
@@ -398,16 +397,6 @@ def _event_data(put: Change) -> dict[str, Any]:
     }
 
 
-class _ThreadLoop(asyncio.SelectorEventLoop):
-    """The event loop of a `ThreadMirror`. asyncio looks up host names in an executor, which stops
-    when the main thread ends, although other threads of the program may go on.
-    """
-
-    async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
-        look_up = partial(socket.getaddrinfo, host, port, **options)
-        return await anyio.to_thread.run_sync(look_up, abandon_on_cancel=True)
-
-
 class ThreadMirror(Mirror):
     """The mirror of a blocking client. Its watch runs in a thread. Close it, or use `with`.
 
@@ -452,12 +441,8 @@ class ThreadMirror(Mirror):
             except Exception as error:  # noqa: BLE001  the constructor raises it
                 started.set_exception(error)
 
-        def run_loop() -> None:
-            with asyncio.Runner(loop_factory=_ThreadLoop) as runner:
-                runner.run(run())
-
         self._process = os.getpid()
-        self._thread = threading.Thread(None, run_loop, "kvp2p.mirror", daemon=True)
+        self._thread = threading.Thread(None, anyio.run, "kvp2p.mirror", [run], daemon=True)
         self._thread.start()
         return started
 

@@ -10,6 +10,7 @@ import sys
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, assert_type
 
 import anyio
@@ -193,19 +194,19 @@ def test_watch_yields_the_state_then_changes_and_resumes(connect: Connect, space
 def test_cancelled_or_closed_watch_closes_its_connection(space: str, run: Any) -> None:
     async def main() -> None:
         async with AsyncClient() as client:
-            transport = client._transport
+            pool = client._transport.pool
             opened: list[Any] = []
             with anyio.CancelScope() as scope:
                 async for _ in client.watch(space):
-                    opened += transport._busy
+                    opened += pool.busy
                     scope.cancel()
-            assert [connection.is_closed() for connection in opened] == [True]
+            assert [connection.socket.fileno() for connection in opened] == [-1]
             events = client.watch(space)
             assert assert_type(await anext(events), Change).event == "ready"
-            [connection] = transport._busy
+            [connection] = pool.busy
             await events.aclose()
-            assert connection.is_closed()
-            assert not transport._busy
+            assert connection.socket.fileno() == -1
+            assert not pool.busy
 
     run(main)
 
@@ -268,6 +269,10 @@ def test_https_needs_the_authority_of_the_cluster(
     version = connect(url, ca_file=node.ca_file).put(space, "k", "v")
     monkeypatch.setenv("KVP2P_CA_FILE", node.ca_file)
     assert changes(connect(url).watch(space), 1)[0].version == version
+    large = os.urandom(8_000_000)  # more than the buffers of a connection hold
+    client = connect(url, ca_file=Path(node.ca_file).read_text())
+    client.put(space, "large", large)
+    assert client.get(space, "large") == large
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Both transports against servers that close, cut or delay their responses."""
 
 import io
+import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -11,9 +12,10 @@ import pytest
 import trio
 
 from kvp2p import AsyncClient, Client
-from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client import ConfigError, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.transport import connections
 from kvp2p.client.transport.asynchronous import REQUESTS_MAX
-from kvp2p.client.transport.connections import IdleConnections, endpoint_of
+from kvp2p.client.transport.connections import ConnectionPool, endpoint_of
 from tests.client.fake_server import Caller, Handler, Seen, answer, fake_server, refusal, saying
 from tests.client.rig import KINDS, client_of_kind
 
@@ -66,11 +68,11 @@ async def test_response_that_is_cut_at_any_byte_is_no_value_and_no_acknowledgeme
 
 async def test_requests_and_downloads_share_one_connection(use: Use) -> None:
     seen: list[Seen] = []
-    connections = 0
+    accepted = 0
 
     async def count(caller: Caller) -> None:
-        nonlocal connections
-        connections += 1
+        nonlocal accepted
+        accepted += 1
         await saying(*[answer(200, b"v", VERSION)] * 4, seen=seen)(caller)
 
     def work(client: Client) -> None:
@@ -80,7 +82,7 @@ async def test_requests_and_downloads_share_one_connection(use: Use) -> None:
         client.delete("n", "k")
 
     await use(count, work)
-    assert connections == 1
+    assert accepted == 1
     assert [request.headers.get(b"content-length") for request in seen] == [None, None, b"5", b"0"]
 
 
@@ -139,6 +141,18 @@ async def test_server_of_another_protocol_gets_a_plain_error(use: Use) -> None:
     await use(saying(b"-ERR unknown command\r\n\r\n"), work)
 
 
+async def test_interim_response_is_skipped_and_an_endless_head_is_refused(use: Use) -> None:
+    interim = b"HTTP/1.1 100 Continue\r\n\r\n" + answer(200, b"v", VERSION)
+    endless = b"HTTP/1.1 200 OK\r\n" + b"More: of it\r\n" * 50_000
+
+    def work(client: Client) -> None:
+        assert client.get("n", "k") == b"v"
+        with pytest.raises(Unavailable, match="not valid HTTP"):
+            client.get("n", "k")
+
+    await use(saying(interim, endless), work)
+
+
 async def test_path_of_an_admin_request_is_escaped(use: Use) -> None:
     seen: list[Seen] = []
     await use(saying(answer(200, b"{}"), seen=seen), lambda kv: kv.admin("GET", "/a é#%20?b=c"))
@@ -164,6 +178,22 @@ async def test_closing_a_client_ends_the_watch_of_another_thread() -> None:
             nursery.start_soon(trio.to_thread.run_sync, watch, client)
             await is_open.wait()
             client.close()
+
+
+async def test_closing_a_client_closes_a_watch_that_its_caller_has_left() -> None:
+    async def say_ready(caller: Caller) -> None:
+        await caller.read()
+        await caller.say(b"HTTP/1.1 200 OK\r\n\r\nevent: ready\ndata: {}\n\n")
+        await caller.read()
+
+    async with fake_server(say_ready) as url:
+        with Client(url, "") as client:
+            events = client.watch("n")
+            await trio.to_thread.run_sync(next, events)
+            [connection] = client._transport.pool.busy
+    assert connection.socket.fileno() == -1
+    with pytest.raises(RuntimeError, match="the client is closed"):
+        next(events)
 
 
 class Holding:
@@ -233,12 +263,45 @@ async def test_waiting_writes_are_refused_unsent_when_the_node_is_silent() -> No
     assert server.held <= sum(isinstance(error, OutcomeUnknown) for error in errors) <= REQUESTS_MAX
 
 
-def test_newest_idle_connection_is_used_and_old_ones_expire() -> None:
-    idle = IdleConnections[str]()
-    for name in "abc":
-        idle.put("n1", name)
-    assert (idle.take("n2"), idle.take("n1"), idle.take_expired(60)) == (None, "c", [])
-    assert (idle.take_expired(0), idle.take("n1")) == (["a", "b"], None)
+class Pair:
+    def __init__(self) -> None:
+        self.socket, self.peer = socket.socketpair()
+
+    def close(self) -> None:
+        self.socket.close()
+        self.peer.close()
+
+
+def test_newest_idle_connection_is_used_and_old_ones_are_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pool, old, new = ConnectionPool[Pair](), Pair(), Pair()
+    for connection in (old, new):
+        pool.release("n1", connection, is_reusable=True)
+    assert (pool.take_idle("n2"), pool.take_idle("n1")) == (None, new)
+    monkeypatch.setattr(connections, "IDLE_S_MAX", -1)
+    assert (pool.take_idle("n2"), old.socket.fileno()) == (None, -1)
+    pool.close()
+    pool.release("n1", new, is_reusable=True)
+    assert new.socket.fileno() == -1
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_each_address_of_a_host_is_tried(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    look_up = socket.getaddrinfo
+
+    def two_addresses(host: str, port: int, *more: int, **options: int) -> Any:
+        if host != "kv.example" or options.get("flags"):
+            return look_up(host, port, *more, **options)
+        return [look_up(name, port, type=socket.SOCK_STREAM)[0] for name in ("127.0.0.2", "127.1")]
+
+    def get(url: str) -> bytes | None:
+        with client_of_kind(kind, url.replace("127.0.0.1", "kv.example"), "", retry_s=0) as client:
+            return client.get("n", "k")
+
+    monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
+    async with fake_server(saying(answer(200, b"v", VERSION))) as url:
+        assert await trio.to_thread.run_sync(get, url) == b"v"
 
 
 @pytest.mark.parametrize(
@@ -254,3 +317,9 @@ def test_url_gives_the_address_and_the_host_header(
 ) -> None:
     endpoint = endpoint_of(url)
     assert (endpoint.host, endpoint.port, endpoint.authority) == (host, port, authority)
+
+
+@pytest.mark.parametrize("url", ["http://a..b", "http://a b", f"http://{'a' * 64}.example"])
+def test_url_with_an_invalid_host_is_rejected(url: str) -> None:
+    with pytest.raises(ConfigError, match="neither an IP address nor a host name"):
+        Client(url)

@@ -20,17 +20,17 @@ import httpcore2
 from kvp2p.client import steps
 from kvp2p.client.failover import LINEARIZABLE
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
-from kvp2p.client.transport import connections
-from kvp2p.client.transport.connections import IdleConnections, endpoint_of
+from kvp2p.client.transport import async_socket, connections
+from kvp2p.client.transport.connections import ConnectionPool, endpoint_of
 
 # For each node: so many reads, and so many requests that need the leader. Streams do not count,
 # because a watch never ends. Guess: aiohttp and httpx have the same default.
 REQUESTS_MAX: Final = 100
+_LOOKUPS_MAX: Final = 8  # threads that look up host names; guess
 _NETWORK_ERRORS: Final = (
     httpcore2.NetworkError,
     httpcore2.TimeoutException,
     httpcore2.ProtocolError,
-    ssl.SSLError,
 )
 
 
@@ -73,88 +73,112 @@ class _Slots:
         self.timeouts = 0
 
 
+class _AsyncConnection:
+    """One open connection to a node."""
+
+    def __init__(self, origin: httpcore2.Origin, stream: async_socket.AsyncSocket) -> None:
+        self.socket = stream.socket
+        self.http = httpcore2.AsyncHTTP11Connection(origin, stream)
+
+    def close(self) -> None:
+        self.socket.close()
+
+
 class AsyncStream:
     """The body of a response, which is read in parts. Close it."""
 
     def __init__(
         self,
-        transport: AsyncTransport,
+        pool: ConnectionPool[_AsyncConnection],
         step: SendRequest,
-        connection: httpcore2.AsyncHTTPConnection,
+        connection: _AsyncConnection,
         response: httpcore2.Response,
     ) -> None:
-        self._transport = transport
+        self._pool = pool
         self._step = step
         self._connection = connection
         self._response = response
         self._parts = response.aiter_stream()
+        pool.paused.add(connection)
 
     async def receive(self) -> bytes | ConnectionLost:
         """Return the next bytes, or b"" at the end."""
+        if not self._pool.resume(self._connection):
+            return connections.interrupted(self._step, connections.CLOSED)
         try:
-            return await anext(self._parts, b"")
+            part = await anext(self._parts, b"")
         except _NETWORK_ERRORS as error:
-            return _lost(self._step, error)
+            return connections.interrupted(self._step, _reason_of(error))
+        self._pool.paused.add(self._connection)
+        return part
 
     async def aclose(self) -> None:
-        with anyio.CancelScope(shield=True):
-            await self._parts.aclose()
-            await self._response.aclose()
-            await self._transport.release(self._step, self._connection)
+        try:
+            with anyio.CancelScope(shield=True):
+                await self._parts.aclose()
+                await self._response.aclose()
+        finally:
+            is_reusable = self._connection.http.is_available()
+            self._pool.release(self._step.url, self._connection, is_reusable=is_reusable)
 
 
 class AsyncTransport:
     """The connections of one client in one event loop. Tasks may share them."""
 
     def __init__(self, headers: Headers, trust: ssl.SSLContext | None) -> None:
+        self.pool = ConnectionPool[_AsyncConnection]()
         self._headers = headers
         self._trust = trust
-        self._idle = IdleConnections[httpcore2.AsyncHTTPConnection]()
-        self._busy: set[httpcore2.AsyncHTTPConnection] = set()
         self._slots: dict[tuple[str, bool], _Slots] = defaultdict(_Slots)
-        self._is_closed = False
+        self._lookups = anyio.CapacityLimiter(_LOOKUPS_MAX)
 
     async def send(self, step: SendRequest) -> tuple[Response | ConnectionLost, AsyncStream | None]:
         """Send a request. Return its result, and the stream if it has opened one."""
+        if step.is_stream:
+            return await self._exchange(step)
         slots = self._slots[step.url, step.is_write or LINEARIZABLE[0] in step.headers]
         timeouts = slots.timeouts
+        await slots.free.acquire()
         try:
-            if step.is_stream:
-                return await self._exchange(step)
-            async with slots.free:
-                # Otherwise each hundred requests would wait for a silent node in turn.
-                if slots.timeouts != timeouts:
-                    return connections.not_connected(step, "an earlier request timed out"), None
-                return await self._exchange(step)
-        except _NETWORK_ERRORS as error:
-            slots.timeouts += isinstance(error, httpcore2.TimeoutException)
-            return _lost(step, error), None
+            # Otherwise each hundred requests would wait for a silent node in turn.
+            if slots.timeouts != timeouts:
+                return connections.not_connected(step, "an earlier request got no answer"), None
+            result, _ = await self._exchange(step)
+            if isinstance(result, ConnectionLost) and result.reason.endswith(connections.TIMED_OUT):
+                slots.timeouts += 1
+            return result, None
+        finally:
+            slots.free.release()
 
-    async def _exchange(self, step: SendRequest) -> tuple[Response, AsyncStream | None]:
+    async def _exchange(
+        self, step: SendRequest
+    ) -> tuple[Response | ConnectionLost, AsyncStream | None]:
         request = self._request(step)
-        if expired := self._idle.take_expired():
-            await _close_all(expired)
-        while True:
-            if self._is_closed:
-                raise RuntimeError(connections.CLIENT_CLOSED)
-            connection = self._idle.take(step.url) or httpcore2.AsyncHTTPConnection(
-                request.url.origin, self._trust
-            )
-            self._busy.add(connection)
-            stream = None
-            try:
-                response = await connection.handle_async_request(request)
-                if step.is_stream and response.status == 200:
-                    stream = AsyncStream(self, step, connection, response)
-                    return Response(200, response.headers, b"", closes=False), stream
-                body = await response.aread()
-                await response.aclose()
-                return Response(response.status, response.headers, body, closes=False), None
-            except httpcore2.ConnectionNotAvailable:
-                continue  # the other side has closed the idle connection; nothing was sent
-            finally:
-                if stream is None:
-                    await self.release(step, connection)
+        try:
+            connection = self.pool.take_idle(step.url) or await self._connect(step, request)
+        except OSError as error:
+            return connections.not_connected(step, connections.reason_of(error)), None
+        self.pool.busy.add(connection)
+        stream = None
+        try:
+            response = await connection.http.handle_async_request(request)
+            if step.is_stream and response.status == 200:
+                stream = AsyncStream(self.pool, step, connection, response)
+                return Response(200, response.headers, b"", closes=False), stream
+            body = await response.aread()
+            await response.aclose()
+            return Response(response.status, response.headers, body, closes=False), None
+        except _NETWORK_ERRORS as error:
+            return connections.interrupted(step, _reason_of(error)), None
+        finally:
+            if stream is None:
+                self.pool.release(step.url, connection, is_reusable=connection.http.is_available())
+
+    async def _connect(self, step: SendRequest, request: httpcore2.Request) -> _AsyncConnection:
+        timeout_s = min(step.timeout_s, connections.CONNECT_TIMEOUT_S)
+        endpoint = endpoint_of(step.url)
+        stream = await async_socket.connect(endpoint, self._trust, timeout_s, self._lookups)
+        return _AsyncConnection(request.url.origin, stream)
 
     def _request(self, step: SendRequest) -> httpcore2.Request:
         endpoint = endpoint_of(step.url)
@@ -165,48 +189,23 @@ class AsyncTransport:
             target=endpoint.base_path + step.target,
         )
         silent_s = step.timeout_s + steps.large_s(len(step.body))
-        connect_s = min(step.timeout_s, connections.CONNECT_TIMEOUT_S)
         return httpcore2.Request(
             step.method,
             url,
             headers=connections.request_headers(step, endpoint, self._headers),
             content=_FileParts(step.body) if isinstance(step.body, FileBody) else step.body,
-            extensions={"timeout": {"connect": connect_s, "write": silent_s, "read": silent_s}},
+            extensions={"timeout": {"write": silent_s, "read": silent_s}},
         )
-
-    async def release(self, step: SendRequest, connection: httpcore2.AsyncHTTPConnection) -> None:
-        """End the use of a connection by a request."""
-        self._busy.discard(connection)
-        if connection.is_available() and not self._is_closed:
-            self._idle.put(step.url, connection)
-        else:
-            await _close_all([connection])
 
     @staticmethod
     async def pause(seconds: float) -> None:
         await anyio.sleep(seconds)
 
-    async def aclose(self) -> None:
-        """Close all connections, also those on which other tasks wait."""
-        self._is_closed = True
-        await _close_all([*self._idle.take_expired(0), *self._busy])
 
-
-async def _close_all(opened: list[httpcore2.AsyncHTTPConnection]) -> None:
-    with anyio.CancelScope(shield=True):
-        for connection in opened:
-            await connection.aclose()
-
-
-def _lost(step: SendRequest, error: Exception) -> ConnectionLost:
+def _reason_of(error: Exception) -> str:
     if isinstance(error, httpcore2.TimeoutException):
-        reason = connections.TIMED_OUT
-    elif isinstance(error, httpcore2.ProtocolError):
+        return connections.TIMED_OUT
+    if isinstance(error, httpcore2.ProtocolError):
         is_cut = "closed connection" in str(error) or "disconnected" in str(error)
-        reason = connections.CLOSED if is_cut else connections.NOT_HTTP
-    else:
-        reason = connections.reason_of(error)
-    # httpcore2 raises these before it has sent a byte of the request, also if TLS fails.
-    if isinstance(error, httpcore2.ConnectError | httpcore2.ConnectTimeout):
-        return connections.not_connected(step, reason)
-    return connections.interrupted(step, reason)
+        return connections.CLOSED if is_cut else connections.NOT_HTTP
+    return connections.reason_of(error)

@@ -10,51 +10,66 @@ from __future__ import annotations
 
 import http.client
 import os
-import select
 import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import IO, Final, cast
 
 from kvp2p.client import steps
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
 from kvp2p.client.transport import connections
-from kvp2p.client.transport.connections import IdleConnections, endpoint_of
+from kvp2p.client.transport.connections import PART_BYTES, ConnectionPool, endpoint_of
 
-_PART_BYTES: Final = 64 * 1024  # the timeout of a socket applies to each part that is sent
+_HEADERS_MAX: Final = 100  # as in `http.client`
+_FRAMING: Final = (b"content-length", b"transfer-encoding", b"connection")
 _NETWORK_ERRORS: Final = (OSError, http.client.HTTPException)
 
 
-class _WholeLines:
-    """The head of a response. `http.client` would take the end of the connection for its end."""
+class _Head:
+    """Stands between the socket and `http.client` while the head of a response arrives.
+
+    `http.client` would take the end of the connection for the end of the head. It also parses
+    headers as an e-mail, which takes a quarter of the time of a GET. So it gets only those that say
+    where the body ends, and `headers` has them all.
+    """
 
     def __init__(self, file: IO[bytes]) -> None:
         self._readline = file.readline
         self.close = file.close
+        self.headers: list[tuple[bytes, bytes]] = []
+        self._expects_status = True
 
     def readline(self, bytes_max: int) -> bytes:
-        line = self._readline(bytes_max)
-        if not line.endswith(b"\n") and len(line) < bytes_max:
-            raise http.client.IncompleteRead(line)
-        return line
+        while (line := self._readline(bytes_max)).endswith(b"\n"):
+            name, colon, value = line.partition(b":")
+            if self._expects_status or not colon:
+                self._expects_status = line.isspace()  # a 100 is followed by another response
+                return line
+            if len(self.headers) == _HEADERS_MAX:
+                break
+            self.headers.append((name, value.strip()))
+            if name.lower() in _FRAMING:
+                return line
+        is_cut = len(line) < bytes_max and not line.endswith(b"\n")
+        raise http.client.IncompleteRead(line) if is_cut else http.client.LineTooLong("the head")
 
 
 class _StrictResponse(http.client.HTTPResponse):
     """A response that raises IncompleteRead wherever it is cut short."""
 
     def begin(self) -> None:
-        file = self.fp
-        self.fp = _WholeLines(file)  # type: ignore[assignment]
+        file, head = self.fp, _Head(self.fp)
+        self.fp = head  # type: ignore[assignment]
         try:
             super().begin()
         finally:
             if not self.isclosed():
                 self.fp = file
+        self.raw_headers = head.headers
 
     def read_part(self) -> bytes:
         """Return the bytes of the body that have arrived, or b"" at its end."""
-        part = self.read1(_PART_BYTES)
+        part = self.read1(PART_BYTES)
         if not part and self.length:
             raise http.client.IncompleteRead(part)
         return part
@@ -82,15 +97,6 @@ class _HttpConnection:
         self.socket: socket.socket = self.http.sock
         self.response: _StrictResponse | None = None
 
-    @property
-    def has_input(self) -> bool:
-        """Whether the socket is readable. If it is idle, the other side has closed it."""
-        if not hasattr(select, "poll"):  # Windows, whose `select` accepts any socket
-            return bool(select.select([self.socket], [], [], 0)[0])
-        poller = select.poll()
-        poller.register(self.socket, select.POLLIN)
-        return bool(poller.poll(0))
-
     def close(self) -> None:
         if self.response is not None:
             self.response.close()
@@ -107,17 +113,21 @@ class BlockingStream:
         self._step = step
         self._connection = connection
         self._has_ended = False
+        transport.pool.paused.add(connection)
 
     def receive(self) -> bytes | ConnectionLost:
         """Return the next bytes, or b"" at the end."""
         if self._transport.process != os.getpid():
             return steps.Unanswered(f"the connection to {self._step.url} belongs to the parent")
+        if not self._transport.pool.resume(self._connection):
+            return connections.interrupted(self._step, connections.CLOSED)
         assert self._connection.response is not None
         try:
             part = self._connection.response.read_part()
         except _NETWORK_ERRORS as error:
             return connections.interrupted(self._step, _reason_of(error))
         self._has_ended = not part
+        self._transport.pool.paused.add(self._connection)
         return part
 
     def close(self) -> None:
@@ -135,16 +145,15 @@ class BlockingTransport:
         self.last_write: bool | FileBody = False
         self._headers = headers
         self._trust = trust
-        self._idle = IdleConnections[_HttpConnection]()
-        self._busy: set[_HttpConnection] = set()
-        self._is_closed = False
+        self.pool = ConnectionPool[_HttpConnection]()
 
     def send(self, step: SendRequest) -> tuple[Response | ConnectionLost, BlockingStream | None]:
         """Send a request. Return its result, and the stream if it has opened one."""
         try:
-            connection = self._acquire(step)
+            connection = self.pool.take_idle(step.url) or _HttpConnection(step, self._trust)
         except _NETWORK_ERRORS as error:
             return connections.not_connected(step, _reason_of(error)), None
+        self.pool.busy.add(connection)
         result = stream = None
         try:
             result = self._write(step, connection) or _read(step, connection)
@@ -154,17 +163,6 @@ class BlockingTransport:
         finally:
             if stream is None:
                 self.release(step, connection, is_reusable=isinstance(result, Response))
-
-    def _acquire(self, step: SendRequest) -> _HttpConnection:
-        if self._is_closed:
-            raise RuntimeError(connections.CLIENT_CLOSED)
-        for expired in self._idle.take_expired():
-            expired.close()
-        while (connection := self._idle.take(step.url)) and connection.has_input:
-            connection.close()
-        connection = connection or _HttpConnection(step, self._trust)
-        self._busy.add(connection)
-        return connection
 
     def _write(self, step: SendRequest, connection: _HttpConnection) -> ConnectionLost | None:
         """Send a request. Return None if a response may follow."""
@@ -193,29 +191,17 @@ class BlockingTransport:
 
     def release(self, step: SendRequest, connection: _HttpConnection, *, is_reusable: bool) -> None:
         """End the use of a connection by a request."""
-        self._busy.discard(connection)
-        if is_reusable and connection.http.sock is not None and not self._is_closed:
-            assert connection.response is not None
+        if connection.response is not None:
             connection.response.close()
-            self._idle.put(step.url, connection)
-        else:
-            connection.close()
-
-    def close(self) -> None:
-        """Close the idle connections, and end those on which other threads wait."""
-        self._is_closed = True
-        for connection in self._idle.take_expired(0):
-            connection.close()
-        for connection in tuple(self._busy):
-            with suppress(OSError):  # not the method of SSLSocket, which would switch TLS off
-                socket.socket.shutdown(connection.socket, socket.SHUT_RDWR)
+        is_open = connection.http.sock is not None
+        self.pool.release(step.url, connection, is_reusable=is_reusable and is_open)
 
 
 def _parts_of(body: bytes | FileBody) -> Iterator[bytes | memoryview]:
     if isinstance(body, FileBody):
         return iter(body)
     view = memoryview(body)
-    return (view[start : start + _PART_BYTES] for start in range(0, len(body), _PART_BYTES))
+    return (view[start : start + PART_BYTES] for start in range(0, len(body), PART_BYTES))
 
 
 def _read(step: SendRequest, connection: _HttpConnection) -> Response | ConnectionLost:
@@ -224,16 +210,10 @@ def _read(step: SendRequest, connection: _HttpConnection) -> Response | Connecti
         body = b"" if step.is_stream and response.status == 200 else response.read()
     except _NETWORK_ERRORS as error:
         return connections.interrupted(step, _reason_of(error))
-    headers = [
-        (name.encode("latin-1"), value.encode("latin-1"))
-        for name, value in response.msg.raw_items()
-    ]
-    return Response(response.status, headers, body, closes=response.will_close)
+    return Response(response.status, response.raw_headers, body, closes=response.will_close)
 
 
 def _reason_of(error: Exception) -> str:
-    if isinstance(error, TimeoutError):
-        return connections.TIMED_OUT
     if isinstance(error, http.client.IncompleteRead):
         return connections.CLOSED
     if isinstance(error, http.client.HTTPException):

@@ -1,4 +1,4 @@
-"""What both transports share: the head of a request, idle connections, and lost connections.
+"""What both transports share: the head of a request, the pool, and lost connections.
 
 Decides: which idle connection a request gets, and which failures prove that it was not sent.
 Keeps true: a connection belongs to one request at a time. Finding one takes the same time for any
@@ -7,12 +7,16 @@ number of connections.
 
 from __future__ import annotations
 
+import math
+import re
+import select
+import socket
 import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, NotSent, SendRequest, Unanswered
 from kvp2p.net.addresses import connection_failure, parse_data_url
@@ -22,12 +26,11 @@ CONNECT_TIMEOUT_S: Final = 3.0  # long enough to repeat a lost SYN, which takes 
 # A write has an unknown outcome if the other side closes an idle connection at the same moment. So
 # a client gives a connection up long before a node (75 s) or a common proxy does.
 IDLE_S_MAX: Final = 5.0
-CLIENT_CLOSED: Final = "the client is closed"
+PART_BYTES: Final = 64 * 1024  # a timeout applies to each such part of a body
 CLOSED: Final = "the connection was closed"
 NOT_HTTP: Final = "the response is not valid HTTP"
 TIMED_OUT: Final = "timed out"
-
-Connection = TypeVar("Connection")
+_HOST: Final = re.compile(r"[\w.:%-]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +49,12 @@ def endpoint_of(url: str) -> Endpoint:
     """Return the parts of a URL. Raises ValueError, whose message says what to change."""
     host, port, base_path = parse_data_url(url)
     is_encrypted = url.lower().startswith("https:")
-    host = host if host.isascii() else host.encode("idna").decode("ascii")
+    try:
+        host = host.encode("idna").decode("ascii")
+    except UnicodeError:  # a part of the name is empty or too long
+        host = ""
+    if not _HOST.fullmatch(host):
+        raise ValueError("its host is neither an IP address nor a host name")
     name = f"[{host.partition('%')[0]}]" if ":" in host else host
     authority = name if port is None else f"{name}:{port}"
     port = port or (443 if is_encrypted else 80)
@@ -67,39 +75,91 @@ def request_headers(step: SendRequest, endpoint: Endpoint, of_client: Headers) -
     return (*headers, (b"Content-Length", b"%d" % len(step.body)))
 
 
-class IdleConnections(Generic[Connection]):
-    """The open connections that no request uses. Threads may share them without a lock, which a
-    child of `fork` could inherit locked: each change is one operation on a deque.
+class PooledConnection(Protocol):
+    """An open connection of either transport."""
+
+    socket: socket.socket
+
+    def close(self) -> None: ...
+
+
+Connection = TypeVar("Connection", bound=PooledConnection)
+
+
+class ConnectionPool(Generic[Connection]):
+    """The open connections of one client. Threads may share them without a lock, which a child of
+    `fork` could inherit locked: each change is one operation on a deque or a set.
     """
 
     def __init__(self) -> None:
-        self._by_url: dict[str, deque[tuple[float, Connection]]] = {}
+        self._idle: dict[str, deque[tuple[float, Connection]]] = {}  # by URL, the oldest first
+        self.busy: set[Connection] = set()
+        self.paused: set[Connection] = set()  # busy with a stream that no caller waits for now
+        self._is_closed = False
 
-    def put(self, url: str, connection: Connection) -> None:
-        self._by_url.setdefault(url, deque()).append((time.monotonic(), connection))
+    def take_idle(self, url: str) -> Connection | None:
+        """Return the connection that was used last, so that spare ones expire. The caller adds it
+        to `busy`, as it does with a new one. Raises RuntimeError after `close`.
+        """
+        if self._is_closed:
+            raise RuntimeError("the client is closed")
+        self._close_idle(time.monotonic() - IDLE_S_MAX)
+        while True:
+            try:
+                _, connection = self._idle[url].pop()
+            except LookupError:
+                return None
+            if not _is_readable(connection.socket):
+                return connection
+            connection.close()  # the other side has closed it
 
-    def take(self, url: str) -> Connection | None:
-        """Remove and return the connection that was used last, so that spare ones expire."""
+    def resume(self, connection: Connection) -> bool:
+        """Remove a connection from `paused`. Return false if `close` has closed it."""
         try:
-            return self._by_url[url].pop()[1]
-        except LookupError:
-            return None
+            self.paused.remove(connection)
+        except KeyError:
+            return False
+        return True
 
-    def take_expired(self, idle_s_max: float = IDLE_S_MAX) -> list[Connection]:
-        """Remove and return the connections that have been idle for so long."""
-        expired = []
-        used_before = time.monotonic() - idle_s_max
-        for idle in tuple(self._by_url.values()):
-            if idle:
-                with suppress(IndexError):
-                    while idle[0][0] <= used_before:
-                        expired.append(idle.popleft()[1])
-        return expired
+    def release(self, url: str, connection: Connection, *, is_reusable: bool) -> None:
+        """End the use of a connection by a request."""
+        self.busy.discard(connection)
+        self.paused.discard(connection)
+        if is_reusable and not self._is_closed:
+            self._idle.setdefault(url, deque()).append((time.monotonic(), connection))
+        else:
+            connection.close()
+
+    def close(self) -> None:
+        """Close all connections. If a caller waits for one, it wakes up and closes it."""
+        self._is_closed = True
+        self._close_idle(math.inf)
+        for connection in tuple(self.busy):
+            if self.resume(connection):
+                connection.close()
+            with suppress(OSError):  # not the method of SSLSocket, which would switch TLS off
+                socket.socket.shutdown(connection.socket, socket.SHUT_RDWR)
+
+    def _close_idle(self, used_before: float) -> None:
+        for idle in tuple(self._idle.values()):
+            try:
+                while idle[0][0] < used_before:
+                    idle.popleft()[1].close()
+            except IndexError:
+                continue
 
 
-def reason_of(error: Exception) -> str:
+def _is_readable(idle: socket.socket) -> bool:
+    if not hasattr(select, "poll"):  # Windows, whose `select` accepts a socket of any number
+        return bool(select.select([idle], [], [], 0)[0])
+    poller = select.poll()
+    poller.register(idle, select.POLLIN)
+    return bool(poller.poll(0))
+
+
+def reason_of(error: BaseException) -> str:
     """Return in plain words why the operating system or TLS has ended a connection."""
-    return connection_failure(error) or CLOSED
+    return TIMED_OUT if isinstance(error, TimeoutError) else connection_failure(error) or CLOSED
 
 
 def not_connected(step: SendRequest, reason: str) -> NotSent:
