@@ -1,4 +1,4 @@
-"""A wheel gives the command and all that it needs, in a new environment outside the clone."""
+"""A wheel with and without its extras, in new environments outside the clone."""
 
 import re
 import shutil
@@ -10,9 +10,12 @@ import pytest
 
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
 from scripts.programs.cluster.ports import choose_ports
-from tests.documents.test_documents import ROOT, run_shell, shell_environment
+from tests.documents.test_documents import ROOT, code_blocks, run_shell, shell_environment
+from tests.system.cluster.rig import running_cluster
 from tests.test_house_rules import project_files
 
+BASE_BYTES_MAX = 30_000_000
+OLD_APPLICATION = ROOT / "scripts/programs/third_party/pins/requirements-old-application.txt"
 SECONDS_MAX = 400  # for downloads, and for compiling all modules on a busy machine
 PIP = f"{sys.executable} -m pip -q --disable-pip-version-check"
 
@@ -40,16 +43,48 @@ kvp2p namespace create settings >&2
 kvp2p put settings theme dark >&2
 kvp2p get settings theme; echo
 python -c 'import kvp2p; print(kvp2p.Replica("n1").get("settings", "theme"))'
-python -c 'import httpx, os
+python -c 'import os, urllib.request as http
 headers = {"Authorization": "Bearer " + os.environ["KVP2P_TOKEN"]}
-url = os.environ["KVP2P_URL"]
-print("kvp2p_node_ready 1" in httpx.get(url + "/metrics", headers=headers).text)'
+request = http.Request(os.environ["KVP2P_URL"] + "/metrics", headers=headers)
+print(b"kvp2p_node_ready 1" in http.urlopen(request).read())'
 touch worker.js
 kvp2p dev worker.js --bind KV=settings --print-config | grep -c kvNamespace
 kvp2p scrub n1 --mib-per-second 0
 kvp2p backup n1 n1.backup
 kvp2p export settings --from-backup n1.backup
 kvp2p deploy kubernetes.yaml > kubernetes.yaml
+"""
+
+# Each line prints nothing, unless it has no `>&2`.
+USE_BASE = """
+python -c 'import fastapi, cryptography.x509; from kvp2p import *; fastapi.FastAPI()'
+kvp2p --help >&2
+kvp2p --version >&2
+kvp2p completion bash >&2
+kvp2p namespace create settings >&2
+good=$(kvp2p put settings theme light)
+echo '[{"key": "colours/text", "value": "black"}]' | kvp2p import settings - >&2
+kvp2p export settings -o settings.json
+kvp2p delete settings --prefix colours/ --yes >&2
+kvp2p undo settings --to "$good" --yes >&2
+for command in 'list settings --long' 'history settings theme' status access 'token list' \\
+    'member list' 'edge list' 'join-token create' 'cluster ca' 'leader voters' deploy; do
+    kvp2p $command >&2
+done
+export ARCHIVE=file://$PWD/archive
+kvp2p archive start $ARCHIVE --key file:archive.key --append-only >&2
+kvp2p archive start $ARCHIVE --key file:archive.key --json | grep -c 'append_only": true'
+python -c 'import pty; pty.spawn("kvp2p list settings --long".split())' </dev/null | grep -c NAME
+touch worker.js
+kvp2p dev worker.js --bind KV=settings --print-config | grep -c kvNamespace
+python -c 'import asyncio, kvp2p
+async def main():
+    async with kvp2p.AsyncClient() as kv:
+        print(await kv.get("settings", "theme"))
+asyncio.run(main())'
+kvp2p serve --dir n1 2>&1 || echo $?
+kvp2p export settings --from-backup n1.backup 2>&1 || echo $?
+python -c 'import kvp2p; kvp2p.Replica' 2>&1 | tail -1 || true
 """
 
 
@@ -59,6 +94,29 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run_shell(f"{PIP} wheel --no-deps --no-build-isolation {ROOT}", folder, shell_environment())
     (built,) = folder.glob("kvp2p-*-py3-none-any.whl")
     return built
+
+
+def pip_install(arguments: str, folder: Path) -> None:
+    """Install into the environment `env` of a folder, which has no pip. Create it if it is new."""
+    commands = (
+        f"[ -d env ] || {sys.executable} -m venv --without-pip env\n"
+        f"{PIP} --python env/bin/python install {arguments}"
+    )
+    run_shell(commands, folder, shell_environment(), SECONDS_MAX)
+
+
+def install_pinned(requirement: str, folder: Path, options: str = "") -> None:
+    """Install what the wheel requires, not all of requirements.txt, but in its versions."""
+    pins = re.findall(
+        r"^([\w-]+)(?:\[\w+\])?(==\S+)", (ROOT / "requirements.txt").read_text(), re.MULTILINE
+    )
+    (folder / "pins.txt").write_text("\n".join(map("".join, pins)))
+    pip_install(f"{options} --constraint pins.txt '{requirement}'", folder)
+
+
+def path_in(folder: Path) -> str:
+    """Return a PATH whose `python` and `kvp2p` are those of the folder's environment."""
+    return f"{folder}/env/bin:{Path(shutil.which('bash') or '').parent}:/usr/bin"
 
 
 @pytest.mark.long
@@ -71,22 +129,11 @@ def test_wheel_has_all_files_of_the_package_and_no_others(wheel: Path) -> None:
 
 @pytest.mark.long
 def test_installed_wheel_runs_a_node_without_the_clone(wheel: Path, tmp_path: Path) -> None:
-    # Install what the wheel requires, not what requirements.txt lists, but in the pinned versions.
-    pins = re.findall(
-        r"^([\w-]+)(?:\[\w+\])?(==\S+)", (ROOT / "requirements.txt").read_text(), re.MULTILINE
-    )
-    (tmp_path / "pins.txt").write_text("\n".join(map("".join, pins)))
-    run_shell(
-        f"{sys.executable} -m venv --without-pip env\n"
-        f"{PIP} --python env/bin/python install --no-compile --constraint pins.txt {wheel}",
-        tmp_path,
-        shell_environment(),
-        SECONDS_MAX,
-    )
+    install_pinned(f"{wheel}[server]", tmp_path, "--no-compile")
     (tmp_path / "import_all.py").write_text(IMPORT_ALL)
     ports = map(str, choose_ports(2))
     environment = {
-        "PATH": f"{tmp_path}/env/bin:{Path(shutil.which('bash') or '').parent}:/usr/bin",
+        "PATH": path_in(tmp_path),
         **dict(zip(("DATA_PORT", "MESH_PORT"), ports, strict=True)),
     }
     printed = run_shell(USE, tmp_path, environment, SECONDS_MAX).splitlines()
@@ -100,3 +147,44 @@ def test_installed_wheel_runs_a_node_without_the_clone(wheel: Path, tmp_path: Pa
         "]",
     ]
     assert (tmp_path / "kubernetes.yaml").read_text() == (FOLDER / "kubernetes.yaml").read_text()
+
+
+@pytest.mark.long
+def test_base_takes_less_than_30_megabytes(wheel: Path, tmp_path: Path) -> None:
+    install_pinned(str(wheel), tmp_path)
+    files = [path for path in (tmp_path / "env/lib").rglob("*") if path.is_file()]
+    assert any(path.suffix == ".pyc" for path in files)
+    assert sum(path.stat().st_size for path in files) < BASE_BYTES_MAX
+
+
+@pytest.mark.long
+def test_base_and_replica_work_beside_old_packages(wheel: Path, tmp_path: Path) -> None:
+    pip_install(f"--no-compile --require-hashes -r {OLD_APPLICATION}", tmp_path)
+    # Without an index, pip fails if kvp2p would replace one of the application's packages.
+    pip_install(f"--no-compile --no-index {wheel}", tmp_path)
+    with running_cluster(1) as cluster:
+        [node] = cluster.state.nodes
+        environment = {
+            "PATH": path_in(tmp_path),
+            "KVP2P_URL": node.data_url,
+            "KVP2P_TOKEN": cluster.state.admin_token,
+        }
+
+        def printed_by(commands: str) -> str:
+            return run_shell(commands, tmp_path, environment, SECONDS_MAX)
+
+        advice = "needs more packages; in the clone of kvp2p, run: pip install"
+        assert printed_by(USE_BASE).splitlines() == [
+            *("1", "1", "1", "b'light'"),
+            *(f"kvp2p: `kvp2p serve` {advice} '.[server]'", "2"),
+            *(f"kvp2p: an export from a backup or an archive {advice} '.[server]'", "2"),
+            f"kvp2p.extras.MissingExtra: kvp2p.Replica {advice} '.[replica]'",
+        ]
+        for heading in ("Configuration", "Sessions and counters"):
+            (program,) = code_blocks(ROOT / "README.md", heading, "python")
+            (tmp_path / "example.py").write_text(program.replace("/tmp/", ""))  # noqa: S108
+            assert printed_by("python example.py") == program.rpartition("  # ")[2]
+
+        pip_install(f"--no-compile '{wheel}[replica]' lmdb==3.0.0 cryptography==42.0.0", tmp_path)
+        read = f'import kvp2p; print(kvp2p.Replica("{node.directory}").get("settings", "theme"))'
+        assert printed_by(f"python -c '{read}'") == "b'light'\n"

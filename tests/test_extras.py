@@ -1,0 +1,65 @@
+"""What works without an extra, and the bounds of the requirements. See also test_wheel.py."""
+
+import re
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+from kvp2p.extras import MODULES, MissingExtra, require_extra
+from tests.test_house_rules import ROOT
+
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+BASE = PYPROJECT["project"]["dependencies"]
+EXTRAS = PYPROJECT["project"]["optional-dependencies"]
+
+# Hides the extras, and what Windows or macOS lacks. Then imports what the base has.
+WITHOUT_LINUX = f"""
+import asyncio, importlib, os, pathlib, select, shutil, signal, subprocess, sys
+for name in (*{MODULES["server"]}, "fcntl", "grp", "pwd", "resource", "termios"):
+    sys.modules[name] = None
+for module, names in (
+    (os, "fork register_at_fork memfd_create getuid geteuid pread pwrite O_DIRECTORY O_CLOEXEC"),
+    (select, "poll epoll"),
+    (signal, "SIGHUP SIGBUS SIGKILL SIGPIPE SIGALRM SIGUSR1 SIGCHLD"),
+):
+    for name in names.split():
+        vars(module).pop(name, None)
+import kvp2p
+package = pathlib.Path(kvp2p.__file__).parent
+for file in [*package.glob("client/**/*.py"), *package.glob("cli/**/*.py")]:
+    if file.name != "prepare_pod.py":  # it runs in the container of a node
+        importlib.import_module(".".join(file.relative_to(package.parent).with_suffix("").parts))
+from kvp2p.cli.main import main
+main()
+"""
+
+
+def module_of(requirement: str) -> str:
+    return re.split("[][<>=]", requirement)[0].replace("-", "_")
+
+
+@pytest.mark.parametrize("extra", MODULES)
+def test_modules_of_an_extra_are_those_that_it_adds(extra: str) -> None:
+    added = set(map(module_of, EXTRAS[extra])) - set(map(module_of, BASE))
+    assert {str(name): set(modules) for name, modules in MODULES.items()}[extra] == added
+
+
+def test_old_application_has_each_lower_bound() -> None:
+    bounds = {requirement.replace(">=", "==") for requirement in BASE + EXTRAS["replica"]}
+    assert bounds - set(PYPROJECT["dependency-groups"]["old-application"]) == {"lmdb==3.0.0,<4"}
+
+
+def test_other_system_is_told_that_a_node_needs_linux(monkeypatch: pytest.MonkeyPatch) -> None:
+    require_extra("server", "`kvp2p serve`")
+    monkeypatch.setattr(sys, "platform", "darwin")
+    with pytest.raises(MissingExtra, match=r"`kvp2p serve` .* needs Linux"):
+        require_extra("server", "`kvp2p serve`")
+
+
+@pytest.mark.slow
+def test_base_imports_no_extra_and_nothing_that_only_linux_has() -> None:
+    command = [sys.executable, "-c", WITHOUT_LINUX, "--version"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.stdout[:6], done.stderr) == ("kvp2p ", "")
