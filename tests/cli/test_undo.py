@@ -270,6 +270,9 @@ def test_import_compares_what_its_token_may_read(run_command: Run, kv: Client, s
         assert (done.status, done.document["acked"]) == (0, acked)
     preview = run_command("import", space, "-", "--dry-run", *options, stdin=file)
     assert "Written without a comparison: 400." in preview.err
+    only_b = token_for(kv, "read", "write", prefixes=["b"])
+    told = run_command("import", space, "-", "--json", *only_b, stdin=file).document
+    assert (told["unchanged"], told["refused"]) == (200, 200)
 
 
 @pytest.mark.parametrize(("count", "stored"), [(255, 0), (256, 256)])
@@ -280,6 +283,7 @@ def test_refused_key_fails_only_an_import_that_fits_into_one_atomic_write(
     done = run_command("import", space, "-", *token_for(kv, "write", prefixes=["own/"]), stdin=file)
     assert (done.status, len(versions_in(kv, space))) == (3, stored)
     assert "only for keys that begin with 'own/'" in done.err
+    assert ("none of its keys is stored" in done.err) == (not stored)
 
 
 def test_atomic_import_leaves_out_only_the_entries_that_have_expired(

@@ -15,6 +15,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from os.path import commonprefix
 from typing import TYPE_CHECKING, Final, Literal
@@ -131,24 +132,35 @@ def _named_keys(client: Client, namespace: str, unread: set[str]) -> Iterator[Ke
     """Yield those of the `unread` keys that exist, and maybe others. Leave only those in the set
     that the token may not read.
     """
+    if not _may_read(client):
+        return
     if len(unread) > BULK_GET_KEYS_MAX:
         prefix = commonprefix([min(unread), max(unread)])  # noqa: RUF071  keys are no paths
-        try:
-            yield from _listed(
-                client, namespace, prefix, unread, _LISTED_PER_ENTRY_MAX * len(unread)
-            )
-        except RequestFailed as error:
-            if error.code != "forbidden":  # a token with several prefixes may still read each key
-                raise
+        keys_max = _LISTED_PER_ENTRY_MAX * len(unread)
+        with _unless_forbidden():  # a token with several prefixes may still read each key
+            yield from _listed(client, namespace, prefix, unread, keys_max)
     for names in _groups_of(sorted(unread)):
-        try:
+        with _unless_forbidden():
             found = client.get_many(namespace, names, large_values=False, linearizable=True)
-        except RequestFailed as error:
-            if error.code == "forbidden":
-                return
+            unread.difference_update(names)
+            yield from found.values()
+
+
+def _may_read(client: Client) -> bool:
+    with _unless_forbidden():
+        client.namespaces()
+        return True
+    return False
+
+
+@contextmanager
+def _unless_forbidden() -> Iterator[None]:
+    """End the block without an error if the token may not make one of its reads."""
+    try:
+        yield
+    except RequestFailed as error:
+        if error.code != "forbidden":
             raise
-        unread.difference_update(names)
-        yield from found.values()
 
 
 def _listed(

@@ -163,7 +163,12 @@ def import_file(
                 confirm("Import the file, and delete these keys?", "nothing was imported")
         is_atomic = fits_atomic_write(session, namespace, changes.writes)
         tally = write_all(session, namespace, changes.writes, parallel, is_atomic=is_atomic)
-    report_tally(session, tally, "import", "Importing the file again completes it.", counts)
+    advice = "Import the file again for the other keys."
+    if is_atomic:
+        advice = "It was one atomic write, so " + (
+            "all its keys are stored, or none." if tally.unknown else "none of its keys is stored."
+        )
+    report_tally(session, tally, "import", advice, counts)
 
 
 def export(
