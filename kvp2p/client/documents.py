@@ -278,7 +278,7 @@ def page_at(document: dict[str, Any]) -> PageAt:
             expires_at=fields.get("expiration"),
             has_value=fields.get("has_value", True),
             headers=fields.get("headers", {}),
-            value=_value_of(fields),
+            value=_value_of(fields.get("content", {})),
         )
 
     keys = (

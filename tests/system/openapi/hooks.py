@@ -38,6 +38,7 @@ REFUSALS = (
     (f"PUT {_KEY}", "not both"),
     ("POST /v1/{namespace}$", "without if_exists|the same key|base64"),
     ("POST /v1/{namespace}$", "unknown field|value must be"),
+    ("POST /v1/{namespace}$", "1 to 256 operations"),  # only `batch` allows more
     ("POST .*#url_token", "a key or a prefix"),
     ("POST /admin/v1/join-tokens", "only for (edges|members)|must be from"),
     ("POST /admin/v1/tokens", "limited to prefixes"),

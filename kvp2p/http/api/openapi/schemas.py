@@ -150,7 +150,9 @@ _HEADERS: Final = record(
 _ROW: Final[Fields] = {"size": int, "headers": _HEADERS, "metadata": Any, "expiration": int}
 _OLD_ROW: Final = _ROW | {"has_value": bool}
 _VALUE: Final[Fields] = {"value": str, "base64": bool}
-_STATE: Final = record("KeyState", {"version": VERSION}, _OLD_ROW | _VALUE)
+_STATE: Final = record(
+    "KeyState", {"version": VERSION}, _OLD_ROW | {"content": record("Content", {}, _VALUE)}
+)
 _LISTED: Final = record(
     "ListedKey",
     {"name": str},

@@ -261,8 +261,11 @@ def _past_key(
     txn: ReadTransaction, namespace: NamespaceId, past: PastKey, *, has_values: bool
 ) -> bytes:
     def described(row: bytes, *, with_value: bool) -> bytes:
-        value = value_members(row_body(row)) if with_value and is_value(row) else b""
-        return _value_members(row) + value
+        if not (with_value and is_value(row)):
+            return _value_members(row)
+        # A generated client for Go cannot have the field `value` beside `has_value`.
+        content = value_members(row_body(row)).removeprefix(b",")
+        return b'%b,"content":{%b}' % (_value_members(row), content)
 
     members = b'"name":' + ascii_json(past.key.decode("utf-8", "replace"))
     if past.then is not None:
