@@ -109,8 +109,12 @@ def test_invalid_json_is_rejected_by_both_checks(text: bytes) -> None:
 def test_deeply_nested_json_is_checked(inner: bytes, is_valid: bool) -> None:
     for begin, end in ((b"[", b"]"), (b'{"a":[', b"]}")):
         assert is_json(begin * DEEP + inner + end * DEEP) is is_valid
-    with pytest.raises(ValueError, match=r".+"):
-        strict_json(b"[" * DEEP + b"]" * DEEP)
+
+
+def test_parser_rejects_more_levels_than_the_stack_holds() -> None:
+    levels = 5_000_000  # CPython 3.14 uses all of the stack
+    with pytest.raises(ValueError, match="nested too deeply"):
+        strict_json(b"[" * levels + b"]" * levels)
 
 
 def test_deeply_nested_metadata_raises_only_value_error() -> None:

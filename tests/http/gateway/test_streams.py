@@ -213,9 +213,9 @@ async def test_stream_ends_after_its_time_limit(
             began = trio.current_time()
             await wire.send(GET)
             try:
-                while data := await wire.stream.receive_some(MIB):
+                while data := await wire.stream.receive_some(MIB // 4):
                     received += len(data)
-                    await trio.sleep(0.1)
+                    await trio.sleep(0 if r.gateway.context.counters.streams_cut else 0.1)
             except trio.BrokenResourceError:
                 pass
         assert received < len(value)

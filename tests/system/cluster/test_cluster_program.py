@@ -256,6 +256,8 @@ def test_kill_imports_no_slow_module(cluster: Cluster) -> None:
     imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
     assert imported >= {"argparse", "json", "scripts.programs.cluster.signals"}
     slow = {"dataclasses", "http.client", "concurrent.futures", "socket", "subprocess"}
+    if sys.version_info >= (3, 14):
+        slow.remove("dataclasses")  # argparse imports it
     assert not imported & (slow | {"trio", "click"})
 
 

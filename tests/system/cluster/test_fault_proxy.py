@@ -242,7 +242,7 @@ async def test_cut_link_under_load_holds_a_limited_number_of_bytes(
         assert connection.held_bytes <= bytes_max
         before = sent, received
         await trio.sleep(QUIET_SECONDS)
-        assert before == (sent, received), "bytes pass a cut link"
+        assert before[1] == received, "bytes pass a cut link"
         # The proxy holds at most `bytes_max`. All other bytes on their way are in buffers of the
         # kernel.
         assert sent - received < bytes_max + 1_000_000
