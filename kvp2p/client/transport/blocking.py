@@ -54,7 +54,7 @@ class _Head:
         raise http.client.IncompleteRead(line) if is_cut else http.client.LineTooLong("the head")
 
 
-class _StrictResponse(http.client.HTTPResponse):
+class StrictResponse(http.client.HTTPResponse):
     """A response that raises IncompleteRead wherever it is cut short."""
 
     def begin(self) -> None:
@@ -87,7 +87,7 @@ class _HttpConnection:
             if endpoint.is_encrypted
             else http.client.HTTPConnection(host, port, timeout=timeout_s)
         )
-        self.http.response_class = _StrictResponse
+        self.http.response_class = StrictResponse
         self.http.auto_open = 0
         try:
             self.http.connect()
@@ -95,7 +95,7 @@ class _HttpConnection:
             self.http.close()
             raise
         self.socket: socket.socket = self.http.sock
-        self.response: _StrictResponse | None = None
+        self.response: StrictResponse | None = None
 
     def close(self) -> None:
         if self.response is not None:
@@ -206,7 +206,7 @@ def _parts_of(body: bytes | FileBody) -> Iterator[bytes | memoryview]:
 
 def _read(step: SendRequest, connection: _HttpConnection) -> Response | ConnectionLost:
     try:
-        response = connection.response = cast("_StrictResponse", connection.http.getresponse())
+        response = connection.response = cast("StrictResponse", connection.http.getresponse())
         body = b"" if step.is_stream and response.status == 200 else response.read()
     except _NETWORK_ERRORS as error:
         return connections.interrupted(step, _reason_of(error))

@@ -17,12 +17,13 @@ from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from time import monotonic
-from typing import Final
+from typing import Final, cast
 
 import structlog
 import trio
 
 from kvp2p.client.steps import Headers, Response
+from kvp2p.client.transport.blocking import StrictResponse
 from kvp2p.core.data.row import row_body
 from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
 from kvp2p.core.errors import ConfigError
@@ -99,16 +100,14 @@ def _request(
         if url.startswith("https:")
         else HTTPConnection(host, port, timeout=ASK_SECONDS_MAX)
     )
+    connection.response_class = StrictResponse
     with closing(connection):
         fields = {name.decode(): value for name, value in headers}
         connection.request(method.decode(), path + target.decode(), body or None, fields)
-        with connection.getresponse() as response:
+        with cast("StrictResponse", connection.getresponse()) as response:
             content = response.read(RESPONSE_BYTES_MAX + 1)
             if len(content) > RESPONSE_BYTES_MAX:
                 return None
             if response.length:  # `read` with a size accepts a body that ends early
                 raise HTTPException("the connection ended within the response")
-            lines = [
-                (name.encode(), text.encode("latin-1")) for name, text in response.getheaders()
-            ]
-            return Response(response.status, lines, content, closes=True)
+            return Response(response.status, response.raw_headers, content, closes=True)
