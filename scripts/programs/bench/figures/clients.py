@@ -11,6 +11,7 @@ import os
 import random
 import resource
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -285,6 +286,9 @@ def _require_keys(what: str, found: int, expected: int) -> None:
 # --- the gateway
 
 _ADMIN: Final = Work("GET with an admin token")
+# The speed of a machine changes from second to second, by more than these loads differ. So each
+# repetition sends them in this many short turns.
+_TURNS: Final = 9
 _PREPARED: Final = 50_000  # requests of a load. They are built before it is timed
 
 
@@ -320,7 +324,7 @@ def _measure_gateway(effort: Effort) -> list[Row]:
             )
             port = int(first.address.host.rpartition(":")[2])
             load = Load(port, running.leader.gateway_processes, conversation)
-            return lambda: load.measure(CONNECTIONS, seconds).server_us
+            return lambda: load.measure(CONNECTIONS, seconds / _TURNS).server_us
 
         condition = b'If-None-Match: "%b"'
         with_goal = {
@@ -340,7 +344,11 @@ def _measure_gateway(effort: Effort) -> list[Row]:
             **{Work(what, _ADMIN.what, 1.5): timed for what, timed in with_goal.items()},
             **{Work(what, _ADMIN.what): timed for what, timed in without_goal.items()},
         }
-        return rows_of(_in_turn(effort, timers), "gateway_µs", "to_admin_token")
+        runs = []
+        for _ in range(effort.repetitions):
+            turns = [{work: timed() for work, timed in timers.items()} for _ in range(_TURNS)]
+            runs.append({work: statistics.fmean(turn[work] for turn in turns) for work in timers})
+        return rows_of(runs, "gateway_µs", "to_admin_token")
 
 
 def _versions(namespace: Namespace) -> list[bytes]:
