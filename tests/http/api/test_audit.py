@@ -1,6 +1,7 @@
 """What the api process writes to the audit log, and how it refuses limited tokens."""
 
 import json
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -69,22 +70,28 @@ async def test_requests_of_cloudflare_clients_are_logged(short_tmp_path: Path) -
         await rest.result("POST", f"{rest.here}/bulk/delete", json=["x"])
         await rest.refusal("PUT", f"{rest.here}/bulk", json=[{"key": ""}])
         lines = await logged(rest, 14)
-    assert [(line["operation"], line.get("key"), line["status"]) for line in lines] == [
-        ("namespace.create", None, 200),
-        ("namespace.rename", None, 200),
-        ("namespace.delete", None, 200),
-        ("key.put", "a/b", 200),
-        ("key.get", "a/b", 200),
-        ("key.get", "none", 404),
-        ("key.delete", "a/b", 200),
-        ("key.list", None, 200),
-        ("key.put", "x", 200),
-        ("key.put", "y", 200),
-        ("key.get", "x", 200),
-        ("key.get", "none", 200),
-        ("key.delete", "x", 200),
-        ("key.put", None, 400),
-    ]
+    # The gateway and the api process both write lines, each in its own order.
+    lines.sort(key=lambda line: line["operation"].startswith("key."))
+    assert Counter(
+        (line["operation"], line.get("key"), line["status"]) for line in lines
+    ) == Counter(
+        [
+            ("namespace.create", None, 200),
+            ("namespace.rename", None, 200),
+            ("namespace.delete", None, 200),
+            ("key.put", "a/b", 200),
+            ("key.get", "a/b", 200),
+            ("key.get", "none", 404),
+            ("key.delete", "a/b", 200),
+            ("key.list", None, 200),
+            ("key.put", "x", 200),
+            ("key.put", "y", 200),
+            ("key.get", "x", 200),
+            ("key.get", "none", 200),
+            ("key.delete", "x", 200),
+            ("key.put", None, 400),
+        ]
+    )
     assert [(line["namespace"], line.get("subject")) for line in lines[:3]] == [
         (made["id"], "new"),
         (made["id"], "newer"),

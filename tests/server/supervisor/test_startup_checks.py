@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -96,8 +97,10 @@ def test_port_in_use_is_refused_with_its_name(tmp_path: Path, index: int, word: 
 def test_namespace_socket_may_only_replace_an_unused_socket(
     short_tmp_path: Path,
 ) -> None:
+    config = config_on(short_tmp_path, choose_ports(2))
+
     def check(path: Path) -> None:
-        check_ports(NodeConfig(directory=short_tmp_path, bind_namespaces=(f"unix:{path}=words",)))
+        check_ports(replace(config, bind_namespaces=(f"unix:{path}=words",)))
 
     path = short_tmp_path / "s"
     check(path)
