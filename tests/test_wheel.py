@@ -55,7 +55,7 @@ kvp2p export settings --from-backup n1.backup
 kvp2p deploy kubernetes.yaml > kubernetes.yaml
 """
 
-# Each line prints nothing, unless it has no `>&2`.
+# The test compares what goes to stdout.
 USE_BASE = """
 python -c 'import fastapi, cryptography.x509; from kvp2p import *; fastapi.FastAPI()'
 kvp2p --help >&2
@@ -82,6 +82,7 @@ async def main():
     async with kvp2p.AsyncClient() as kv:
         print(await kv.get("settings", "theme"))
 asyncio.run(main())'
+kvp2p token 2>/dev/null || echo $?
 kvp2p serve --dir n1 2>&1 || echo $?
 kvp2p export settings --from-backup n1.backup 2>&1 || echo $?
 python -c 'import kvp2p; kvp2p.Replica' 2>&1 | tail -1 || true
@@ -175,7 +176,7 @@ def test_base_and_replica_work_beside_old_packages(wheel: Path, tmp_path: Path) 
 
         advice = "needs more packages; in the clone of kvp2p, run: pip install"
         assert printed_by(USE_BASE).splitlines() == [
-            *("1", "1", "1", "b'light'"),
+            *("1", "1", "1", "b'light'", "2"),
             *(f"kvp2p: `kvp2p serve` {advice} '.[server]'", "2"),
             *(f"kvp2p: an export from a backup or an archive {advice} '.[server]'", "2"),
             f"kvp2p.extras.MissingExtra: kvp2p.Replica {advice} '.[replica]'",

@@ -397,6 +397,8 @@ def report_tally(
     say(
         f"{tally.acked} of {total} done, {tally.refused} refused, {tally.unknown} unknown, "
         f"{total - tally.begun} not sent"
+        if total
+        else "There was nothing to write."
     )
     for key in sorted(tally.left_alone):
         say(f"  {shown(key)}: changed meanwhile, and left alone")

@@ -86,6 +86,9 @@ class _Group(click.Group):
         return super().resolve_command(ctx, args)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not (args or ctx.resilient_parsing):  # click 8.1 would exit with 0
+            sys.stderr.write(ctx.get_help() + "\n")
+            ctx.exit(USAGE)
         _reject_empty_arguments(ctx, args)
         return super().parse_args(ctx, args)
 

@@ -99,9 +99,9 @@ class Session:
                 raise interrupted() from error
 
     @contextmanager
-    def reader(self, *, linearizable: bool = False) -> Iterator[Client]:
+    def reader(self, retry_s: float = 0, *, linearizable: bool = False) -> Iterator[Client]:
         """Open a client as `client` does. At the end, warn if its reads may be out of date."""
-        with self.client() as client:
+        with self.client(retry_s) as client:
             try:
                 yield client
             finally:

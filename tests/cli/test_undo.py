@@ -308,6 +308,20 @@ def test_flags_that_the_leader_cannot_check_at_once_are_imported_in_batches(
     assert len(versions_in(kv, space)) == 40
 
 
+@pytest.mark.long
+def test_export_and_unchanged_import_of_large_values_wait_for_the_rate(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    versions = kv.put_many(space, {f"{number:02}": os.urandom(40_000) for number in range(25)})
+    options = token_for(kv, "read", "write", requests_per_second=10)
+    exported = run_command("export", space, *options)
+    assert (exported.status, len(json.loads(exported.out))) == (0, 25)
+    time.sleep(1)  # the command looks the title up only once
+    imported = run_command("import", space, "-", *options, stdin=exported.out)
+    assert (imported.status, "nothing to write" in imported.err) == (0, True)
+    assert {key.name: key.version for key in kv.list(space)} == versions
+
+
 def test_import_waits_for_the_rate_of_its_token(run_command: Run, kv: Client, space: str) -> None:
     file = as_file(**{f"k{number}": "v" for number in range(2_500)})
     options = token_for(kv, "read", "write", requests_per_second=1_000)

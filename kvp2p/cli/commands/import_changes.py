@@ -102,7 +102,7 @@ def compare(
             stored = _named_keys(client, namespace, unread)
         for key in stored:
             if (write := entries.get(key.name)) is not None:
-                is_same[key.name] = _is_stored(impatient, namespace, write, key)
+                is_same[key.name] = _is_stored((impatient, client), namespace, write, key)
             elif replaces:
                 is_same[key.name] = False
             advance()
@@ -201,8 +201,11 @@ def _groups_of(names: Iterable[str]) -> Iterator[list[str]]:
         yield group
 
 
-def _is_stored(client: Client, namespace: str, write: KeyWrite, key: KeyInfo) -> bool:
-    """Return whether a key is as a write would leave it. A relative expiry renews it."""
+def _is_stored(clients: Sequence[Client], namespace: str, write: KeyWrite, key: KeyInfo) -> bool:
+    """Return whether a key is as a write would leave it. A relative expiry renews it.
+
+    A large value is read by the first of `clients`, which does not retry, and then by the second.
+    """
     if write.value is None or write.expires_in_s:
         return False
     if (write.size, write.expires_at) != (key.size, key.expires_at):
@@ -212,10 +215,16 @@ def _is_stored(client: Client, namespace: str, write: KeyWrite, key: KeyInfo) ->
         return False
     if key.value is not None:
         return key.value == write.value.read()
-    try:
-        found = client.find(namespace, key.name, min_version=key.version)
-    except Unavailable:  # a write repairs a value that the bucket has lost
-        return False
+    found = None
+    for client in clients:
+        try:
+            found = client.find(namespace, key.name, min_version=key.version)
+            break
+        except Unavailable as error:
+            if error.code == "value_unavailable":  # a write repairs a value that the bucket lost
+                return False
+            if client is clients[-1]:
+                raise
     return found is not None and (found.version, found.value) == (key.version, write.value.read())
 
 

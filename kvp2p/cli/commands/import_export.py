@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from kvp2p.cli.bulk_reads import find_large, pages_ahead
 from kvp2p.cli.bulk_writes import (
     PARALLEL_DEFAULT,
+    RETRY_S,
     report_tally,
     say_first_keys,
     write_all,
@@ -288,7 +289,7 @@ def _bulk_file(output: Path | None) -> Iterator[BulkFile]:
 
 
 def _copy_node(session: Session, namespace: str, prefix: str, bulk: BulkFile) -> None:
-    with session.client() as client:
+    with session.reader(RETRY_S) as client:
         for page in pages_ahead(
             lambda cursor: client.list_page(namespace, prefix, cursor=cursor, values=True)
         ):

@@ -29,8 +29,6 @@ from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
 from urllib.parse import unquote_to_bytes
 
-from kvp2p.cli.bulk_reads import existing_keys
-from kvp2p.cli.bulk_writes import KeyWrite, report_tally, say_first_keys, write_all
 from kvp2p.cli.failures import not_written, refused, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash, open_file
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, without_none
@@ -255,6 +253,9 @@ def _delete_prefix(
     session: Session, namespace: str, prefix: str, *, is_dry_run: bool, yes: bool
 ) -> None:
     namespace = session.namespace_id(namespace)
+    from kvp2p.cli.bulk_reads import existing_keys
+    from kvp2p.cli.bulk_writes import KeyWrite, report_tally, say_first_keys, write_all
+
     names = existing_keys(session, namespace, prefix)
     found = counted(len(names), "key")
     say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")

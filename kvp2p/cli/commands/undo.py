@@ -160,7 +160,7 @@ def _undo(session: Session, past: PastKeys, spool: Spool, *, is_dry_run: bool, y
 
 def _history_reaches(session: Session, namespace: str, version: str, prefix: str) -> bool:
     """Return whether the node confirms that it knows the state at a version."""
-    with suppress(Failure), session.client() as client:
+    with suppress(Failure), session.client(RETRY_S) as client:
         client.list_at(namespace, version, prefix)
         return True
     return False
@@ -273,7 +273,7 @@ def _find_versions(
     """Call `take` with the value of each version that can still be read. Return the other keys."""
     missing = []
     with (
-        session.client() as client,
+        session.client(RETRY_S) as client,
         count_progress("reading", len(wanted), is_shown=is_shown) as advance,
     ):
         for name, info in wanted.items():
@@ -346,7 +346,7 @@ def _prepare_writes(
 
 
 def _print_first(session: Session, namespace: str, keys: Sequence[KeyAt]) -> None:
-    with session.client() as client:
+    with session.client(RETRY_S) as client:
         rows = [
             (
                 k.name,
