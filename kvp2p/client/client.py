@@ -70,7 +70,8 @@ class _Base:
         ca_file      certificates to trust besides those of this machine: the path of a PEM file, or
                      its text. Default: KVP2P_CA_FILE
         timeout_s    how long a node may be silent during a request. A write takes at most 6 s.
-                     A value of over 32 KiB gets 70 s more, and 2 s for each MiB
+                     A value of over 32 KiB gets 70 s more, and 2 s for each MiB. A batch of
+                     that size gets 10 s more
         retry_s      how long a call retries when all nodes fail. 0 tries each node once
         acknowledge  when writes are acknowledged. Default: the setting of the cluster
         """

@@ -125,7 +125,7 @@ class Nodes:
 
         With `rounds`, continue the attempts of an earlier request.
         """
-        steps.encode_fields(headers)  # raises ValueError for line breaks
+        steps.check_headers(headers)
         target = _UNSAFE_IN_TARGET.sub(lambda found: quote(found[0]), target)
         if len(target) > HTTP_URL_BYTES_MAX:
             message = f"the URL has {len(target)} bytes; the limit is {HTTP_URL_BYTES_MAX}"

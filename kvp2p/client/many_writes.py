@@ -175,7 +175,7 @@ def key_ends(response: Response, count: int, url: str) -> list[_KeyEnd]:
 
     def failure(result: _KeyResult) -> RequestFailed | OutcomeUnknown:
         body = msgspec.json.encode(result)
-        own = Response(result.status, response.raw_headers, body, closes=False)
+        own = Response(result.status, response.raw_headers, body)
         return failure_of(own, url, is_write=True)
 
     return [result.version or failure(result) for result in results]

@@ -23,7 +23,8 @@ _FORBIDDEN_IN_HEADER: Final = re.compile(rb"[\x00\r\n]")
 # A gateway may let a large request wait 10 s for memory, and 60 s for other large values. Then the
 # write and the reply may each take one second for each MiB.
 LARGE_BYTES: Final = 32_768
-LARGE_WAIT_S: Final = 70.0
+MEMORY_WAIT_S: Final = 10.0
+LARGE_WAIT_S: Final = MEMORY_WAIT_S + 60
 LARGE_S_PER_MIB: Final = 2.0
 
 
@@ -33,15 +34,11 @@ def large_s(request_bytes: int) -> float:
     return LARGE_WAIT_S + -(-request_bytes // 2**20) * LARGE_S_PER_MIB if is_large else 0.0
 
 
-def encode_fields(fields: Headers) -> bytes:
-    """Return the header lines. Raises ValueError for line breaks in a name or value."""
-    return b"".join([_checked(name) + b": " + _checked(value) + b"\r\n" for name, value in fields])
-
-
-def _checked(field: bytes) -> bytes:
-    if _FORBIDDEN_IN_HEADER.search(field):
-        raise ValueError(f"a header must not have line breaks: {field!r}")
-    return field
+def check_headers(headers: Headers) -> None:
+    """Raise ValueError for line breaks in a name or value."""
+    for name, value in headers:
+        if _FORBIDDEN_IN_HEADER.search(name + value):
+            raise ValueError(f"a header must not have line breaks: {name + b': ' + value!r}")
 
 
 class FileChanged(ValueError):
@@ -86,13 +83,10 @@ class FileBody:
 class Response:
     """One response. The dict of headers is built when it is first used."""
 
-    def __init__(
-        self, status: int, raw_headers: list[tuple[bytes, bytes]], body: bytes, *, closes: bool
-    ) -> None:
+    def __init__(self, status: int, raw_headers: list[tuple[bytes, bytes]], body: bytes) -> None:
         self.status = status
         self.raw_headers = raw_headers
         self.body = body
-        self.closes = closes
 
     @cached_property
     def headers(self) -> dict[bytes, bytes]:
@@ -145,6 +139,13 @@ class SendRequest:
     timeout_s: float
     is_write: bool = False
     is_stream: bool = False
+
+    @property
+    def silent_s(self) -> float:
+        """`timeout_s`, and the time for which a large request may wait in a node."""
+        if len(self.body) <= LARGE_BYTES:
+            return self.timeout_s
+        return self.timeout_s + (large_s(len(self.body)) if self.method == "PUT" else MEMORY_WAIT_S)
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,7 +38,7 @@ from kvp2p.client.steps import (
     NotSent,
     Response,
     Unanswered,
-    encode_fields,
+    check_headers,
     large_s,
 )
 from kvp2p.core.errors import TlsFailed
@@ -57,6 +57,22 @@ BATCH_BYTES = 1_048_576
 _FORBIDDEN_IN_TARGET = re.compile(rb"[\x00-\x20\x7f]")
 _NOTHING = memoryview(b"")
 _METHODS_WITH_BODY = frozenset({b"PUT", b"POST"})
+
+
+class ParsedResponse(Response):
+    """A response, and whether the server closes the connection after it."""
+
+    def __init__(
+        self, status: int, raw_headers: list[tuple[bytes, bytes]], body: bytes, *, closes: bool
+    ) -> None:
+        super().__init__(status, raw_headers, body)
+        self.closes = closes
+
+
+def encode_fields(fields: Headers) -> bytes:
+    """Return the header lines. Raises ValueError for line breaks in a name or value."""
+    check_headers(fields)
+    return b"".join([b"%b: %b\r\n" % field for field in fields])
 
 
 class ResponseInvalid(Unanswered):
@@ -209,7 +225,7 @@ class PipelinedConnection:
         exchange = _Exchange(self._encode(method, target, headers, body), method == b"HEAD")
         await self._perform((exchange,))
         result = exchange.result
-        if type(result) is Response:
+        if type(result) is ParsedResponse:
             return result
         assert isinstance(result, ConnectionLost)
         raise result
@@ -317,7 +333,7 @@ class PipelinedConnection:
         if task is not None:
             trio.lowlevel.reschedule(task)
 
-    def _accept(self, response: Response) -> None:
+    def _accept(self, response: ParsedResponse) -> None:
         """Match the next response to the oldest request in flight."""
         if not self._in_flight:
             raise InvalidBytes(f"a response ({response.status}) without a request")
@@ -526,7 +542,7 @@ class ResponseParser:
     could look complete although the connection was lost in the middle.
     """
 
-    def __init__(self, sink: Callable[[Response], None], *, response_bytes_max: int) -> None:
+    def __init__(self, sink: Callable[[ParsedResponse], None], *, response_bytes_max: int) -> None:
         self._sink = sink
         self._response_bytes_max = response_bytes_max
         self._head_expected = False
@@ -580,7 +596,7 @@ class ResponseParser:
             if status >= 200:
                 self._head_expected = False
                 self._is_head_answered = True
-                response = Response(status, self._raw_headers, b"", closes=False)
+                response = ParsedResponse(status, self._raw_headers, b"", closes=False)
                 response.closes = response.headers.get(b"connection", b"").lower() == b"close"
                 self._sink(response)
 
@@ -599,4 +615,6 @@ class ResponseParser:
             return
         parts = self._parts
         body = parts[0] if len(parts) == 1 else b"".join(parts)
-        self._sink(Response(status, self._raw_headers, body, closes=not llhttp.should_keep_alive()))
+        self._sink(
+            ParsedResponse(status, self._raw_headers, body, closes=not llhttp.should_keep_alive())
+        )

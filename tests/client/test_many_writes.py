@@ -24,7 +24,7 @@ def error(status: int, code: str, applied: str = "no") -> dict[str, object]:
 
 
 def results(*listed: object) -> Response:
-    return Response(207, [], json.dumps({"results": listed}).encode(), closes=False)
+    return Response(207, [], json.dumps({"results": listed}).encode())
 
 
 def drive(
@@ -67,7 +67,7 @@ def test_only_keys_that_a_node_may_accept_later_are_sent_again() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer", [Unanswered("closed"), Response(200, [], b"<html>", closes=False), results(WRITTEN)]
+    "answer", [Unanswered("closed"), Response(200, [], b"<html>"), results(WRITTEN)]
 )
 def test_call_gives_up_when_each_node_has_left_a_batch_unknown(answer: object) -> None:
     sent, incomplete = drive(2_500, lambda *_: answer)

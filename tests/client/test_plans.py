@@ -13,14 +13,14 @@ from kvp2p.client.failover import Nodes
 from kvp2p.client.steps import Deliver, Pause, Receive, Response, SendRequest
 from kvp2p.client.watching import EVENT_BYTES_MAX, EventStream, ValueFetcher, watch_events
 
-STORED = Response(200, [], b"", closes=False)
+STORED = Response(200, [], b"")
 
 
 def error(status: int, applied: str | None) -> Response:
     """Return the error of a node, or without `applied` the error page of a proxy."""
     document = {"error": {"code": "code", "message": "message", "applied": applied}}
     body = json.dumps(document).encode() if applied else b"<html>"
-    return Response(status, [(b"Retry-After", b"3")], body, closes=False)
+    return Response(status, [(b"Retry-After", b"3")], body)
 
 
 def steps_of_a_write(answers: Sequence[Response], retry_s: float = 60) -> list[str | float]:
@@ -79,7 +79,7 @@ def test_large_value_that_was_replaced_before_it_was_read_is_reported_as_skipped
     plan = ValueFetcher(Nodes(["a"], 1, 0), "space", None).add_to(events)
     assert isinstance(next(plan), SendRequest)
     error = {"code": "precondition_failed", "message": "", "retryable": False, "applied": "no"}
-    step = plan.send(Response(412, [], json.dumps({"error": error}).encode(), closes=False))
+    step = plan.send(Response(412, [], json.dumps({"error": error}).encode()))
     assert step == Deliver(Change("skipped", "k", "1" * 40, position="p1"))
 
 
@@ -127,7 +127,7 @@ def test_read_awaits_the_last_write_even_if_a_recovery_has_lowered_the_versions(
         plan = nodes.write("PUT", "/", (), b"", may_exist=may_exist)
         next(plan)
         with pytest.raises(StopIteration):
-            plan.send(Response(200, [(b"KV-Version", version)], b"", closes=False))
+            plan.send(Response(200, [(b"KV-Version", version)], b""))
     read = next(nodes.read("/"))
     assert isinstance(read, SendRequest)
     assert read.headers == ((b"KV-Min-Version", awaited),)

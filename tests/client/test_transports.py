@@ -13,6 +13,7 @@ import trio
 
 from kvp2p import AsyncClient, Client
 from kvp2p.client import ConfigError, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.steps import SendRequest
 from kvp2p.client.transport import connections
 from kvp2p.client.transport.asynchronous import REQUESTS_MAX
 from kvp2p.client.transport.connections import ConnectionPool, endpoint_of
@@ -142,11 +143,14 @@ async def test_server_of_another_protocol_gets_a_plain_error(use: Use) -> None:
 
 
 async def test_interim_response_is_skipped_and_an_endless_head_is_refused(use: Use) -> None:
-    interim = b"HTTP/1.1 100 Continue\r\n\r\n" + answer(200, b"v", VERSION)
+    interim = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Hints\r\nKV-Metadata: 1\r\n\r\n"
+    interim += answer(200, b"v", VERSION)
     endless = b"HTTP/1.1 200 OK\r\n" + b"More: of it\r\n" * 50_000
 
     def work(client: Client) -> None:
-        assert client.get("n", "k") == b"v"
+        found = client.find("n", "k")
+        assert found is not None
+        assert (found.value, found.metadata) == (b"v", None)
         with pytest.raises(Unavailable, match="not valid HTTP"):
             client.get("n", "k")
 
@@ -261,6 +265,35 @@ async def test_waiting_writes_are_refused_unsent_when_the_node_is_silent() -> No
         for _ in range(4 * REQUESTS_MAX):
             nursery.start_soon(put, client)
     assert server.held <= sum(isinstance(error, OutcomeUnknown) for error in errors) <= REQUESTS_MAX
+
+
+@pytest.mark.slow
+async def test_one_request_that_hangs_does_not_fail_the_tasks_that_wait() -> None:
+    async def serve(caller: Caller) -> None:
+        while requests := await caller.read():
+            if b"/hangs" not in requests[0].line:
+                await caller.say(answer(200, b"v", VERSION))
+
+    async def read_until(ended: trio.Event) -> None:
+        while not ended.is_set():
+            await client.get("n", "k")
+
+    has_timed_out = trio.Event()
+    async with (
+        fake_server(serve) as url,
+        AsyncClient(url, "", retry_s=0, timeout_s=3) as client,
+        trio.open_nursery() as nursery,
+    ):
+        for _ in range(2 * REQUESTS_MAX):
+            nursery.start_soon(read_until, has_timed_out)
+        with pytest.raises(Unavailable, match="timed out"):
+            await client.get("n", "hangs")
+        has_timed_out.set()
+
+
+def test_only_a_large_value_gets_a_minute_more() -> None:
+    put, batch = (SendRequest(name, "", "", (), bytes(200_000), 15) for name in ("PUT", "POST"))
+    assert (put.silent_s, batch.silent_s) == (87, 25)
 
 
 class Pair:

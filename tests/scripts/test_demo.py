@@ -57,10 +57,7 @@ class FakeClient:
     async def get_many(self, _namespace: str, keys: list[str]) -> list[Found | None]:
         await trio.lowlevel.checkpoint()
         found = (self.values.get(key) for key in keys)
-        return [
-            None if value is None else Found(Response(200, [], value, closes=False))
-            for value in found
-        ]
+        return [None if value is None else Found(Response(200, [], value)) for value in found]
 
 
 async def compare_nodes(entries: dict[str, bytes], *nodes: dict[str, bytes]) -> Demo:

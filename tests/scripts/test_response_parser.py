@@ -2,8 +2,7 @@
 
 import pytest
 
-from kvp2p.client.steps import Response
-from scripts.programs.pipelining import InvalidBytes, ResponseParser
+from scripts.programs.pipelining import InvalidBytes, ParsedResponse, ResponseParser
 
 STREAM = (
     b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nKV-Version: abc\r\n\r\nhello"
@@ -25,13 +24,13 @@ MEANING = [
 ]
 
 
-def parser_into(responses: list[Response], response_bytes_max: int = 1000) -> ResponseParser:
+def parser_into(responses: list[ParsedResponse], response_bytes_max: int = 1000) -> ResponseParser:
     return ResponseParser(responses.append, response_bytes_max=response_bytes_max)
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 2, 3, 7, 50, 1000])
 def test_responses_do_not_depend_on_how_the_bytes_are_split(piece_bytes: int) -> None:
-    responses: list[Response] = []
+    responses: list[ParsedResponse] = []
     parser = parser_into(responses)
     for start in range(0, len(STREAM), piece_bytes):
         parser.feed(STREAM[start : start + piece_bytes])
@@ -42,7 +41,7 @@ def test_responses_do_not_depend_on_how_the_bytes_are_split(piece_bytes: int) ->
 
 
 def test_repeated_headers_are_joined_under_a_lower_case_name() -> None:
-    responses: list[Response] = []
+    responses: list[ParsedResponse] = []
     parser_into(responses).feed(
         b"HTTP/1.1 200 OK\r\nAllow: GET\r\nContent-Length: 0\r\nALLOW: PUT\r\n\r\n"
     )
@@ -51,7 +50,7 @@ def test_repeated_headers_are_joined_under_a_lower_case_name() -> None:
 
 
 def test_response_to_head_ends_with_its_headers() -> None:
-    responses: list[Response] = []
+    responses: list[ParsedResponse] = []
     parser = parser_into(responses)
     parser.expect_head()
     parser.feed(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Len")
@@ -68,7 +67,7 @@ def test_response_to_head_ends_with_its_headers() -> None:
 def test_response_to_head_without_content_length_is_reported_once(
     length_header: bytes,
 ) -> None:
-    responses: list[Response] = []
+    responses: list[ParsedResponse] = []
     parser = parser_into(responses)
     parser.expect_head()
     parser.feed(b"HTTP/1.1 404 Not Found\r\n" + length_header + b"\r\n")
@@ -106,7 +105,7 @@ def test_bytes_after_the_response_to_head_are_refused(after_head: bytes, complai
     ],
 )
 def test_invalid_responses_are_refused(bad: bytes) -> None:
-    responses: list[Response] = []
+    responses: list[ParsedResponse] = []
     with pytest.raises(InvalidBytes):
         parser_into(responses).feed(bad)
     assert responses == []
@@ -127,7 +126,7 @@ def test_response_above_the_size_limit_is_refused(endless: bytes) -> None:
 
 
 def test_size_limit_applies_to_each_response() -> None:
-    responses: list[Response] = []
+    responses: list[ParsedResponse] = []
     parser = parser_into(responses)
     one = b"HTTP/1.1 200 OK\r\nContent-Length: 500\r\n\r\n" + b"x" * 500
     for _ in range(20):
@@ -136,7 +135,7 @@ def test_size_limit_applies_to_each_response() -> None:
 
 
 def test_exception_of_the_sink_ends_the_parser() -> None:
-    def refuse(response: Response) -> None:
+    def refuse(response: ParsedResponse) -> None:
         raise InvalidBytes(f"nobody asked for {response.status}")
 
     with pytest.raises(InvalidBytes, match="nobody asked for 200"):

@@ -161,10 +161,9 @@ export class Client {
     const note = (keys) => {
       const ends = keys.map((key) => outcomes.get(key));
       unknowns = ends.every((end) => end.applied === "unknown") ? unknowns + 1 : 0;
-      if (ends.every((end) => end.retryable)) stop = ends[0];
-      else if (unknowns >= this.#urls.length) {
+      if (ends.every((end) => end.retryable) || unknowns >= this.#urls.length) {
         const message = `the key was not sent, because earlier ones failed: ${ends[0].message}`;
-        stop = new KvError("unreachable", message, { retryable: true });
+        stop = new KvError("not_sent", message, { retryable: true });
       }
     };
     for (const batch of batches) {
@@ -527,7 +526,7 @@ export class Client {
     const timer = new Timer(signal);
     let response, bytes;
     try {
-      timer.start(this.#timeoutMs + waitMs + largeMs(bodyBytes));
+      timer.start(this.#timeoutMs + waitMs + (request.method === "PUT" ? largeMs(bodyBytes) : 0));
       response = await fetch(target.url, { ...target.init, signal: timer.signal });
       timer.start(this.#timeoutMs + largeMs(Number(response.headers.get("Content-Length"))));
       bytes = new Uint8Array(await response.arrayBuffer());

@@ -17,7 +17,6 @@ from typing import Any, Final
 import anyio
 import httpcore2
 
-from kvp2p.client import steps
 from kvp2p.client.failover import LINEARIZABLE
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
 from kvp2p.client.transport import async_socket, connections
@@ -70,7 +69,8 @@ class _Slots:
 
     def __init__(self) -> None:
         self.free = anyio.Semaphore(REQUESTS_MAX, fast_acquire=True)
-        self.timeouts = 0
+        self.responses = 0
+        self.silences = 0  # requests that timed out while no other one got a response
 
 
 class _AsyncConnection:
@@ -137,15 +137,18 @@ class AsyncTransport:
         if step.is_stream:
             return await self._exchange(step)
         slots = self._slots[step.url, step.is_write or LINEARIZABLE[0] in step.headers]
-        timeouts = slots.timeouts
+        silences = slots.silences
         await slots.free.acquire()
         try:
             # Otherwise each hundred requests would wait for a silent node in turn.
-            if slots.timeouts != timeouts:
+            if slots.silences != silences:
                 return connections.not_connected(step, "an earlier request got no answer"), None
+            responses = slots.responses
             result, _ = await self._exchange(step)
-            if isinstance(result, ConnectionLost) and result.reason.endswith(connections.TIMED_OUT):
-                slots.timeouts += 1
+            if isinstance(result, Response):
+                slots.responses += 1
+            elif slots.responses == responses and result.reason.endswith(connections.TIMED_OUT):
+                slots.silences += 1
             return result, None
         finally:
             slots.free.release()
@@ -164,10 +167,10 @@ class AsyncTransport:
             response = await connection.http.handle_async_request(request)
             if step.is_stream and response.status == 200:
                 stream = AsyncStream(self.pool, step, connection, response)
-                return Response(200, response.headers, b"", closes=False), stream
+                return Response(200, response.headers, b""), stream
             body = await response.aread()
             await response.aclose()
-            return Response(response.status, response.headers, body, closes=False), None
+            return Response(response.status, response.headers, body), None
         except _NETWORK_ERRORS as error:
             return connections.interrupted(step, _reason_of(error)), None
         finally:
@@ -188,13 +191,12 @@ class AsyncTransport:
             port=endpoint.port,
             target=endpoint.base_path + step.target,
         )
-        silent_s = step.timeout_s + steps.large_s(len(step.body))
         return httpcore2.Request(
             step.method,
             url,
             headers=connections.request_headers(step, endpoint, self._headers),
             content=_FileParts(step.body) if isinstance(step.body, FileBody) else step.body,
-            extensions={"timeout": {"write": silent_s, "read": silent_s}},
+            extensions={"timeout": {"write": step.silent_s, "read": step.silent_s}},
         )
 
     @staticmethod

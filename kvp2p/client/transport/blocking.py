@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import http.client
 import os
+import re
 import socket
 import ssl
 from collections.abc import Iterator
@@ -20,7 +21,8 @@ from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, Send
 from kvp2p.client.transport import connections
 from kvp2p.client.transport.connections import PART_BYTES, ConnectionPool, endpoint_of
 
-_HEADERS_MAX: Final = 100  # as in `http.client`
+_HEAD_LINES_MAX: Final = 100  # about as in `http.client`
+_INTERIM: Final = re.compile(rb"\S+\s+1\d\d\s")
 _FRAMING: Final = (b"content-length", b"transfer-encoding", b"connection")
 _NETWORK_ERRORS: Final = (OSError, http.client.HTTPException)
 
@@ -38,20 +40,30 @@ class _Head:
         self.close = file.close
         self.headers: list[tuple[bytes, bytes]] = []
         self._expects_status = True
+        self._lines = 0
 
     def readline(self, bytes_max: int) -> bytes:
         while (line := self._readline(bytes_max)).endswith(b"\n"):
-            name, colon, value = line.partition(b":")
-            if self._expects_status or not colon:
-                self._expects_status = line.isspace()  # a 100 is followed by another response
-                return line
-            if len(self.headers) == _HEADERS_MAX:
+            self._lines += 1
+            if self._lines > _HEAD_LINES_MAX:
                 break
+            if self._expects_status:
+                self._expects_status = False
+                self.headers.clear()
+                # `http.client` skips only a 100. After another interim response, the next request
+                # on this connection would get the real one.
+                return b"HTTP/1.1 100 Continue\r\n" if _INTERIM.match(line) else line
+            name, colon, value = line.partition(b":")
+            if not colon:
+                if line not in (b"\r\n", b"\n"):
+                    break
+                self._expects_status = True
+                return line
             self.headers.append((name, value.strip()))
             if name.lower() in _FRAMING:
                 return line
         is_cut = len(line) < bytes_max and not line.endswith(b"\n")
-        raise http.client.IncompleteRead(line) if is_cut else http.client.LineTooLong("the head")
+        raise http.client.IncompleteRead(line) if is_cut else http.client.HTTPException(line)
 
 
 class StrictResponse(http.client.HTTPResponse):
@@ -167,7 +179,7 @@ class BlockingTransport:
     def _write(self, step: SendRequest, connection: _HttpConnection) -> ConnectionLost | None:
         """Send a request. Return None if a response may follow."""
         endpoint = endpoint_of(step.url)
-        timeout_s = step.timeout_s + steps.large_s(len(step.body))
+        timeout_s = step.silent_s
         if connection.socket.gettimeout() != timeout_s:
             connection.socket.settimeout(timeout_s)
         request = connection.http
@@ -210,7 +222,7 @@ def _read(step: SendRequest, connection: _HttpConnection) -> Response | Connecti
         body = b"" if step.is_stream and response.status == 200 else response.read()
     except _NETWORK_ERRORS as error:
         return connections.interrupted(step, _reason_of(error))
-    return Response(response.status, response.raw_headers, body, closes=response.will_close)
+    return Response(response.status, response.raw_headers, body)
 
 
 def _reason_of(error: Exception) -> str:

@@ -193,7 +193,7 @@ def _split_headers(headers: bytes) -> tuple[bytes, Sequence[bytes | None], Versi
     """Return the headers without the lines that may change, their ETags, and KV-Min-Version.
 
     The result is not checked. But if its first part equals that of a valid head, then these headers
-    are valid too, and have no empty line.
+    are valid too, and have no empty line. An empty first part equals none: each has a Host.
     """
     if headers.count(b"\n") >= HTTP_HEADERS_MAX:  # `answer` may have left out one more
         return b"", (), None

@@ -57,7 +57,8 @@ from kvp2p.runtime.tokens.token_check import KEYS_LATER, require_keys
 from kvp2p.runtime.tokens.token_limits import TokenRules
 from kvp2p.runtime.url_paths import title_in
 
-# The refusals that one key can cause. `unavailable` may be a damaged row, and deletes need no room.
+# The refusals that may concern only some keys of a write. `unavailable` may come from one damaged
+# row. A full disk refuses puts, but accepts deletes.
 _OF_ONE_KEY: Final = frozenset(
     {
         "precondition_failed",

@@ -110,4 +110,4 @@ def _request(
                 return None
             if response.length:  # `read` with a size accepts a body that ends early
                 raise HTTPException("the connection ended within the response")
-            return Response(response.status, response.raw_headers, content, closes=True)
+            return Response(response.status, response.raw_headers, content)
