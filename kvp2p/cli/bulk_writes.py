@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, interrupted
+from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, interrupted
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.session import Session, failure_for, print_json
 from kvp2p.cli.spool import SpooledValue
@@ -52,12 +52,13 @@ PARALLEL_DEFAULT: Final = 4  # so many batches fit into the share of a token
 KEYS_SHOWN_MAX: Final = 10  # before a command asks, and of those that have failed
 # A command stops when so many requests in a row have failed for all their keys. Guess.
 FAILURES_MAX: Final = 10
-RETRY_S: Final = 10.0  # as `Client` by default: long enough for a new leader, or a token's rate
+RETRY_S: Final = 10.0  # as `Client` by default: long enough for a new leader
 # The limit for the total size of the values that a command has in flight. A guess. Buffers make
 # them take about three times as much memory.
 UNDERWAY_BYTES_MAX: Final = 16 * 1024 * 1024
 _HOPELESS_CODES: Final = frozenset({"namespace_not_found", "unauthorized"})
 _BUSY_CODES: Final = frozenset({"overloaded", "rate_limited"})
+_QUOTA: Final = frozenset({"quota_exceeded"})
 _POLL_S: Final = 0.05  # how soon Ctrl-C is noticed
 
 
@@ -125,6 +126,7 @@ def write_all(
     writes: Sequence[KeyWrite],
     parallel: int = PARALLEL_DEFAULT,
     *,
+    last: Sequence[KeyWrite] = (),
     is_atomic: bool = False,
 ) -> Tally:
     """Send the writes of different keys, in batches or as one atomic write, and show the progress.
@@ -132,18 +134,20 @@ def write_all(
     Writes that delete or replace values may make room within a quota. If there are any, each write
     that the quota refuses is sent once more at the end. So are those that a node was too busy for,
     one request at a time.
+
+    The deletes in `last` are sent only if no other write has failed, or if a quota needs the room.
     """
-    tally = Tally(len(writes))
-    if not writes:
+    tally = Tally(len(writes) + len(last))
+    if not tally.total:
         return tally
     try:
         with (
-            count_progress("writing", len(writes)) as advance,
+            count_progress("writing", tally.total) as advance,
             session.client(RETRY_S) as client,
         ):
             sender = _KeySender(client, namespace, tally, advance, is_atomic=is_atomic)
             with _calling_on_signals(sender.interrupt):
-                sender.send(writes, parallel)
+                sender.send(writes, last, parallel)
     except Failure as failure:
         tally.cut_short = failure
     return tally
@@ -186,6 +190,7 @@ class _KeySender:
         self._ended: SimpleQueue[tuple[list[KeyWrite], _Errors | BaseException]] = SimpleQueue()
         self._postponed_codes: frozenset[str] = frozenset()
         self._postponed: list[KeyWrite] = []
+        self._held_back: Sequence[KeyWrite] = ()
         self._failed_requests = 0  # in a row
         self._last_refusal: RequestFailed | None = None
         self._parallel = 1
@@ -193,19 +198,32 @@ class _KeySender:
     def interrupt(self) -> None:
         self._is_interrupted = True
 
-    def send(self, writes: Sequence[KeyWrite], parallel: int) -> None:
+    def send(self, writes: Sequence[KeyWrite], last: Sequence[KeyWrite], parallel: int) -> None:
         """Send all writes, or set `cut_short`. Raises Failure after Ctrl-C, or if a spool fails."""
-        if not self._is_atomic:
-            may_make_room = any(write.value is None or write.replaces for write in writes)
-            self._postponed_codes = _BUSY_CODES | ({"quota_exceeded"} if may_make_room else set())
-        self._send_each(writes, parallel)
-        self._postponed_codes = frozenset()
-        self._send_each(self._postponed, 1)
+        if self._is_atomic:
+            self._send_each([*writes, *last], 1, frozenset())
+        else:
+            self._held_back = last
+            may_make_room = last or any(write.value is None or write.replaces for write in writes)
+            self._send_each(
+                writes, parallel, _BUSY_CODES | _QUOTA if may_make_room else _BUSY_CODES
+            )
+            if self._held_back:
+                self._send_each(self._postponed, 1, _QUOTA)
+            if self._held_back and not self._tally.failed:
+                last, self._held_back = self._held_back, ()
+                self._send_each(last, parallel, _BUSY_CODES)
+            self._send_each(self._postponed, 1, frozenset())
         refusal = self._last_refusal
         if refusal is not None and refusal.status == 403 and not self._tally.acked:
             self._tally.cut_short = self._tally.cut_short or failure_for(refusal)
 
-    def _send_each(self, writes: Sequence[KeyWrite], parallel: int) -> None:
+    def _send_each(
+        self, writes: Sequence[KeyWrite], parallel: int, postponed_codes: frozenset[str]
+    ) -> None:
+        """Send writes. Those that are refused with one of the codes are left in `_postponed`."""
+        self._postponed_codes = postponed_codes
+        self._postponed = []
         self._waiting = self._requests_for(writes)
         self._parallel = parallel
         open_count = open_bytes = 0
@@ -302,6 +320,9 @@ class _KeySender:
                 tally.begun -= 1
                 self._postponed.append(write)
                 self._parallel = 1 if code in _BUSY_CODES else self._parallel
+                if code in _QUOTA and self._held_back:
+                    self._waiting.extendleft(self._requests_for(self._held_back))
+                    self._held_back = ()
                 continue
             elif code == "bad_expiry" and min(earliest, _fixed_expiry(write)) < math.inf:
                 tally.begun -= 1
@@ -421,6 +442,7 @@ def report_tally(
         status, code = cut_short.status, cut_short.code
         if not tally.begun:
             raise Failure(status, code, cut_short.message, cut_short.advice, document)
+        status = REFUSED if status == NOT_FOUND and tally.acked else status
         message = f"{message}: {cut_short.message}"
         advice = f"{cut_short.advice} {advice}" if cut_short.advice else advice
     raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)

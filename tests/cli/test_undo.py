@@ -17,7 +17,7 @@ import pytest
 
 from kvp2p import Client
 from kvp2p.cli.commands import import_export, keys, undo
-from kvp2p.client import RequestFailed
+from kvp2p.client import BatchIncomplete, RequestFailed
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
 from tests.system.cluster.rig import Cluster, running_cluster
@@ -322,6 +322,32 @@ def test_export_and_unchanged_import_of_large_values_wait_for_the_rate(
     assert {key.name: key.version for key in kv.list(space)} == versions
 
 
+def test_replacing_import_deletes_nothing_while_an_entry_is_refused(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    old = kv.put_many(space, {f"old{number}": "v" for number in range(300)})
+    entries = [{"key": "new", "value": "v"}, {"key": "refused", "value": "v"}]
+    options = token_for(kv, "read", "write")
+    with pytest.MonkeyPatch.context() as patch:
+        refusal = BatchIncomplete({"new": ""}, {"refused": RequestFailed("bad_key", "no")}, {})
+        patch.setattr(Client, "put_many", Mock(side_effect=refusal))
+        file = json.dumps(entries).encode()
+        result = run_command("import", space, "-", "--replace", "-y", *options, stdin=file)
+    assert (result.status, "1 refused, 0 unknown, 300 not sent" in result.err) == (3, True)
+    assert {key.name for key in kv.list(space)} == old.keys()
+
+
+def test_import_checks_all_flags_before_the_first_write(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    assert run_command("namespace", "set-flags", space, "on").status == 0
+    file = as_file(**{f"flag{number}": "true" for number in range(300)}, invalid="on")
+    for options in ((), ("--dry-run",)):
+        result = run_command("import", space, "-", *options, stdin=file)
+        assert (result.status, "invalid" in result.err) == (3, True)
+    assert list(kv.list(space)) == []
+
+
 def test_import_waits_for_the_rate_of_its_token(run_command: Run, kv: Client, space: str) -> None:
     file = as_file(**{f"k{number}": "v" for number in range(2_500)})
     options = token_for(kv, "read", "write", requests_per_second=1_000)
@@ -409,6 +435,20 @@ def test_value_that_needs_the_room_of_a_later_key_fits_the_quota(
     kv.admin("PUT", quota, {"bytes": None})
     assert "2 of 2 done, 0 refused, 0 unknown, 0 not sent" in done.err
     assert (kv.get(space, "a"), kv.get(space, "z")) == (large, b"small")
+
+
+def test_replacing_import_deletes_early_if_its_entries_need_the_room(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    kv.put_many(space, {f"old{number}": "x" * 100 for number in range(300)})
+    new = {f"new{number}": "x" * 100 for number in range(300)}
+    account = kv.admin("GET", "/accounts")["accounts"][0]
+    quota = f"/accounts/{account['id']}/quota"
+    kv.admin("PUT", quota, {"bytes": account["usage"]["bytes"] + 100})
+    done = run_command("import", space, "-", "--replace", "--yes", stdin=as_file(**new))
+    kv.admin("PUT", quota, {"bytes": None})
+    assert "600 of 600 done, 0 refused, 0 unknown, 0 not sent" in done.err
+    assert {key.name for key in kv.list(space)} == new.keys()
 
 
 @pytest.mark.parametrize("command", ["undo", "delete", "import"])

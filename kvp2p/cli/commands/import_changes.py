@@ -24,11 +24,12 @@ from urllib.parse import quote
 from kvp2p.cli.bulk_reads import pages_ahead
 from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, expires_too_soon
 from kvp2p.cli.commands.undo import described
+from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import count_progress, print_table, say
 from kvp2p.cli.session import Session
 from kvp2p.client import KeyInfo, RequestFailed, Unavailable
 from kvp2p.client.status.wording import counted
-from kvp2p.core.data.flags import checked_bytes
+from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.row import join_metadata
 from kvp2p.core.limits import (
     ATOMIC_BYTES_MAX,
@@ -65,8 +66,8 @@ class ImportChanges:
 
     def counts(self) -> dict[str, int]:
         counts = Counter(self.kinds.values())
-        known = {kind: counts[kind] for kind in ("create", "overwrite", "delete")}
-        return {**known, "write": counts["write"]} if counts["write"] else {**known}
+        known: dict[str, int] = {kind: counts[kind] for kind in ("create", "overwrite", "delete")}
+        return known | ({"write": counts["write"]} if counts["write"] else {})
 
     def first(self) -> list[dict[str, str]]:
         return [
@@ -238,7 +239,16 @@ def _stores_value(write: KeyWrite) -> bool:
     return write.value is not None and is_alive
 
 
-def fits_atomic_write(session: Session, namespace: str, writes: Sequence[KeyWrite]) -> bool:
+def require_flags(writes: Sequence[KeyWrite]) -> None:
+    """Raise Failure unless each value is a valid flag."""
+    for write in writes:
+        if write.value is not None and (
+            why := why_not_a_flag(write.key.encode(), write.value.read())
+        ):
+            raise Failure(REFUSED, "bad_flag", why, "Nothing was imported. Correct the file.")
+
+
+def fits_atomic_write(writes: Sequence[KeyWrite], *, has_flags: bool) -> bool:
     """Return whether writes are within the limits of one atomic write."""
     if len(writes) > ATOMIC_OPERATIONS_MAX:
         return False
@@ -249,11 +259,7 @@ def fits_atomic_write(session: Session, namespace: str, writes: Sequence[KeyWrit
     if size > ATOMIC_BYTES_MAX:
         return False
     values = (write.value.read() for write in writes if write.value is not None)
-    if sum(map(checked_bytes, values)) <= GROUP_FLAG_BYTES_MAX:
-        return True
-    # If these values are flags, the leader cannot check them all at once.
-    with session.client(RETRY_S) as client:
-        return not client.find_namespace(namespace).has_flags
+    return not has_flags or sum(map(checked_bytes, values)) <= GROUP_FLAG_BYTES_MAX
 
 
 def print_first_changes(session: Session, namespace: str, changes: ImportChanges) -> None:

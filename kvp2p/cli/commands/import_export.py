@@ -33,7 +33,12 @@ from kvp2p.cli.bulk_writes import (
 from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
 from kvp2p.cli.commands.backups import open_backup_file, warn_of_removed_values
 from kvp2p.cli.commands.bucket import bucket_url
-from kvp2p.cli.commands.import_changes import compare, fits_atomic_write, print_first_changes
+from kvp2p.cli.commands.import_changes import (
+    compare,
+    fits_atomic_write,
+    print_first_changes,
+    require_flags,
+)
 from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
@@ -128,7 +133,7 @@ def import_file(
     $evaluators that it uses.
 
     --replace also deletes the keys that the file lacks; --prefix limits this to one prefix. The
-    command asks before it deletes keys.
+    command asks before it deletes keys, and deletes them only after all entries are stored.
 
     The whole file is checked before the first write. That needs up to twice its size in TMPDIR.
 
@@ -145,7 +150,11 @@ def import_file(
         writes = [entry for entry in items if entry.key.startswith(prefix)]
         if len(writes) < len(items):
             say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
-        namespace = session.namespace_id(namespace)
+        with session.client() as client:
+            found = client.find_namespace(namespace, linearizable=True)
+        namespace = found.id
+        if found.has_flags:
+            require_flags(writes)
         changes = compare(session, namespace, prefix, writes, replaces=replaces)
         counts: dict[str, object] = {"unchanged": changes.unchanged}
         if replaces or is_dry_run:
@@ -162,8 +171,16 @@ def import_file(
             say_first_keys(gone)
             if not yes:
                 confirm("Import the file, and delete these keys?", "nothing was imported")
-        is_atomic = fits_atomic_write(session, namespace, changes.writes)
-        tally = write_all(session, namespace, changes.writes, parallel, is_atomic=is_atomic)
+        is_atomic = fits_atomic_write(changes.writes, has_flags=found.has_flags)
+        named = {write.key for write in writes}
+        tally = write_all(
+            session,
+            namespace,
+            [write for write in changes.writes if write.key in named],
+            parallel,
+            last=[write for write in changes.writes if write.key not in named],
+            is_atomic=is_atomic,
+        )
     advice = "Import the file again for the other keys."
     if is_atomic:
         advice = "It was one atomic write, so " + (
