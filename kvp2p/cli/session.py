@@ -79,7 +79,10 @@ class Session:
 
     @contextmanager
     def client(self, retry_s: float = 0) -> Iterator[Client]:
-        """Open a client. By default, a call tries each node once. Its errors become Failure."""
+        """Open a client. Its errors become Failure.
+
+        By default, a call tries each node once. With `retry_s`, it also waits for its token's rate.
+        """
         from kvp2p.client.client import Client
 
         with Client(
@@ -88,6 +91,7 @@ class Session:
             ca_file=self.ca_file or "",
             timeout_s=self.timeout_s,
             retry_s=retry_s,
+            wait_for_rate=retry_s > 0,
         ) as client:
             try:
                 yield client

@@ -298,7 +298,10 @@ class Calls:
         )
         response = yield from self._write("POST", target_of(namespace), (), body)
         version = _version(response)
-        version.values = json.loads(response.body).get("values", {})
+        try:
+            version.values = _document(response).get("values", {})
+        except RequestFailed:
+            raise failure_of(response, "the server", is_write=True) from None
         return version
 
     def increment(

@@ -59,6 +59,7 @@ class _Base:
         ca_file: str | os.PathLike[str] | None = None,
         timeout_s: float = 15.0,
         retry_s: float = 10.0,
+        wait_for_rate: bool = False,
         acknowledge: Acknowledge | None = None,
     ) -> None:
         """Prepare a client; it connects with the first call. Raises ConfigError.
@@ -73,6 +74,7 @@ class _Base:
                      A value of over 32 KiB gets 70 s more, and 2 s for each MiB. A batch of
                      that size gets 10 s more
         retry_s      how long a call retries when all nodes fail. 0 tries each node once
+        wait_for_rate  wait as long as the rate of the token requires, also beyond `retry_s`
         acknowledge  when writes are acknowledged. Default: the setting of the cluster
         """
         url = (os.environ.get("KVP2P_URL") or URL_DEFAULT) if url is None else url
@@ -87,7 +89,7 @@ class _Base:
         ca_file = os.environ.get("KVP2P_CA_FILE") if ca_file is None else os.fspath(ca_file)
         self._token = token or None
         self._ca_file = ca_file or None
-        self._nodes = Nodes(urls, timeout_s, retry_s)
+        self._nodes = Nodes(urls, timeout_s, retry_s, wait_for_rate=wait_for_rate)
         self._calls = Calls(self._nodes, acknowledge)
         self._headers = client_headers(token)
         needs_trust = ca_file or any(endpoint_of(url).is_encrypted for url in urls)

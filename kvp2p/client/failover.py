@@ -50,10 +50,13 @@ _lock: Final = fork_safe_lock()  # guards the newest written version of each cli
 class Nodes:
     """The nodes of one client. Any number of threads or tasks may share them."""
 
-    def __init__(self, urls: Sequence[str], timeout_s: float, retry_s: float) -> None:
+    def __init__(
+        self, urls: Sequence[str], timeout_s: float, retry_s: float, *, wait_for_rate: bool = False
+    ) -> None:
         self.urls = urls
         self.timeout_s = timeout_s
         self.retry_s = retry_s
+        self.wait_for_rate = wait_for_rate
         self.current = 0  # the index of the node that gets the next request
         self.lag_s = 0  # of the node that has answered last
         self._written = b""  # versions are hex digits of one length, so they compare as text
@@ -154,6 +157,7 @@ class Rounds:
 
     def __init__(self, nodes: Nodes, retry_s: float) -> None:
         self._urls = nodes.urls
+        self._wait_for_rate = nodes.wait_for_rate
         self._node = nodes.current
         self.start_again(retry_s)
         self._failures = 0
@@ -197,7 +201,9 @@ class Rounds:
         failure, self._answer = self._answer or failure, None
         # The random part keeps the clients of a lost node from returning all at once.
         pause_s = max(self._pause_s * random.uniform(0.5, 1), failure.retry_after_s)
-        if time.monotonic() + pause_s >= self._deadline:
+        if self._wait_for_rate and failure.code == "rate_limited":
+            self._deadline += pause_s
+        elif time.monotonic() + pause_s >= self._deadline:
             raise failure
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
         yield steps.Pause(pause_s)

@@ -83,6 +83,10 @@ test("many keys of any size are written, each with its own outcome", async () =>
   assert.deepEqual(codes, ["precondition_failed", "bad_key"]);
   assert.deepEqual([[...error.written.keys()], error.unknown.size], [["batch/new"], 0]);
   await assert.rejects(other.putMany(space, [...puts, ...puts]), /occurs twice/);
+  await assert.rejects(other.putMany(space, { a: "1" }), /use Object.entries/);
+  const forEver = { op: "put", key: "batch/nan", value: "v", expiresIn: NaN };
+  await assert.rejects(other.putMany(space, [forEver]), BatchIncomplete);
+  await assert.rejects(other.write(space, [forEver]), { applied: "no" });
   await other.deleteMany(space, [...values.keys(), { key: "batch/new", ifExists: true }]);
   assert.deepEqual(await all(other.list(space, { prefix: "batch/" })), []);
 });

@@ -115,6 +115,13 @@ async def test_success_page_of_another_server_acknowledges_no_write() -> None:
             await client.create_namespace("n")
 
 
+async def test_atomic_write_whose_response_has_no_valid_body_is_unknown() -> None:
+    said = answer(200, b'{"values": {"k": 1', VERSION)
+    async with fake_server(saying(said)) as url, AsyncClient(url) as client:
+        with pytest.raises(OutcomeUnknown):
+            await client.increment("n", "k")
+
+
 async def test_answer_of_a_node_is_raised_instead_of_a_later_failed_connection() -> None:
     async with (
         fake_server(saying(refusal(503, "no_leader", "no"))) as url,

@@ -45,6 +45,14 @@ def test_refused_write_goes_round_the_nodes_with_the_requested_pause(refusal: Re
         steps_of_a_write([refusal, refusal, STORED], retry_s=2)
 
 
+def test_client_may_wait_for_a_rate_beyond_its_time_for_retries() -> None:
+    body = b'{"error": {"code": "rate_limited", "applied": "no"}}'
+    plan = Nodes(["a"], 1, 10, wait_for_rate=True).write("PUT", "/", (), b"")
+    for _ in range(2):
+        assert isinstance(next(plan), SendRequest)
+        assert plan.send(Response(429, [(b"Retry-After", b"60")], body)) == Pause(60)
+
+
 @pytest.mark.parametrize(
     ("answer", "wait_s"),
     [(error(504, "unknown"), 0), (error(504, None), 10), (error(503, None), 10)],

@@ -132,6 +132,9 @@ export class Client {
   }
 
   async putMany(namespace, puts, options = {}) {
+    if (typeof puts === "string" || !puts?.[Symbol.iterator]) {
+      throw new TypeError("puts must be a Map or an array; for an object, use Object.entries");
+    }
     const operations = Array.from(puts, (put) => ({
       ...(Array.isArray(put) ? { key: put[0], value: put[1] } : put),
       op: "put",
@@ -1092,7 +1095,9 @@ function valueHeaders({ headers }) {
 function operationJson({ op, key, value, ifVersion, ifExists, ...rest }) {
   const common = { op, key, if_version: ifVersion ?? undefined, if_exists: ifExists };
   if (op === "delete") return common;
-  const expiry = { expires_in: rest.expiresIn, expires_at: rest.expiresAt ?? undefined };
+  // JSON would turn NaN into null, which means no expiry. A node refuses the text.
+  const time = (seconds) => (Number.isFinite(seconds) ? seconds : seconds?.toString());
+  const expiry = { expires_in: time(rest.expiresIn), expires_at: time(rest.expiresAt) };
   const fields = { ...common, ...expiry, metadata: rest.metadata, headers: rest.headers };
   // JSON would turn NaN into null, which means 1.
   if (!Number.isSafeInteger(rest.by ?? 1)) throw new TypeError("by must be a whole number");

@@ -37,7 +37,7 @@ class _Head:
 
     def __init__(self, file: IO[bytes]) -> None:
         self._readline = file.readline
-        self.close = file.close
+        self.close, self.flush = file.close, file.flush
         self.headers: list[tuple[bytes, bytes]] = []
         self._expects_status = True
         self._lines = 0
