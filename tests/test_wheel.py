@@ -75,6 +75,8 @@ export ARCHIVE=file://$PWD/archive
 kvp2p archive start $ARCHIVE --key file:archive.key --append-only >&2
 kvp2p archive start $ARCHIVE --key file:archive.key --json | grep -c 'append_only": true'
 python -c 'import pty; pty.spawn("kvp2p list settings --long".split())' </dev/null | grep -c NAME
+python -c 'import pty; pty.spawn("kvp2p import settings settings.json".split())' </dev/null |
+    grep -c comparing
 touch worker.js
 kvp2p dev worker.js --bind KV=settings --print-config | grep -c kvNamespace
 python -c 'import asyncio, kvp2p
@@ -155,7 +157,7 @@ def test_base_takes_less_than_30_megabytes(wheel: Path, tmp_path: Path) -> None:
     install_pinned(str(wheel), tmp_path)
     files = [path for path in (tmp_path / "env/lib").rglob("*") if path.is_file()]
     assert any(path.suffix == ".pyc" for path in files)
-    assert sum(path.stat().st_size for path in files) < BASE_BYTES_MAX
+    assert sum(-(-path.stat().st_size // 4_096) * 4_096 for path in files) < BASE_BYTES_MAX
 
 
 @pytest.mark.long
@@ -176,7 +178,7 @@ def test_base_and_replica_work_beside_old_packages(wheel: Path, tmp_path: Path) 
 
         advice = "needs more packages; in the clone of kvp2p, run: pip install"
         assert printed_by(USE_BASE).splitlines() == [
-            *("1", "1", "1", "b'light'", "2"),
+            *("1", "1", "1", "1", "b'light'", "2"),
             *(f"kvp2p: `kvp2p serve` {advice} '.[server]'", "2"),
             *(f"kvp2p: an export from a backup or an archive {advice} '.[server]'", "2"),
             f"kvp2p.extras.MissingExtra: kvp2p.Replica {advice} '.[replica]'",

@@ -8,15 +8,22 @@ applied. If it cannot print a new token, it undoes the change.
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from itertools import zip_longest
+from typing import Any, Final
+from unicodedata import category, east_asian_width
 
 from kvp2p.cli.failures import REFUSED, Failure, interrupted, usage
 from kvp2p.cli.standard_streams import NotPrinted, finish_output, parts_of
 from kvp2p.client.steps import OnProgress
+
+_FOLDED_COLUMNS_MIN: Final = 8  # with less room, the terminal wraps the whole line instead
+_open_bars: list[Any] = []
 
 
 def shown(text: str) -> str:
@@ -45,6 +52,8 @@ def say(text: str) -> None:
     Write all output first, so that no remark follows a result that could not be printed.
     """
     finish_output()
+    for bar in _open_bars:
+        bar.clear()  # its next update draws it again
     sys.stderr.write(shown_lines(text) + "\n")
 
 
@@ -82,16 +91,58 @@ def print_table(
         for row in (columns, *rows) if has_header else rows:
             sys.stdout.write("\t".join(map(shown, row)) + "\n")
         return
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
+    header, *body = (list(map(shown, row)) for row in (columns, *rows))
+    widths = [max(map(_width, cells)) for cells in zip(header, *body, strict=True)]
+    if folds in columns:
+        folded = columns.index(folds)
+        others = sum(widths) - widths[folded] + len(widths) - 1
+        room = shutil.get_terminal_size().columns - others
+        if room >= _FOLDED_COLUMNS_MIN:
+            widths[folded] = min(widths[folded], room)
+    for row in (header, *body):
+        for parts in zip_longest(*map(_wrapped, row, widths), fillvalue=""):
+            padded = (
+                part + " " * (width - _width(part))
+                for part, width in zip(parts, widths, strict=True)
+            )
+            line = " ".join(padded).rstrip()
+            is_bold = row is header and os.environ.get("TERM") != "dumb"
+            sys.stdout.write(f"\x1b[1m{line}\x1b[0m\n" if is_bold else f"{line}\n")
 
-    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
-    for column in columns:
-        table.add_column(column, overflow="fold", no_wrap=column != folds)
-    for row in rows:
-        table.add_row(*(Text(shown(cell)) for cell in row))
-    Console(highlight=False).print(table)
+
+def _width(text: str) -> int:
+    """Return how many columns of a terminal a printable text takes."""
+    if text.isascii():
+        return len(text)
+    spacing = (character for character in text if category(character) not in ("Mn", "Me"))
+    return sum(2 if east_asian_width(character) in "WF" else 1 for character in spacing)
+
+
+def _wrapped(text: str, width: int) -> list[str]:
+    """Return the lines of a cell. They end at a space if there is one."""
+    lines = []
+    while _width(text) > width:
+        end = next(end for end in range(width, 0, -1) if _width(text[:end]) <= width)
+        end = text.rfind(" ", 1, end) + 1 or end
+        lines.append(text[:end])
+        text = text[end:]
+    return [*lines, text]
+
+
+@contextmanager
+def _bar(**settings: Any) -> Iterator[Any]:
+    """Show a line of tqdm on stderr."""
+    from tqdm import tqdm
+
+    tqdm.set_lock(threading.RLock())  # its own lock is a semaphore of the system
+    # tqdm would show nothing on a terminal that reports no size.
+    columns, rows = shutil.get_terminal_size()
+    with tqdm(file=sys.stderr, ncols=columns - 1, nrows=rows, miniters=0, **settings) as bar:
+        _open_bars.append(bar)
+        try:
+            yield bar
+        finally:
+            _open_bars.pop()
 
 
 @contextmanager
@@ -102,18 +153,13 @@ def byte_progress(word: str, *, is_long: bool = True) -> Iterator[OnProgress]:
     if not is_long or not sys.stderr.isatty():
         yield lambda _done, _total: None
         return
-    from rich import console, progress
+    with _bar(desc=word, unit="B", unit_scale=True) as bar:
 
-    columns = (
-        progress.TextColumn(word),
-        progress.BarColumn(),
-        progress.DownloadColumn(),
-        progress.TransferSpeedColumn(),
-        progress.TimeRemainingColumn(),
-    )
-    with progress.Progress(*columns, console=console.Console(stderr=True)) as bar:
-        task = bar.add_task(word, total=None)
-        yield lambda done, total: bar.update(task, completed=done, total=total)
+        def show(done: int, total: int) -> None:
+            bar.total = total
+            bar.update(done - bar.n)
+
+        yield show
 
 
 @contextmanager
@@ -126,19 +172,8 @@ def count_progress(
     if not is_shown or not sys.stderr.isatty():
         yield lambda: None
         return
-    from rich import console, progress
-
-    columns = (
-        progress.TextColumn(word),
-        progress.BarColumn(),
-        progress.MofNCompleteColumn(),
-        progress.TimeRemainingColumn(),
-    )
-    with progress.Progress(
-        *columns, console=console.Console(stderr=True), redirect_stdout=False
-    ) as bar:
-        task = bar.add_task(word, total=total)
-        yield lambda: bar.advance(task)
+    with _bar(desc=word, total=total, unit="") as bar:
+        yield bar.update
 
 
 @contextmanager
@@ -149,10 +184,8 @@ def text_progress() -> Iterator[Callable[[str], None]]:
     if not sys.stderr.isatty():
         yield lambda _text: None
         return
-    from rich import console, text
-
-    with console.Console(stderr=True).status("") as line:
-        yield lambda new: line.update(text.Text(shown(new)))
+    with _bar(bar_format="{elapsed} {desc}", leave=False) as line:
+        yield lambda new: line.set_description_str(shown(new))
 
 
 @contextmanager

@@ -9,7 +9,7 @@ Keeps true:
 * Writing to stderr never fails: text that cannot be written is dropped.
 * Ctrl-C ends the program with INTERRUPTED, also while a slow reader delays the output. In that
   case, the output is lost. It also ends a wait for input in `parts_of`.
-In and out: a program prints with `print`, `sys.stdout`, click or rich. A write that fails raises
+In and out: a program prints with `print`, `sys.stdout` or a library. A write that fails raises
 `NotPrinted`. Catch it only to undo a change, or to report that a change was applied.
 """
 

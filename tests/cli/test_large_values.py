@@ -217,4 +217,4 @@ def test_progress_of_a_large_value_is_shown_on_a_terminal(
     os.close(ours)
     assert process.returncode == 0
     assert (b"writing" if "put" in arguments else b"reading") in said
-    assert b"3.0/3.0 MB" in said
+    assert b"3.00M/3.00M" in said
