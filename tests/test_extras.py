@@ -7,7 +7,9 @@ import tomllib
 
 import pytest
 
+from kvp2p.cli.main import _Command
 from kvp2p.extras import MODULES, MissingExtra, require_extra
+from tests.cli.command_tree import all_commands
 from tests.test_house_rules import ROOT
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -49,6 +51,16 @@ def test_modules_of_an_extra_are_those_that_it_adds(extra: str) -> None:
 def test_old_application_has_each_lower_bound() -> None:
     bounds = {requirement.replace(">=", "==") for requirement in BASE + EXTRAS["replica"]}
     assert bounds - set(PYPROJECT["dependency-groups"]["old-application"]) == {"lmdb==3.0.0,<4"}
+
+
+def test_documents_name_exactly_the_commands_that_need_the_server() -> None:
+    page = (ROOT / "kvp2p/docs/guides/use/installation.md").read_text()
+    sentence = page.partition("These commands need `server`:")[2].partition(", and `export`")[0]
+    assert set(re.findall("`(.+?)`", sentence)) == {
+        " ".join(words)
+        for words, command in all_commands()
+        if isinstance(command, _Command) and command._listed.needs_server
+    }
 
 
 def test_other_system_is_told_that_a_node_needs_linux(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,6 +43,12 @@ def test_missing_key_and_list_also_warn(kvp2p: Run) -> None:
     assert kvp2p("list", "settings").err.startswith(WARNING)
 
 
+def test_export_warns_that_its_file_may_be_out_of_date(kvp2p: Run) -> None:
+    exported = kvp2p("export", "settings")
+    assert json.loads(exported.out) == [{"key": "theme", "value": "dark"}]
+    assert WARNING in exported.err
+
+
 def test_linearizable_read_and_current_node_get_no_warning(kvp2p: Run, node: FakeNode) -> None:
     assert kvp2p("get", "settings", "theme", "--linearizable").err == ""
     node.lag_s = 0

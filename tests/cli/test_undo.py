@@ -337,6 +337,22 @@ def test_replacing_import_deletes_nothing_while_an_entry_is_refused(
     assert {key.name for key in kv.list(space)} == old.keys()
 
 
+def test_import_whose_namespace_is_deleted_midway_exits_as_refused(
+    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_many = Client.put_many
+
+    def put_and_delete(client: Client, namespace: str, puts: Any) -> object:
+        versions = put_many(client, namespace, puts)
+        kv.delete_namespace(space)
+        return versions
+
+    monkeypatch.setattr(Client, "put_many", put_and_delete)
+    file = as_file(**{f"k{number}": "v" for number in range(1_001)})
+    result = run_command("import", space, "-", stdin=file)
+    assert (result.status, "1000 of 1001 done, 1 refused" in result.err) == (3, True)
+
+
 def test_import_checks_all_flags_before_the_first_write(
     run_command: Run, kv: Client, space: str
 ) -> None:
