@@ -252,10 +252,11 @@ def delete(
 def _delete_prefix(
     session: Session, namespace: str, prefix: str, *, is_dry_run: bool, yes: bool
 ) -> None:
-    namespace = session.namespace_id(namespace)
+    # `kvp2p get` is in this module too, and must not load these.
     from kvp2p.cli.bulk_reads import existing_keys
     from kvp2p.cli.bulk_writes import KeyWrite, report_tally, say_first_keys, write_all
 
+    namespace = session.namespace_id(namespace)
     names = existing_keys(session, namespace, prefix)
     found = counted(len(names), "key")
     say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")

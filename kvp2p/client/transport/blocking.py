@@ -14,6 +14,8 @@ import re
 import socket
 import ssl
 from collections.abc import Iterator
+from functools import partial
+from itertools import chain
 from typing import IO, Final, cast
 
 from kvp2p.client import steps
@@ -28,11 +30,11 @@ _NETWORK_ERRORS: Final = (OSError, http.client.HTTPException)
 
 
 class _Head:
-    """Stands between the socket and `http.client` while the head of a response arrives.
+    """Reads the head of a response from the socket, and passes some lines on to `http.client`.
 
-    `http.client` would take the end of the connection for the end of the head. It also parses
-    headers as an e-mail, which takes a quarter of the time of a GET. So it gets only those that say
-    where the body ends, and `headers` has them all.
+    `http.client` accepts a head that is cut short, so this class raises IncompleteRead for one.
+    Its header parser also takes a quarter of the time of a GET. So it gets only the headers that
+    say where the body ends. `headers` has all of them.
     """
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -149,7 +151,8 @@ class BlockingStream:
 class BlockingTransport:
     """The connections of one client in one process. Threads may share them.
 
-    `last_write` is true once a write may have left, or is the file that it sends.
+    `last_write` becomes true when a write begins to be sent. If its body is a file, it is that
+    `FileBody` instead, which knows whether its last part was sent.
     """
 
     def __init__(self, headers: Headers, trust: ssl.SSLContext | None) -> None:
@@ -179,26 +182,24 @@ class BlockingTransport:
     def _write(self, step: SendRequest, connection: _HttpConnection) -> ConnectionLost | None:
         """Send a request. Return None if a response may follow."""
         endpoint = endpoint_of(step.url)
-        timeout_s = step.silent_s
-        if connection.socket.gettimeout() != timeout_s:
-            connection.socket.settimeout(timeout_s)
+        if connection.socket.gettimeout() != step.silent_s:
+            connection.socket.settimeout(step.silent_s)
         request = connection.http
         target = endpoint.base_path + step.target
         request.putrequest(step.method, target, skip_host=True, skip_accept_encoding=True)
         for name, value in connections.request_headers(step, endpoint, self._headers):
             request.putheader(name, value)
-        parts = _parts_of(step.body)
+        send_parts = (partial(request.send, part) for part in _parts_of(step.body))
         if step.is_write:
             self.last_write = step.body if isinstance(step.body, FileBody) else True
-        part: bytes | memoryview | None = b""
-        while part is not None:
+        # Only the sending is in the `try`: an error of the caller's file must reach the caller.
+        for send in chain([partial(request.endheaders)], send_parts):
             try:
-                request.send(part) if part else request.endheaders()
+                send()
             except TimeoutError:
                 return connections.interrupted(step, connections.TIMED_OUT)
             except OSError:
                 break  # a node that refuses a body answers, and then closes the connection
-            part = next(parts, None)
         return None
 
     def release(self, step: SendRequest, connection: _HttpConnection, *, is_reusable: bool) -> None:
