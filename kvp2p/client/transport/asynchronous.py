@@ -1,8 +1,9 @@
 """The transport of `AsyncClient`: the connections of httpcore2, under trio or asyncio.
 
 Decides: how many requests are in flight, and how long the others wait.
-Keeps true: a request is sent once, and no redirect is followed [I10]. Any number of tasks needs a
-limited number of connections [I9], and a read never waits behind requests that need the leader.
+Keeps true: a request is sent once, and no redirect is followed [I10]. The number of requests in
+flight is limited [I9], except for watches and downloads. Writes and reads with `linearizable` have
+a limit of their own, so they do not delay other reads.
 In and out: as in `blocking.py`. The pool of httpcore2 is not used, because it looks at all its
 connections for each request.
 """
@@ -22,8 +23,8 @@ from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, Send
 from kvp2p.client.transport import async_socket, connections
 from kvp2p.client.transport.connections import ConnectionPool, endpoint_of
 
-# For each node: so many reads, and so many requests that need the leader. Streams do not count,
-# because a watch never ends. Guess: aiohttp and httpx have the same default.
+# The most reads in flight at one node. The same limit applies to writes and linearizable reads
+# together. Guess: aiohttp and httpx have the same default.
 REQUESTS_MAX: Final = 100
 _LOOKUPS_MAX: Final = 8  # threads that look up host names; guess
 _NETWORK_ERRORS: Final = (
@@ -65,7 +66,7 @@ class _FileParts:
 
 
 class _Slots:
-    """The places for requests of one kind to one node."""
+    """Limits the requests of one kind that are in flight at one node."""
 
     def __init__(self) -> None:
         self.free = anyio.Semaphore(REQUESTS_MAX, fast_acquire=True)
@@ -140,7 +141,8 @@ class AsyncTransport:
         silences = slots.silences
         await slots.free.acquire()
         try:
-            # Otherwise each hundred requests would wait for a silent node in turn.
+            # The node has fallen silent while this request waited. Fail now, so that the queue
+            # does not need one timeout for each hundred requests.
             if slots.silences != silences:
                 return connections.not_connected(step, "an earlier request got no answer"), None
             responses = slots.responses

@@ -94,7 +94,7 @@ class ConnectionPool(Generic[Connection]):
     def __init__(self) -> None:
         self._idle: dict[str, deque[tuple[float, Connection]]] = {}  # by URL, the oldest first
         self.busy: set[Connection] = set()
-        self.paused: set[Connection] = set()  # busy with a stream that no caller waits for now
+        self.paused: set[Connection] = set()  # busy ones whose stream is not being read now
         self._is_closed = False
 
     def take_idle(self, url: str) -> Connection | None:

@@ -154,7 +154,10 @@ class TokenChecker:
             return None
 
     def checked_token(self, authorization: bytes) -> Token:
-        """Return the token of a header that was granted a permission in this `generation`."""
+        """Return the token of an Authorization header that has passed a check in this `generation`.
+
+        Raises KeyError for any other header.
+        """
         return self._tokens[authorization]
 
     def needs_verifying(self, authorization: bytes) -> bool:

@@ -64,7 +64,10 @@ _OVERHEAD_BYTES: Final = 1_024  # for the objects of a kept GET, besides the byt
 
 @dataclass(frozen=True, slots=True)
 class _KeptGet:
-    """What the general path has derived from a GET. `token` is None on a port without tokens."""
+    """The namespace, token and response format of an earlier GET, for the GETs that repeat it.
+
+    `token` is None if the port needs no token.
+    """
 
     namespace: NamespaceId
     value_format: ValueFormat
