@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import builtins
 import json
-import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import starmap
@@ -47,11 +46,11 @@ from kvp2p.client.many_writes import ManyWrites
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
 from kvp2p.client.watching import ValueFetcher, watch_events
 from kvp2p.core.data.row import VALUE_HEADERS
+from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
 _GET_MANY_ATTEMPTS = 5  # guess: large values seldom change
-_ID = re.compile("[0-9a-f]{32}")  # no title looks like this
 
 
 class Calls:
@@ -268,7 +267,7 @@ class Calls:
         self, namespace: str, operations: Iterable[AtomicPut | AtomicDelete]
     ) -> Plan[dict[str, str]]:
         many = ManyWrites(self._nodes, self._write_headers, operations)
-        if many.keys and not _ID.fullmatch(namespace):
+        if many.keys and not LOOKS_LIKE_ID.fullmatch(namespace):
             namespace = yield from self.namespace_id(namespace, linearizable=True)
 
         def put_large(put: AtomicPut) -> Plan[WrittenVersion]:

@@ -25,6 +25,7 @@ NodeId = NewType("NodeId", bytes)  # 16 random bytes; `kvp2p init` generates the
 ClusterId = NewType("ClusterId", bytes)  # 16 random bytes
 NamespaceId = NewType("NamespaceId", bytes)  # 16 bytes; the id of a deleted namespace is not reused
 AccountId = NewType("AccountId", bytes)  # 16 bytes
+LOOKS_LIKE_ID = re.compile(r"[0-9A-Fa-f]{32}")  # such an id as text; no title may look like this
 # 8 bytes. A node gets a new one when its store was replaced by an older copy, because the copy has
 # forgotten the node's latest promises.
 DiskId = NewType("DiskId", bytes)

@@ -5,13 +5,12 @@ In and out: a key or a title in; a RequestError out. `core/limits.py` has the nu
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import KEY_BYTES_MAX, NAMESPACE_TITLE_CHARS_MAX
 
-LOOKS_LIKE_ID: Final = re.compile(r"[0-9A-Fa-f]{32}")
 UNDECODABLE: Final = "Could not URL-decode key name"
 
 

@@ -14,9 +14,9 @@ from functools import lru_cache
 from typing import Final
 
 from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import ACCESS_CACHED_MAX
 from kvp2p.runtime.key_validation import (
-    LOOKS_LIKE_ID,
     UNDECODABLE,
     InvalidKey,
     require_key,

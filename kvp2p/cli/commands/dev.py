@@ -29,9 +29,9 @@ from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Token, Url, session_of
 from kvp2p.cli.standard_streams import ENDING_SIGNALS
+from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.net.addresses import LOOPBACK
 from kvp2p.net.free_ports import check_port
-from kvp2p.runtime.key_validation import LOOKS_LIKE_ID
 
 COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April 2025
 SOURCE: Final = "source"

@@ -13,9 +13,9 @@ from urllib.parse import unquote
 
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.http.cloudflare import errors
 from kvp2p.http.cloudflare.errors import CloudflareError
-from kvp2p.runtime.key_validation import LOOKS_LIKE_ID
 from kvp2p.runtime.tokens.token_check import TokenChecker
 from kvp2p.store.reads.replica import View
 

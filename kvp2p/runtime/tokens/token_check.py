@@ -42,10 +42,9 @@ from kvp2p.core.data.system_rows import (
     token_key,
 )
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.ids import LOOKS_LIKE_ID, SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import ACCESS_CACHED_MAX
 from kvp2p.core.state.store_port import system_rows_under
-from kvp2p.runtime.key_validation import LOOKS_LIKE_ID
 from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 from kvp2p.runtime.tokens.url_tokens import IN_URL, StreamTokenClaims, parse_url_token
 from kvp2p.runtime.url_paths import decode_name, title_in
