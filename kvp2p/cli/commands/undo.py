@@ -363,15 +363,11 @@ def _print_first(session: Session, namespace: str, keys: Sequence[KeyAt]) -> Non
 def _described(client: Client, namespace: str, key: str, info: ValueInfo | None) -> str:
     if info is None:
         return "-"
-    is_small = info.size <= INLINE_VALUE_BYTES_MAX
-    found = client.find(namespace, key, version=info.version) if is_small else None
-    return described(
-        None if found is None else found.value,
-        info.size,
-        info.metadata,
-        info.headers,
-        info.expires_at,
-    )
+    value = None  # a large value is described by its size
+    if info.size <= INLINE_VALUE_BYTES_MAX:
+        found = client.find(namespace, key, version=info.version)
+        value = found.value if found else None
+    return described(value, info.size, info.metadata, info.headers, info.expires_at)
 
 
 def described(
