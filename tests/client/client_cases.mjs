@@ -302,6 +302,18 @@ function answerWith(context, ...responses) {
   return () => mock.calls.map((call) => new URL(call.arguments[0]).host);
 }
 
+test("a value and the client have the lag of the node", async (context) => {
+  const missing = { error: { code: "key_not_found" } };
+  answerWith(
+    context,
+    () => new Response("v", { headers: { "KV-Version": "01", "KV-Lag": 42 } }),
+    () => Response.json(missing, { status: 404, headers: { "KV-Lag": 11 } }),
+  );
+  const kv = connect(["http://a"]);
+  assert.deepEqual([(await kv.get(space, "k")).lagSeconds, kv.lagSeconds], [42, 42]);
+  assert.deepEqual([await kv.get(space, "k"), kv.lagSeconds], [null, 11]);
+});
+
 test("a write is repeated only with proof that it was not applied", async (context) => {
   const error = (status, applied) => () => Response.json({ error: { applied } }, { status });
   const page = () => new Response("<html>", { status: 502, waitSeconds: 10 });
