@@ -1,0 +1,50 @@
+"""How many bytes a link may have on their way, so that its line is full and its queue short.
+
+Decides: a link may have as many bytes in flight as its peer has confirmed in the last 1.5 s.
+Keeps true: on a line that is full, a byte is confirmed about 1.5 s after it was sent, whatever the
+rate and the buffers of the line. So an urgent message waits at most that long. Links that share a
+line share this time. While the line has room, the window grows with each round trip.
+In and out: sent and confirmed bytes, with the monotonic clock, in; the size of the window out.
+Source: the aim of LEDBAT (RFC 6817), by Little's law instead of measured delays. TCP alone fills
+every buffer on the way, and those of a thin line can hold minutes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+# With a longer round trip, the window stays at its minimum. A geostationary satellite has 0.6 s.
+FLIGHT_NS: Final = 1_500_000_000
+WINDOW_BYTES_MIN: Final = 8 * 1024  # 2 s at 32 kbit/s; TCP begins with 14 kB
+_STEP_NS: Final = FLIGHT_NS // 15  # confirmations within this time are counted together [I9]
+
+
+class SendWindow:
+    """The window of one direction of a link. `in_flight` is sent, and not confirmed yet."""
+
+    __slots__ = ("_confirmed", "_confirmed_bytes", "in_flight")
+
+    def __init__(self) -> None:
+        self.in_flight = 0
+        self._confirmed: deque[tuple[int, int]] = deque()  # when, and how many bytes
+        self._confirmed_bytes = 0
+
+    def size(self, now_ns: int) -> int:
+        """Return how many bytes may be in flight now."""
+        while self._confirmed and self._confirmed[0][0] + FLIGHT_NS <= now_ns:
+            self._confirmed_bytes -= self._confirmed.popleft()[1]
+        return max(WINDOW_BYTES_MIN, self._confirmed_bytes)
+
+    def on_sent(self, size: int) -> None:
+        """Count bytes that the peer will confirm."""
+        self.in_flight += size
+
+    def on_confirmed(self, size: int, now_ns: int) -> None:
+        """Count bytes that have reached the peer."""
+        self.in_flight -= size
+        self._confirmed_bytes += size
+        if self._confirmed and now_ns < self._confirmed[-1][0] + _STEP_NS:
+            now_ns, earlier_size = self._confirmed.pop()
+            size += earlier_size
+        self._confirmed.append((now_ns, size))
