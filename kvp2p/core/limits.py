@@ -648,6 +648,7 @@ EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at
 EDGE_UPLOADS_MAX: Final = UPLOADS_MAX // 8  # large values that one edge is uploading to a member
 PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess
 PUBLISHER_LINKS_PER_EDGE_MAX: Final = 8  # so a stolen edge cannot take them all. An edge dials 6
+PUBLISHER_KEPT_BYTES_MAX: Final = 32 * 1024 * 1024  # writes that wait for their streams; guess
 PUBLISHER_UNPROVEN_MAX: Final = 512  # the links that are not authenticated yet; guess
 # The first message of a link comes from a stranger. At a member it is a short proof. At an edge it
 # may have the signing keys, or a certificate with the longest patterns.

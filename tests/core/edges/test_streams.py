@@ -79,16 +79,22 @@ def test_pattern_matches_an_id_or_a_title_of_the_first_account(
     assert matches([pattern], StoredNamespace(MENU, account, title, 0), ACCOUNT) == expected
 
 
-@pytest.mark.parametrize("is_live", [False, True])
-def test_edge_gets_only_the_tokens_that_concern_its_namespaces(*, is_live: bool) -> None:
+@pytest.mark.parametrize("way", ["snapshot", "push", "graft"])
+def test_edge_gets_only_the_tokens_that_concern_its_namespaces(way: str) -> None:
     world = World()
-    world.write(Put(SYSTEM_NAMESPACE, b"token/invalid", b"{"))
     edge = world.add_edge("till")
-    world.run(1 if is_live else 0)
+    world.run(0 if way == "snapshot" else 1)
+    if way == "graft":
+        edge.stop()
+        world.run(1)
+    world.write(Put(SYSTEM_NAMESPACE, b"token/invalid", b"{"))
     both, revoked = world.add_token("both", MENU, SECRETS), world.add_token("revoked")
     foreign = [world.add_token("a", SECRETS), world.add_token("b", account=OTHER_ACCOUNT)]
-    world.run(0.1 if is_live else 0)
+    foreign.append(world.add_token("c", MENU, account=OTHER_ACCOUNT))
+    world.run(0.1 if way == "push" else 0)
     world.write(Delete(SYSTEM_NAMESPACE, revoked), Delete(SYSTEM_NAMESPACE, foreign[0]))
+    if way == "graft":
+        edge.start()
     world.run(1)
     assert system_keys(edge) == {namespace_key(MENU), both, world.add_token("writer")}
     sent = b"".join(map(encode, edge.received))
@@ -213,6 +219,7 @@ def test_edge_trims_its_log() -> None:
 
 def test_long_log_of_other_namespaces_is_passed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvp2p.core.edges.publisher.streams.DELTA_POSITIONS_MAX", 100)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.open_streams.DELTA_POSITIONS_MAX", 100)
     world = World()
     edge = world.add_edge("till")
     world.run(1)

@@ -33,7 +33,7 @@ def test_missed_goal_ends_with_status_1(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(figures, "IDLE_S", 10)
-    monkeypatch.setattr("kvp2p.core.edges.publisher.machine.HEARTBEAT_NS", 500_000_000)
+    monkeypatch.setattr("kvp2p.core.edges.publisher.open_streams.HEARTBEAT_NS", 500_000_000)
     assert show_figures(10, 0) == 1
     assert "B/s (goal 200: MISSED)" in capsys.readouterr().out
 

@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 
 from kvp2p.core.data.edges import (
     EDGE_PREFIX,
-    REVOKED_PREFIX,
     SIGNING_KEY,
     Address,
     EdgeRow,
@@ -22,22 +21,21 @@ from kvp2p.core.data.edges import (
     decode_row_value,
     stream_of,
 )
-from kvp2p.core.data.log_entry import PURGE_MARK
 from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
-    TOKEN_PREFIX,
     StoredNamespace,
     decode_namespace,
     shows_namespace,
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
-from kvp2p.core.limits import DELTA_POSITIONS_MAX, EDGE_NEIGHBOURS_MAX
+from kvp2p.core.limits import EDGE_NEIGHBOURS_MAX
 from kvp2p.core.member.shared_state import Random
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 
-_IN_STREAMS: Final = (NAMESPACE_PREFIX, TOKEN_PREFIX, REVOKED_PREFIX, PURGE_MARK)
+# Reading more positions takes longer than reading all rows of a large cluster again. Guess.
+_POSITIONS_MAX: Final = 200_000
 _KEPT: Final = (NAMESPACE_PREFIX, EDGE_PREFIX, SIGNING_KEY)
 
 
@@ -49,14 +47,25 @@ class KnownEdge(NamedTuple):
     stream: StreamId
 
 
+class DirectoryChanges(NamedTuple):
+    """The keys of the system rows, and the names of the edges, that an update may have changed.
+
+    After a reload, `keys` has only those that the directory keeps. All others may have changed too.
+    """
+
+    keys: list[bytes]
+    edges: list[str]
+    is_reload: bool
+
+
 class Directory:
-    """A cache of the system rows. `generation` rises when those of a stream may have changed."""
+    """A cache of the system rows."""
 
     def __init__(self) -> None:
         self.edges: dict[str, KnownEdge] = {}
         self.namespaces: dict[bytes, StoredNamespace] = {}
         self.signing: SigningRow | None = None
-        self.generation = 0
+        self._changed_edges: list[str] = []
         self._sites: dict[tuple[str | None, StreamId], list[str]] = {}  # names, in order
         self.position = VERSION_ZERO
 
@@ -64,23 +73,24 @@ class Directory:
         """Read everything again at the next update."""
         self.position = VERSION_ZERO
 
-    def update(self, txn: ReadTransaction) -> bool:
-        """Read what has changed. Return whether it includes a system row."""
+    def update(self, txn: ReadTransaction) -> DirectoryChanges | None:
+        """Read what has changed. Return None if that includes no system row."""
         if txn.position == self.position:
-            return False
-        written = list(islice(txn.positions(self.position), DELTA_POSITIONS_MAX))
+            return None
+        log = txn.positions(self.position)
         is_complete = VERSION_ZERO < self.position >= txn.log_start
+        written = islice(log, _POSITIONS_MAX if is_complete else 0)
+        keys = {key for _, (namespace, key) in written if namespace == SYSTEM_NAMESPACE}
+        is_reload = not is_complete or next(log, None) is not None
         self.position = txn.position
-        if is_complete and len(written) < DELTA_POSITIONS_MAX:
-            keys = {key for _, (namespace, key) in written if namespace == SYSTEM_NAMESPACE}
-            self.generation += any(key.startswith(_IN_STREAMS) for key in keys)
-        else:
+        if is_reload:
             keys = {key for prefix in _KEPT for key, _ in system_rows_under(txn, prefix)}
             keys |= {SIGNING_KEY, *self.namespaces, *(EDGE_PREFIX + x.encode() for x in self.edges)}
-            self.generation += 1
-        for key in sorted(keys):
+        ordered = sorted(keys)
+        for key in ordered:
             self._read(key, txn.row(SYSTEM_NAMESPACE, key))
-        return bool(keys)
+        edges, self._changed_edges = self._changed_edges, []
+        return DirectoryChanges(ordered, edges, is_reload) if keys else None
 
     def _read(self, key: bytes, row: bytes | None) -> None:
         if key == SIGNING_KEY:
@@ -100,6 +110,7 @@ class Directory:
             if row is not None and row_version(row) == known.version:
                 return
             del self.edges[name]
+            self._changed_edges.append(name)
             site = (known.row.site, known.stream)
             if known.row.url:
                 self._sites[site].remove(name)

@@ -12,18 +12,16 @@ can run in a process of its own, and edges cannot delay elections or writes.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, NamedTuple, assert_never
 
 from msgspec import structs
 
-from kvp2p.core.data.edges import REWIND_KEY, Address, SigningRow, StreamId, edge_put
-from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.data.edges import REWIND_KEY, Address, SigningRow, edge_put
 from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import (
     HANDSHAKE_NS,
-    HEARTBEAT_NS,
     MS,
     NEVER,
     REPEATED_REQUEST,
@@ -45,17 +43,10 @@ from kvp2p.core.edges.events import (
     Wake,
 )
 from kvp2p.core.edges.messages import EdgeMessage, EdgeReport, Graft, PartRequest, encode
-from kvp2p.core.edges.publisher.directory import Directory, KnownEdge
+from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges, KnownEdge
 from kvp2p.core.edges.publisher.edge_writes import EdgeWrites, LinkWrites
-from kvp2p.core.edges.publisher.streams import (
-    Holding,
-    StreamChanges,
-    holding_of,
-    read_changes,
-    read_range,
-    state_digest,
-    system_rows_of,
-)
+from kvp2p.core.edges.publisher.open_streams import OpenStreams, Stream
+from kvp2p.core.edges.publisher.streams import StreamChanges, read_changes, read_range
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import RemoteProtocolError, RowsLost
@@ -76,7 +67,6 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 
 _SILENCE_NS: Final = 4 * REPORT_NS
 _REVIEW_NS: Final = 1_000 * MS
-_DIGEST_NS: Final = 10_000 * MS  # between two deltas with the state hash; guess
 _URL_CHANGE_NS: Final = 60_000 * MS  # an edge can cause one write in this time; guess
 _CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
 
@@ -96,23 +86,6 @@ class Contact(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Stream:
-    """`scanned` is how far the log was read. The stream has had no writes since `published`."""
-
-    id: StreamId
-    patterns: tuple[str, ...]
-    holding: Holding
-    generation: int
-    scanned: Version
-    published: Version
-    heartbeat_at_ns: int
-    digest_at_ns: int = 0
-    system_rows: list[KeyedRow] | None = None
-    links: int = 0
-    subscribers: dict[LinkId, None] = field(default_factory=dict)
-
-
-@dataclass(slots=True, eq=False)
 class _Session:
     number: LinkId
     tls_key: bytes
@@ -123,7 +96,7 @@ class _Session:
     name: str = ""
     url: str = ""
     edge: KnownEdge | None = None  # as it was at the handshake
-    stream: _Stream | None = None
+    stream: Stream | None = None
 
 
 class PublisherMachine:
@@ -133,7 +106,7 @@ class PublisherMachine:
         self.contacts: dict[str, Contact] = {}
         self.directory = Directory()
         self.sessions: dict[LinkId, _Session] = {}
-        self.streams: dict[StreamId, _Stream] = {}
+        self.streams = OpenStreams(self.directory)
         self.wake_at_ns = NEVER
         self.deltas_signed = self.rejected_links = 0
         self._cluster_key = cluster_key
@@ -148,8 +121,8 @@ class PublisherMachine:
         self._unproven = Places[LinkId](PUBLISHER_UNPROVEN_MAX)
         self._queued: dict[tuple[LinkId, type], Graft | PartRequest] = {}
         self._url_changed_ns: dict[str, int] = {}
-        self._review_at_ns = self._publish_at_ns = 0
-        self._position = VERSION_ZERO
+        self._sessions_by_name: dict[str, list[_Session]] = {}
+        self._review_at_ns = 0
 
     def handle(
         self, event: PublisherEvent, now: Now, txn: ReadTransaction
@@ -173,7 +146,8 @@ class PublisherMachine:
                 self._writes.on_reply(event, self._now_ns)
             case _:
                 assert_never(event)
-        self.wake_at_ns = min(self._publish_at_ns, self._review_at_ns) if self.sessions else NEVER
+        turn_at_ns = self.streams.wake_at_ns(txn)
+        self.wake_at_ns = min(turn_at_ns, self._review_at_ns) if self.sessions else NEVER
         if self._queued:
             self.wake_at_ns = self._now_ns
         effects, self._effects = self._effects, []
@@ -218,18 +192,15 @@ class PublisherMachine:
             self._close_all("this member has changed its epoch")
         # With uncovered rows, the store is not the state at any position. So it publishes nothing.
         self._is_covered = txn.uncovered == VERSION_ZERO
-        if self._is_covered and directory.update(txn):
-            self._on_system_rows()
+        if self._is_covered and (changes := directory.update(txn)):
+            self._on_system_rows(changes)
         if self._now_ns >= self._review_at_ns:
             self._review_at_ns = self._now_ns + _REVIEW_NS
             self._close_silent()
-        if txn.position != self._position or self._now_ns >= self._publish_at_ns:
-            self._position = txn.position
-            self._publish_at_ns = NEVER
-            for stream in self.streams.values():
-                self._publish(stream)
+        for due in self.streams.take_turn(txn, self._now_ns):
+            self._emit(Transmit(tuple(due.stream.subscribers), self._sign_delta(*due)))
 
-    def _on_system_rows(self) -> None:
+    def _on_system_rows(self, changes: DirectoryChanges) -> None:
         directory = self.directory
         self._removed = removed_members_of(self._txn)
         if directory.signing != self._signing:
@@ -238,68 +209,31 @@ class PublisherMachine:
             self._close_all("the cluster has a new signing key")
         if reason := self._why_closed():
             self._close_all(reason)
-        for session in list(self.sessions.values()):
-            known = directory.edges.get(session.name)
-            if session.edge is not None and known is not session.edge:
-                if known is None or structs.replace(known.row, url="") != structs.replace(
-                    session.edge.row, url=""
-                ):
-                    self._close(session, "an administrator has changed this edge", messages.RENEW)
-                else:
-                    session.edge = known
-        for name in self.contacts.keys() - directory.edges.keys():
-            del self.contacts[name]
+        for name in changes.edges:
+            self._on_edge_changed(name)
+        self.streams.on_system_rows(self._txn, changes)
 
-    def _publish(self, stream: _Stream) -> None:
-        """Send the next delta of a stream, or a heartbeat if one is due."""
-        txn = self._txn
-        changes = StreamChanges(stream.scanned)
-        is_due = self._now_ns >= stream.heartbeat_at_ns
-        if self._is_covered:
-            found = (
-                read_changes(txn, stream.holding, stream.scanned) if self._is_same(stream) else None
-            )
-            if found is None:  # the gap or the new holding makes the edges take a snapshot
-                stream.published = txn.position
-                is_due = True
-            changes = found or StreamChanges(txn.position)
-        stream.scanned = changes.upto
-        if is_due or changes.writes or changes.purge:
-            if stream.subscribers:
-                push = self._sign_delta(stream, stream.published, changes, self._due_digest(stream))
-                self._emit(Transmit(tuple(stream.subscribers), push))
-            stream.published = changes.upto
-            stream.heartbeat_at_ns = self._now_ns + HEARTBEAT_NS
-        has_more = self._is_covered and stream.scanned < txn.position
-        self._publish_at_ns = min(self._publish_at_ns, 0 if has_more else stream.heartbeat_at_ns)
-
-    def _due_digest(self, stream: _Stream) -> int | None:
-        is_at_end = self._is_covered and stream.scanned == self._txn.position
-        if not is_at_end or self._now_ns < stream.digest_at_ns or self._txn.lost_ranges:
-            return None
-        stream.digest_at_ns = self._now_ns + _DIGEST_NS
-        return state_digest(self._txn, stream.holding.namespaces)
-
-    def _is_same(self, stream: _Stream) -> bool:
-        """Update the holding of a stream. Return whether it has the same namespaces as before."""
-        before, directory = stream.holding, self.directory
-        if stream.generation != directory.generation:
-            stream.generation = directory.generation
-            stream.system_rows = None
-            stream.holding = self._holding(stream.patterns)
-        return stream.holding == before
-
-    def _holding(self, patterns: tuple[str, ...]) -> Holding:
-        return holding_of(patterns, self.directory.namespaces.values(), self._txn.identity.account)
+    def _on_edge_changed(self, name: str) -> None:
+        known = self.directory.edges.get(name)
+        for session in list(self._sessions_by_name.get(name, ())):
+            assert session.edge is not None, "only an admitted edge has a name"
+            if known is None or structs.replace(known.row, url="") != structs.replace(
+                session.edge.row, url=""
+            ):
+                self._close(session, "an administrator has changed this edge", messages.RENEW)
+            else:
+                session.edge = known
+        if known is None:
+            self.contacts.pop(name, None)
 
     def _sign_delta(
-        self, stream: _Stream, after: Version, changes: StreamChanges, digest: int | None = None
+        self, stream: Stream, after: Version, changes: StreamChanges, digest: int | None = None
     ) -> messages.Push:
         txn = self._txn
         upto = changes.upto
         clock_ms = self._clock_ms()
         lag_ms = self._lag_ms()
-        is_at_end = upto == txn.position or (upto, stream.scanned) == (
+        is_at_end = upto == txn.position or (upto, self.streams.scanned(stream)) == (
             stream.published,
             txn.position,
         )
@@ -383,10 +317,10 @@ class PublisherMachine:
         self._queued.pop((number, PartRequest), None)
         self._writes.on_link_ended(session.writer)
         if stream is not None:
-            stream.subscribers.pop(number, None)
-            stream.links -= 1
-            if not stream.links:
-                del self.streams[stream.id]
+            self.streams.detach(stream, number)
+            self._sessions_by_name[session.name].remove(session)
+            if not self._sessions_by_name[session.name]:
+                del self._sessions_by_name[session.name]
 
     def _on_message(self, event: Arrived) -> None:
         session = self.sessions.get(event.link)
@@ -435,34 +369,21 @@ class PublisherMachine:
             self._close(session, "this edge waits for `kvp2p edge adopt`")
             return
         self._unproven.release(session.number)
-        others = [other for other in self.sessions.values() if other.name == proof.name]
+        others = self._sessions_by_name.get(proof.name, [])
+        self._sessions_by_name[proof.name] = [*others, session]
         session.name = proof.name
         session.edge = known
         session.heard_ns = self._now_ns
         session.writer.name = proof.name
-        session.stream = self.streams.get(known.stream) or self._open_stream(known)
-        session.stream.links += 1
+        session.stream = self.streams.attach(
+            known.stream, known.row.namespaces, self._txn, self._now_ns
+        )
         if others:
             session.writer.load = others[0].writer.load
         if len(others) >= PUBLISHER_LINKS_PER_EDGE_MAX:
             self._close(others[0], f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here")
         session.url = proof.valid_url if known.row.site else ""
         self._renew(session, known)
-
-    def _open_stream(self, known: KnownEdge) -> _Stream:
-        patterns, position = known.row.namespaces, self._txn.position
-        stream = _Stream(
-            id=known.stream,
-            patterns=patterns,
-            holding=self._holding(patterns),
-            generation=self.directory.generation,
-            scanned=position,
-            published=position,
-            heartbeat_at_ns=self._now_ns + HEARTBEAT_NS,
-        )
-        self.streams[known.stream] = stream
-        self._publish_at_ns = min(self._publish_at_ns, stream.heartbeat_at_ns)
-        return stream
 
     def _store_address(self, session: _Session, known: KnownEdge) -> None:
         if session.url != known.row.url and session.name not in self._url_changed_ns:
@@ -511,7 +432,7 @@ class PublisherMachine:
     # --- requests
 
     def _on_request(
-        self, session: _Session, stream: _Stream, known: KnownEdge, message: EdgeMessage
+        self, session: _Session, stream: Stream, known: KnownEdge, message: EdgeMessage
     ) -> None:
         allowance, now_ns = session.allowance, self._now_ns
         match message:
@@ -583,11 +504,12 @@ class PublisherMachine:
         else:
             self._serve_part(session, session.stream, request)
 
-    def _serve_graft(self, session: _Session, stream: _Stream, graft: Graft) -> None:
+    def _serve_graft(self, session: _Session, stream: Stream, graft: Graft) -> None:
         txn, after = self._txn, graft.after
-        changes: StreamChanges | None = StreamChanges(stream.scanned)
-        if after is None or after >= stream.scanned:
-            after = stream.scanned
+        scanned = self.streams.scanned(stream)
+        changes: StreamChanges | None = StreamChanges(scanned)
+        if after is None or after >= scanned:
+            after = scanned
         elif not self._is_covered:
             self._close(session, "this member is catching up")
             return
@@ -604,18 +526,18 @@ class PublisherMachine:
         else:
             stream.subscribers[session.number] = None
 
-    def _serve_part(self, session: _Session, stream: _Stream, request: PartRequest) -> None:
+    def _serve_part(self, session: _Session, stream: Stream, request: PartRequest) -> None:
         txn = self._txn
         signed = b""
         # The stream has had no writes since its last delta. If the part names the position of that
         # delta, edges can use it at once.
-        is_current = stream.scanned == txn.position and request.least <= stream.published
+        is_at_end = self.streams.scanned(stream) == txn.position
+        is_current = is_at_end and request.least <= stream.published
         position = stream.published if is_current else txn.position
         if self._is_covered and position >= request.least:
-            if stream.system_rows is None:
-                stream.system_rows = system_rows_of(txn, stream.holding)
+            system_rows = self.streams.holdings.system_rows(txn, stream.holding, request.after)
             try:
-                found = read_range(txn, stream.holding, stream.system_rows, request)
+                found = read_range(txn, stream.holding, system_rows, request)
             except RowsLost:
                 reason = "a damaged row cannot be sent to edges until it is repaired"
                 self._emit(Notice("row_damaged", "error", {"reason": reason}))

@@ -12,14 +12,14 @@ In and out: a read transaction in; the content of deltas out, still without cloc
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from kvp2p.core.data.edges import REVOKED_PREFIX, matches
+from kvp2p.core.data.edges import REVOKED_PREFIX
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey
 from kvp2p.core.data.row import (
     Kind,
@@ -30,7 +30,6 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.data.system_rows import (
-    NAMESPACE_PREFIX,
     TOKEN_PREFIX,
     StoredNamespace,
     decode_token,
@@ -39,7 +38,7 @@ from kvp2p.core.data.system_rows import (
 )
 from kvp2p.core.edges.messages import HOLDING_BYTES, PartRequest
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     DELTA_BYTES,
@@ -53,7 +52,7 @@ from kvp2p.core.state.apply_purge import purge_at
 from kvp2p.core.state.key_range_hashes import run_digest
 from kvp2p.core.state.log_positions import written_row
 from kvp2p.core.state.lost_ranges import is_lost
-from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
+from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction
 
 _ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack
 _TOKEN_ID_KEY_BYTES: Final = len(TOKEN_PREFIX) + 16
@@ -70,10 +69,9 @@ class Holding(NamedTuple):
 
 
 def holding_of(
-    patterns: Sequence[str], namespaces: Iterable[StoredNamespace], first: AccountId
+    patterns: Sequence[str], held: Sequence[StoredNamespace], first: AccountId
 ) -> Holding:
-    """Return the namespaces that some patterns match. `first` is the first account."""
-    held = [record for record in namespaces if matches(patterns, record, first)]
+    """Return the holding of patterns that match `held`. `first` is the first account."""
     ids = frozenset(record.namespace for record in held)
     digest = blake2b(b"".join(sorted(ids)), digest_size=HOLDING_BYTES).digest()
     accounts = {record.account for record in held}
@@ -89,7 +87,7 @@ def state_digest(txn: ReadTransaction, namespaces: Iterable[NamespaceId]) -> int
     return sum((txn.totals(namespace) or NO_TOTALS).state_hash for namespace in namespaces) % 2**63
 
 
-def _system_row(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
+def system_row_of(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
     """Return the form in which a stream has a system row, or None if it does not have it."""
     if key.startswith(REVOKED_PREFIX) or namespace_of_key(key) in holding.namespaces:
         return SYSTEM_NAMESPACE, key, row
@@ -123,29 +121,55 @@ class StreamChanges(NamedTuple):
     purge: Purge | None = None
 
 
+class Logged(NamedTuple):
+    """A position of the log. `row` is None if it was not read, is lost, or if this is a Purge."""
+
+    position: Version
+    row_key: RowKey
+    row: bytes | None
+
+
+def read_log(txn: ReadTransaction, after: Version, held: Container[bytes]) -> Iterator[Logged]:
+    """Iterate over the log after a position, with the system rows and those of some namespaces."""
+    for position, row_key in txn.positions(after):
+        row = None
+        if row_key[0] == SYSTEM_NAMESPACE or row_key[0] in held:
+            stored = None if purge_at(row_key) or is_lost(txn, *row_key) else txn.row(*row_key)
+            if stored is not None and row_version(stored) >= position:
+                row = written_row(txn, position, row_key, stored) or stored
+        yield Logged(position, row_key, row)
+
+
 def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> StreamChanges | None:
     """Return the next writes of a stream after a position, or None if a snapshot is needed."""
     if after < txn.log_start:
         return None
+    changes = cut_delta(read_log(txn, after, holding.namespaces), holding, after)
+    return changes if changes.upto > after or after == txn.position else None
+
+
+def cut_delta(
+    log: Iterable[Logged], holding: Holding, after: Version, end: Version = VERSION_ZERO
+) -> StreamChanges:
+    """Return the first delta in a part of the log. It ends at `after` if there is none.
+
+    With an `end`, the log may leave out the positions up to there that do not concern the stream.
+    """
     writes: list[_Write] = []
     upto = after
     whole = 0
     newest = after
     size = 0
-    for count, (position, row_key) in enumerate(txn.positions(after)):
-        if (purge := purge_at(row_key)) is not None:
-            if newest > upto:
-                break
-            return StreamChanges(position, tuple(writes), purge)
-        if row_key[0] == SYSTEM_NAMESPACE or row_key[0] in holding.namespaces:
-            stored = None if is_lost(txn, *row_key) else txn.row(*row_key)
-            if stored is None or row_version(stored) < position:
-                break
-            row = written_row(txn, position, row_key, stored) or stored
+    for count, (position, row_key, row) in enumerate(log):
+        if row is not None:
             if (sent := _write_at(holding, position, row_key, row)) is not None:
                 writes.append(sent)
                 size += sent_bytes(sent[1], sent[2])
                 newest = max(newest, row_version(row))
+        elif row_key[0] == SYSTEM_NAMESPACE or row_key[0] in holding.namespaces:
+            if newest <= upto and (purge := purge_at(row_key)) is not None:
+                return StreamChanges(position, tuple(writes), purge)
+            break
         if size > DELTA_BYTES_MAX or count > DELTA_POSITIONS_MAX + ATOMIC_OPERATIONS_MAX:
             break
         if newest <= position:
@@ -153,11 +177,10 @@ def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> Stre
             whole = len(writes)
             if size >= DELTA_BYTES or count >= DELTA_POSITIONS_MAX:
                 break
-    return (
-        StreamChanges(upto, tuple(writes[:whole]))
-        if upto > after or after == txn.position
-        else None
-    )
+    else:
+        if newest <= end:
+            return StreamChanges(end, tuple(writes))
+    return StreamChanges(upto, tuple(writes[:whole]))
 
 
 def _write_at(holding: Holding, position: Version, row_key: RowKey, row: bytes) -> _Write | None:
@@ -168,18 +191,8 @@ def _write_at(holding: Holding, position: Version, row_key: RowKey, row: bytes) 
         # The token was revoked later, or in an atomic write. Revoking it early does no harm.
         row = encode_row(Kind.TOMBSTONE, b"", None, 0, position)
         other_position = None
-    sent = _system_row(holding, row_key[1], row)
+    sent = system_row_of(holding, row_key[1], row)
     return None if sent is None else (*sent, other_position)
-
-
-def system_rows_of(txn: ReadTransaction, holding: Holding) -> list[KeyedRow]:
-    """Return the system rows of a stream in the order of their keys."""
-    found: list[KeyedRow] = []
-    for prefix in (NAMESPACE_PREFIX, REVOKED_PREFIX, TOKEN_PREFIX):
-        for key, row in system_rows_under(txn, prefix):
-            if not is_tombstone(row) and (sent := _system_row(holding, key, row)) is not None:
-                found.append(sent)
-    return found
 
 
 class StreamRange(NamedTuple):
@@ -191,18 +204,14 @@ class StreamRange(NamedTuple):
 
 
 def read_range(
-    txn: ReadTransaction, holding: Holding, system_rows: Sequence[KeyedRow], request: PartRequest
+    txn: ReadTransaction, holding: Holding, system_rows: Iterable[KeyedRow], request: PartRequest
 ) -> StreamRange:
     """Return the next rows of a stream, without the runs that the edge has already.
 
-    Raises RowsLost. A part must not skip a lost row, because the edge would remove its own.
+    `system_rows` are those after the key of the request. Raises RowsLost. A part must not skip a
+    lost row, because the edge would remove its own.
     """
-    system = (
-        keyed_row
-        for keyed_row in system_rows
-        if request.after is None or keyed_row[:2] > request.after
-    )
-    rows = chain(system, rows_after(txn, holding.namespaces, request.after))
+    rows = chain(system_rows, rows_after(txn, holding.namespaces, request.after))
     ahead = list(islice(rows, 1))
     sent: list[KeyedRow] = []
     equal: list[bytes] = []

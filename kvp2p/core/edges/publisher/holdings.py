@@ -1,0 +1,187 @@
+"""An index from namespaces and tokens to the open streams that have them.
+
+Decides: which streams a change of the system rows concerns.
+Keeps true: after `update`, each holding agrees with the directory. A change of one namespace
+replaces only the holdings that gain or lose it.
+In and out: the changed keys of the directory in; holdings, and the system rows of a stream, out.
+
+A *topic* is what a stream subscribes to: the id of a namespace, the id of an account, or EVERYBODY.
+Each row has topics, and only a stream with one of them can have the row.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches
+from kvp2p.core.data.log_entry import KeyedRow, RowKey
+from kvp2p.core.data.row import is_value, row_body
+from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
+    TOKEN_PREFIX,
+    StoredNamespace,
+    decode_token,
+    namespace_key,
+)
+from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges
+from kvp2p.core.edges.publisher.streams import Holding, holding_of, system_row_of
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+
+Topic = bytes
+EVERYBODY: Final[Topic] = SYSTEM_NAMESPACE
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
+
+@dataclass(slots=True, eq=False)
+class _Pattern:
+    """A pattern of open streams. The search text of each match contains `literal`."""
+
+    literal: str
+    matched: dict[bytes, StoredNamespace]  # by the keys of their rows
+    streams: dict[StreamId, None] = field(default_factory=dict)
+
+
+class Holdings:
+    """The holdings of the open streams. `subscribers` has the streams of each topic."""
+
+    def __init__(self, directory: Directory) -> None:
+        self.subscribers: dict[Topic, dict[StreamId, None]] = {}
+        self._directory = directory
+        self._streams: dict[StreamId, tuple[str, ...]] = {}
+        self._holdings: dict[StreamId, Holding] = {}
+        self._patterns: dict[str, _Pattern] = {}
+        # A search for a substring takes 30 ns, and so a fiftieth of a call of `matches`.
+        self._search_texts: dict[bytes, str] = {}
+        self._token_topics: dict[bytes, Collection[Topic]] = {}
+        self._tokens: dict[Topic, dict[bytes, None]] = {}
+        self._revoked_topics: dict[bytes, Collection[Topic]] = {}  # of the last update
+
+    def open(self, stream: StreamId, patterns: tuple[str, ...], first: AccountId) -> Holding:
+        """Add a stream, and return its holding. `first` is the first account."""
+        self._streams[stream] = patterns
+        for text in patterns:
+            if text not in self._patterns:
+                self._patterns[text] = self._new_pattern(text, first)
+            self._patterns[text].streams[stream] = None
+        return self._subscribe(stream, first)
+
+    def close(self, stream: StreamId) -> None:
+        """Remove a stream."""
+        _unlist(self.subscribers, _topics_of(self._holdings.pop(stream)), stream)
+        for text in dict.fromkeys(self._streams.pop(stream)):
+            del self._patterns[text].streams[stream]
+            if not self._patterns[text].streams:
+                del self._patterns[text]
+
+    def _new_pattern(self, text: str, first: AccountId) -> _Pattern:
+        literal = max(text.split("*"), key=len)
+        namespaces = self._directory.namespaces
+        keys = [key for key, searched in self._search_texts.items() if literal in searched]
+        matched = {key: namespaces[key] for key in keys if matches([text], namespaces[key], first)}
+        return _Pattern(literal, matched)
+
+    def _subscribe(self, stream: StreamId, first: AccountId) -> Holding:
+        patterns = self._streams[stream]
+        held = [record for text in patterns for record in self._patterns[text].matched.values()]
+        holding = holding_of(patterns, held, first)
+        before = _topics_of(self._holdings[stream]) if stream in self._holdings else frozenset()
+        topics = _topics_of(holding)
+        _unlist(self.subscribers, before - topics, stream)
+        for topic in topics - before:
+            self.subscribers.setdefault(topic, {})[stream] = None
+        self._holdings[stream] = holding
+        return holding
+
+    def update(self, txn: ReadTransaction, changes: DirectoryChanges) -> dict[StreamId, Holding]:
+        """Follow an update of the directory. Return the holdings that have changed."""
+        first, keys = txn.identity.account, changes.keys
+        if changes.is_reload:
+            stored = (key for key, _ in system_rows_under(txn, TOKEN_PREFIX))
+            keys = sorted({*keys, *stored, *self._token_topics})
+        self._revoked_topics = {}
+        changed: dict[StreamId, None] = {}
+        for key in keys:
+            if key.startswith(TOKEN_PREFIX):
+                self._read_token(key, txn.row(SYSTEM_NAMESPACE, key))
+            elif key.startswith(NAMESPACE_PREFIX):
+                for pattern in self._match_again(key, first):
+                    changed |= pattern.streams
+        before = {stream: self._holdings[stream] for stream in changed}
+        after = {stream: self._subscribe(stream, first) for stream in changed}
+        return {stream: after[stream] for stream in changed if after[stream] != before[stream]}
+
+    def _match_again(self, key: bytes, first: AccountId) -> Iterator[_Pattern]:
+        """Update the matches of one namespace. Yield the patterns that gain or lose it."""
+        record = self._directory.namespaces.get(key)
+        before = self._search_texts.pop(key, "")
+        searched = ""
+        if record is not None:
+            searched = self._search_texts[key] = f"{record.namespace.hex()} {record.title}"
+        if searched == before:
+            return
+        either = f"{before} {searched}"
+        for text, pattern in self._patterns.items():
+            if pattern.literal in either:
+                was_matched = pattern.matched.pop(key, None) is not None
+                if record is not None and matches([text], record, first):
+                    pattern.matched[key] = record
+                if was_matched != (key in pattern.matched):
+                    yield pattern
+
+    def _read_token(self, key: bytes, row: bytes | None) -> None:
+        if before := self._token_topics.pop(key, ()):
+            _unlist(self._tokens, before, key)
+            self._revoked_topics[key] = before
+        if row is not None and (topics := _topics_of_token(key, row)):
+            self._token_topics[key] = topics
+            for topic in topics:
+                self._tokens.setdefault(topic, {})[key] = None
+
+    def topics_of_token(self, key: bytes, row: bytes) -> Collection[Topic]:
+        """Return the topics of a token's row in the log.
+
+        A tombstone has the topics of the token, which never change. If they are no longer known,
+        every stream gets it.
+        """
+        if is_value(row):
+            return _topics_of_token(key, row)
+        return self._revoked_topics.get(key, (EVERYBODY,))
+
+    def system_rows(
+        self, txn: ReadTransaction, holding: Holding, after: RowKey | None
+    ) -> Iterator[KeyedRow]:
+        """Iterate over the system rows of a stream after a key, in the order of their keys."""
+        if after is not None and after[0] != SYSTEM_NAMESPACE:
+            return
+        tokens = {key for topic in _topics_of(holding) for key in self._tokens.get(topic, ())}
+        revocations = (key for key, _ in system_rows_under(txn, REVOKED_PREFIX))
+        keys = sorted([*map(namespace_key, holding.namespaces), *revocations, *tokens])
+        for key in keys[bisect_right(keys, after[1]) if after else 0 :]:
+            row = txn.row(SYSTEM_NAMESPACE, key)
+            if row and is_value(row) and (sent := system_row_of(holding, key, row)) is not None:
+                yield sent
+
+
+def _topics_of(holding: Holding) -> frozenset[Topic]:
+    return frozenset((*holding.namespaces, *holding.accounts, EVERYBODY))
+
+
+def _topics_of_token(key: bytes, row: bytes) -> Collection[Topic]:
+    try:
+        token = decode_token(key, row_body(row))
+    except RemoteProtocolError:
+        return ()
+    return (token.account,) if token.namespaces is None else sorted(token.namespaces)
+
+
+def _unlist(index: dict[_K, dict[_V, None]], keys: Iterable[_K], value: _V) -> None:
+    for key in keys:
+        del index[key][value]
+        if not index[key]:
+            del index[key]
