@@ -41,6 +41,7 @@ from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
+    FIRST_EPOCH,
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,
@@ -364,7 +365,10 @@ def delta_seeds() -> list[bytes]:
     inner = [
         getattr(message, name, b"") for message in _examples() for name in ("signed", "certificate")
     ]
-    return [*map(encode, _examples()), *filter(None, inner)]
+    writes = ((_MENU, b"tea", bytes(600), None),)
+    delta = messages.Delta(FIRST_EPOCH, bytes(8), None, VERSION_ZERO, 0, 0, writes)
+    packed = bytes(64) + messages.encode_packed(delta)
+    return [*map(encode, _examples()), *filter(None, inner), packed]
 
 
 def edges_seeds() -> list[bytes]:

@@ -29,6 +29,7 @@ from kvp2p.core.data.edges import (
 )
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.edges.packing import pack, unpack, unpacked_bytes
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.formats import (
@@ -400,4 +401,15 @@ def decode_message(data: bytes) -> EdgeMessage:
 
 def decode_signed(signed: bytes, kind: type[_T]) -> _T:
     """Decode the body of a signed document. The caller must check the signature."""
-    return cast("_T", _decode(signed[SIGNATURE_BYTES:], kind))
+    body = signed[SIGNATURE_BYTES:]
+    return cast("_T", _decode(unpack(body) if kind in (Delta, RangeDelta) else body, kind))
+
+
+def encode_packed(document: Delta | RangeDelta) -> bytes:
+    """Encode and compress the body of a delta or a part, which a member then signs."""
+    return pack(encode(document))
+
+
+def decoded_bytes(signed: bytes) -> int:
+    """Return the size of a signed delta or part without compression."""
+    return SIGNATURE_BYTES + unpacked_bytes(memoryview(signed)[SIGNATURE_BYTES:])

@@ -116,7 +116,7 @@ def test_edge_asks_a_member_when_no_neighbour_has_kept_its_deltas() -> None:
     first, second = world.add_site(2)
     second.stop()
     for index in range(150):
-        world.put(b"%d" % index, bytes(30_000))
+        world.put(b"%d" % index, world.random.randbytes(30_000))
         world.run(0.01)
     second.start()
     world.run_until(second.has_same_rows)

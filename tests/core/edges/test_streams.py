@@ -1,6 +1,7 @@
 """Which rows a stream has, and where its deltas and parts end."""
 
 from base64 import b64encode
+from random import Random
 
 import pytest
 
@@ -256,7 +257,7 @@ def test_lost_row_of_a_member_is_not_skipped() -> None:
     world.run(5)
     assert Part(b"") in edge.got(Part)
     assert edge.machine.unready_reason()
-    assert live.value(b"00005") == bytes(200)
+    assert live.value(b"00005") == Random(5).randbytes(200)
     world.put(b"00005", b"again")
     world.run_until(lambda: edge.has_same_rows() and live.has_same_rows())
 

@@ -28,6 +28,7 @@ from kvp2p.core.edges.messages import (
     SliceRequest,
     encode,
 )
+from kvp2p.core.edges.packing import unpack
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Stamp, Version
 from kvp2p.core.limits import RUN_DIGEST_BYTES, RUNS_MAX, STAMP_MAX
@@ -45,7 +46,7 @@ LARGE = Random(1).randbytes(600_000)
 def fill(world: World, count: int, namespace: NamespaceId = MENU) -> None:
     for start in range(0, count, 500):
         keys = range(start, min(count, start + 500))
-        world.write(*(Put(namespace, b"%05d" % index, bytes(200)) for index in keys))
+        world.write(*(Put(namespace, b"%05d" % key, Random(key).randbytes(200)) for key in keys))
 
 
 def trim_log(world: World) -> None:
@@ -499,7 +500,7 @@ def test_own_part_waits_for_the_deltas_before_it() -> None:
     world.member.filter = lambda _, message: None if isinstance(message, Push) else message
     world.put(b"00300", b"new")
     world.run(1)
-    assert b"new" in edge.got(Part)[-1].signed
+    assert b"new" in unpack(edge.got(Part)[-1].signed[64:])
     assert edge.value(b"00300") is None
     world.member.filter = lambda _, message: message
     world.run_until(edge.has_same_rows)

@@ -20,12 +20,12 @@ def test_missed_goal_of_the_edges_fails_the_run(name: str, p99_ms: int, status: 
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.deadline_s(300)
-def test_writes_reads_and_memory_are_measured_with_their_four_goals() -> None:
+def test_writes_reads_and_memory_are_measured_with_their_goals() -> None:
     figure = edges.measure(Effort(seconds=0.3, repetitions=1, is_quick=True), edges=20)
     goals = [
         (row.cells[budget.column], budget.limit) for row in figure.rows for budget in row.budgets
     ]
-    assert [limit for _, limit in goals] == [250, 1.5, 0.95, 70]
+    assert [limit for _, limit in goals] == [250, 1.5, 0.95, 70, 0.3]
     assert all(measured.median > 0 for measured, _ in goals)
-    memory = figure.rows[-1].cells
+    memory = next(row.cells for row in figure.rows if row.what == "memory of an edge")
     assert 10 < memory["anonymous_mb"].median < memory["sum_of_processes_mb"].median

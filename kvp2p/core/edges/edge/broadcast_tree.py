@@ -38,6 +38,7 @@ from kvp2p.core.edges.messages import (
     Prune,
     Push,
     decode_signed,
+    decoded_bytes,
 )
 from kvp2p.core.edges.signatures import require_signed
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
@@ -309,6 +310,7 @@ class Tree:
     def on_push(self, link: EdgeLink, signed: bytes) -> Delta | None:
         """Handle a delta. Return it if the edge has accepted it."""
         state = self.state
+        require_signed(state.enrolment.key.public_key, state.delta_context, signed, "a delta")
         delta = decode_signed(signed, Delta)
         is_news = (delta.upto, delta.clock_ms) > (state.head, self._clock_ms)
         if not state.is_following:
@@ -324,7 +326,6 @@ class Tree:
             state.counters.duplicate_deltas += 1
             link.allowance.spend(1, state.now_ns)
             return None
-        require_signed(state.enrolment.key.public_key, state.delta_context, signed, "a delta")
         if delta.epoch != state.epoch.id or not state.clock.add_delta(delta):
             self.links.renew_early()  # only a member can tell whether epoch or clock have changed
             if delta.epoch != state.epoch.id or not state.is_following or delta.upto <= state.head:
@@ -410,7 +411,7 @@ class Tree:
                     keyed_row for keyed_row in delta.writes if keyed_row[0] == SYSTEM_NAMESPACE
                 )
                 delta = structs.replace(delta, writes=system)
-            state.persist(DeltaBatch(delta), None, len(signed) + _DELTA_OVERHEAD_BYTES)
+            state.persist(DeltaBatch(delta), None, decoded_bytes(signed) + _DELTA_OVERHEAD_BYTES)
 
     def _doubt_clock(self, delta: Delta) -> None:
         """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
@@ -466,7 +467,7 @@ class Tree:
                     state.send(link, More())
                     return
                 last = kept.signed
-                size = size + len(kept.signed)
+                size = size + decoded_bytes(kept.signed)
                 state.send(link, Push(last))
         link.subscribed_at = after or VERSION_ZERO
         if self._heartbeat and self._heartbeat != last:

@@ -242,7 +242,7 @@ class PublisherMachine:
             written_ms = version_ms(upto)
             lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
         start = None if after == upto else after
-        body = encode(
+        body = messages.encode_packed(
             messages.Delta(
                 epoch=txn.epoch.id,
                 holding=stream.holding.digest,
@@ -553,6 +553,6 @@ class PublisherMachine:
                     rows=found.rows,
                     equal=found.equal,
                 )
-                body = encode(part)
+                body = messages.encode_packed(part)
                 signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
         self._send(session, messages.Part(signed))

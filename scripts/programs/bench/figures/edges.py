@@ -27,6 +27,7 @@ from kvp2p.runtime.config import PIDS_FILE
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench.bare_edges import BareEdges, admission
 from scripts.programs.bench.effort import Effort
+from scripts.programs.bench.figures import edge_costs
 from scripts.programs.bench.fill_keys import NAMESPACE, fill
 from scripts.programs.bench.measured_cluster import Cluster, cluster, node_client
 from scripts.programs.bench.peers.templates import VALUE_BYTES
@@ -110,6 +111,8 @@ def measure(effort: Effort, edges: int = EDGES) -> Figure:
         "They share pages: `anonymous` counts each page once (Pss_Anon), and `sum of processes` "
         "counts it in each of them (RssAnon)."
     )
+    rows += edge_costs.measure_rows(effort)
+    method += f" {edge_costs.METHOD}"
     return Figure("edges", method, effort.repetitions, (*_fan_out_rows(runs, edges), *rows))
 
 

@@ -1,0 +1,59 @@
+"""Compression of deltas and of the parts of snapshots.
+
+Decides: which of them are compressed, and the layout of the compressed body.
+Keeps true
+* A member compresses a body once, and signs the result. So relays pass on the same bytes, and an
+  edge checks the signature before it unpacks anything.
+* I9: no body unpacks to more than EDGE_MESSAGE_BYTES_MAX.
+* Nothing else on a link is compressed. The size of a message that has both the token of a caller
+  and bytes that an attacker chooses would reveal the token (CRIME, CVE-2012-4929).
+In and out: `unpack` raises RemoteProtocolError.
+
+A packed body is 0xc1 ‖ its unpacked size (3, big-endian) ‖ DEFLATE (RFC 1951). No MessagePack
+begins with 0xc1, so a body that would not shrink is sent as it is.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX
+
+_MARK: Final = b"\xc1"
+_HEAD_BYTES: Final = 4
+_PLAIN_BYTES_MAX: Final = 512  # a heartbeat or one small write would hardly shrink; guess
+_RAW: Final = -zlib.MAX_WBITS  # without zlib's own checksum: the signature covers the bytes
+
+
+def pack(body: bytes) -> bytes:
+    """Return a body in its shortest form."""
+    if len(body) <= _PLAIN_BYTES_MAX:
+        return body
+    packed = _MARK + len(body).to_bytes(_HEAD_BYTES - 1, "big") + zlib.compress(body, wbits=_RAW)
+    return min(body, packed, key=len)
+
+
+def unpacked_bytes(body: bytes | memoryview) -> int:
+    """Return the size of the result of `unpack`."""
+    return int.from_bytes(body[1:_HEAD_BYTES], "big") if body[:1] == _MARK else len(body)
+
+
+def unpack(body: bytes) -> bytes:
+    """Return the argument of `pack`."""
+    if not body.startswith(_MARK):
+        return body
+    size = unpacked_bytes(body)
+    if size > EDGE_MESSAGE_BYTES_MAX:
+        raise RemoteProtocolError(
+            f"a message unpacks to {size} bytes; the limit is {EDGE_MESSAGE_BYTES_MAX}"
+        )
+    inflater = zlib.decompressobj(_RAW)
+    try:
+        unpacked = inflater.decompress(body[_HEAD_BYTES:], size + 1)  # 0 would mean no limit
+    except zlib.error as error:
+        raise RemoteProtocolError(f"a message cannot be unpacked: {error}") from error
+    if len(unpacked) != size or not inflater.eof or inflater.unused_data:
+        raise RemoteProtocolError(f"a message does not unpack to the {size} bytes that it declares")
+    return unpacked

@@ -1,0 +1,93 @@
+"""Measures what one real edge costs its shop: the bytes of its first copy.
+
+`scripts/bench edges` has these rows. `python -m scripts.programs.bench.figures.edge_costs` prints
+only them.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from random import Random
+
+from kvp2p import Client
+from kvp2p.core.data.row import encode_plain_row
+from kvp2p.core.edges.messages import encode
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
+from scripts.programs.bench.effort import Effort
+from scripts.programs.bench.measured_cluster import cluster
+from scripts.programs.bench.results import CannotMeasure, Row, Spread, at_most
+from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.start_nodes import add_edges
+from scripts.programs.cluster.state_file import Node
+
+PRICES = 20_000
+FIRST_COPY_RATIO_MAX = 0.3
+METHOD = (
+    f"First copy: a real edge gets {PRICES} prices of about 150 B of JSON, with random names, "
+    "amounts, dates and bar codes, written in random order. Its messages in both directions are "
+    "compared with the same rows without compression."
+)
+
+_LINK_BYTES = re.compile(rb"\nkvp2p_edge_(?:sent|received)_bytes_total\S* (\S+)")
+_WORDS = """\
+Organic Fresh Smoked Dark Light Classic Mild Spicy Sweet Salted Roasted Frozen Dried Whole Greek
+apple almond basil beef cherry chicken coconut garlic ginger honey lemon mango mint oat olive rye
+bread biscuits butter cake cheese crisps drink jam juice muesli noodles oil pie salad sauce soup
+100g 125g 200g 250g 400g 500g 750g 1kg 330ml 500ml 1l""".splitlines()
+
+
+def prices(count: int) -> dict[str, bytes]:
+    """Return the same varied prices at each call, in random order."""
+    random = Random(0)
+    values = {}
+    for number in random.sample(range(100_000, 100_000 + 3 * count), count):
+        price = {
+            "sku": f"{number}",
+            "ean": f"40{random.randrange(10**11):011d}",
+            "name": " ".join(random.choice(words.split()) for words in _WORDS),
+            "price": random.randrange(3, 300) * 10 - 1,
+            "currency": "EUR",
+            "vat": random.choice((7, 19)),
+            "valid_from": f"2026-{random.randint(1, 12):02d}-{random.randint(1, 28):02d}",
+        }
+        values[f"price/{number}"] = json.dumps(price, separators=(",", ":")).encode()
+    return values
+
+
+def measure_rows(effort: Effort) -> tuple[Row, ...]:
+    """Return the rows. Bytes hardly vary, so each is measured once."""
+    effort.show("edges: the first copy")
+    values = prices(effort.pick(2_000, PRICES))
+    with cluster(1) as running, Client(running.leader.data_url, running.token) as client:
+        client.create_namespace("prices")
+        client.put_many("prices", values)
+        (edge,) = add_edges(running.directory, 1, ["prices"])
+        return (_first_copy(edge, running.token, values),)
+
+
+def _first_copy(edge: Node, token: str, values: dict[str, bytes]) -> Row:
+    answer = http_request(edge, "/metrics", token)
+    totals = _LINK_BYTES.findall(answer[1] if answer else b"")
+    if len(totals) != 2:
+        raise CannotMeasure(f"{edge.name} does not report the bytes of its links")
+    line_bytes = sum(map(float, totals))
+    plain_bytes = sum(
+        len(encode((SYSTEM_NAMESPACE, key.encode(), encode_plain_row(value, VERSION_ZERO))))
+        for key, value in values.items()
+    )
+    cells = {
+        "line_mb": line_bytes / 1e6,
+        "plain_mb": plain_bytes / 1e6,
+        "ratio": line_bytes / plain_bytes,
+    }
+    return Row(
+        f"the first copy of {len(values)} prices",
+        {column: Spread.of([number]) for column, number in cells.items()},
+        (at_most(FIRST_COPY_RATIO_MAX, "ratio"),),
+    )
+
+
+if __name__ == "__main__":
+    for measured in measure_rows(Effort()):
+        print(measured.what, {name: round(cell.median, 3) for name, cell in measured.cells.items()})
