@@ -71,6 +71,11 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" if address is None else address.is_loopback
 
 
+def is_host_name(host: str) -> bool:
+    """Return whether a host may need a name server: it is neither an IP address nor localhost."""
+    return host != "localhost" and _ip_address(host) is None
+
+
 def local_scope(host: str) -> str:
     """Return "loopback" or "link-local" for such an IP address, and "" for any other host."""
     address = _ip_address(host)

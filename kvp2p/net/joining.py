@@ -195,7 +195,7 @@ async def _attempt(
     with trio.move_on_after(JOIN_SECONDS):
         async with trio.open_nursery() as nursery:
             try:
-                transport = await _connect(nursery, token.address, via)
+                transport = await _connect(nursery, token, via)
                 try:
                     result = await converse(transport)
                 finally:
@@ -208,9 +208,13 @@ async def _attempt(
     return result
 
 
-async def _connect(nursery: trio.Nursery, address: str, via: str | None = None) -> Transport:
+async def _connect(nursery: trio.Nursery, token: JoinToken, via: str | None = None) -> Transport:
+    address = token.address
     try:
-        plain = await open_way(f"wss://{via or address}", is_tunnel=via is not None)
+        # A member uses no proxy for its links, so it must not join through one.
+        plain = await open_way(
+            f"wss://{via or address}", is_tunnel=via is not None, is_direct=not token.is_for_edges
+        )
     except RelayBusy as error:
         raise _LaterError(str(error)) from error
     except LinkClosed as error:

@@ -195,7 +195,7 @@ async def test_secret_is_not_sent_to_somebody_who_only_shows_the_right_authority
 async def test_machine_of_another_wire_version_learns_both_versions() -> None:
     security = Security()
     async with member(security) as token, trio.open_nursery() as nursery:
-        transport = await _connect(nursery, token.address)
+        transport = await _connect(nursery, token)
         await transport.send(JOIN_CODEC.encode(AskAuthority(PROTOCOL, WIRE_VERSION + 1)))
         both = f"has wire version {WIRE_VERSION + 1} instead of {WIRE_VERSION}; run the same"
         with pytest.raises(ConfigError, match=both):

@@ -134,6 +134,7 @@ class Dial:
     link: LinkId
     url: str
     is_tunnel: bool = False
+    is_neighbour: bool = False
 
 
 @fast_dataclass

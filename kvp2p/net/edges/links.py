@@ -209,6 +209,7 @@ class EdgeLinks:
                     plain = await open_way(
                         dial.url,
                         is_tunnel=dial.is_tunnel,
+                        is_direct=dial.is_neighbour,
                         dial_from=self._dial_from,
                         claims=self._claims,
                     )

@@ -33,6 +33,7 @@ from kvp2p.core.limits import NEW_TUNNELS_MAX, TUNNEL_HOPS_MAX, TUNNELS_MAX
 from kvp2p.core.places import Places
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
 from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
+from kvp2p.net.edges.proxy import ANSWER_BYTES_MAX, Proxy, proxy_for
 from kvp2p.net.link_security import place_in
 from kvp2p.net.tcp import TcpSockets, TcpStream
 
@@ -42,6 +43,7 @@ TUNNEL_FIRST_BYTE: Final = b"C"
 # A link with deltas has a heartbeat every 2 s. An edge closes an unused link after 60 s.
 IDLE_SECONDS: Final = 90.0
 _OPENING_SECONDS: Final = 8.0  # less than the dialler waits, so that it gets the reason
+_PROXY_SECONDS: Final = 9.0  # less than the dialler waits, so that the reason names the proxy
 _NEXT_WAY_SECONDS: Final = 0.5  # after this time, a relay also tries its next way; guess
 _NEW_SECONDS: Final = 10.0  # by default, a member waits 5 s for a hello, and 5 s for the rest
 _CLOSING_SECONDS: Final = 5.0  # for the dialler's last message, after the member has closed
@@ -62,15 +64,20 @@ async def open_way(
     url: str,
     *,
     is_tunnel: bool,
+    is_direct: bool = False,
     dial_from: str | None = None,
     hops: int = TUNNEL_HOPS_MAX,
     claims: ClaimedAddresses | None = None,
 ) -> trio.SocketStream:
     """Connect to a mesh port. With `is_tunnel`, go on through this edge to some member.
 
+    HTTPS_PROXY is used unless `is_direct` is set. A relay is always dialled directly.
     Raises LinkClosed. The caller limits the time.
     """
     try:
+        target = parse_mesh_url(url)
+        if not (is_tunnel or is_direct) and (proxy := proxy_for(*target)) is not None:
+            return await _connect_through(proxy, *target, dial_from)
         stream = await _connect(url, dial_from, claims)
     except (OSError, ValueError) as error:
         raise LinkClosed(connection_failure(error)) from error
@@ -100,6 +107,29 @@ async def _connect(
     return stream
 
 
+async def _connect_through(
+    proxy: Proxy, host: str, port: int, dial_from: str | None
+) -> trio.SocketStream:
+    stream = None
+    head = None
+    try:
+        try:
+            with trio.move_on_after(_PROXY_SECONDS):
+                stream = await trio.open_tcp_stream(proxy.host, proxy.port, local_address=dial_from)
+                await stream.send_all(proxy.request(host, port))
+                head = await _read_head(stream, ANSWER_BYTES_MAX)
+        except (OSError, LinkClosed, *_BROKEN) as error:
+            raise LinkClosed(f"{proxy} has failed: {connection_failure(error)}") from error
+        if stream is None or head is None:
+            raise LinkClosed(f"{proxy} has not answered within {_PROXY_SECONDS:.0f} s")
+        proxy.check_answer(head, host, port)
+    except BaseException:
+        if stream is not None:
+            await trio.aclose_forcefully(stream)
+        raise
+    return stream
+
+
 async def _ask(stream: trio.SocketStream, hops: int) -> None:
     with suppress(*_BROKEN):  # the next call reports it
         await stream.send_all(_REQUEST % hops)
@@ -112,11 +142,11 @@ async def _ask(stream: trio.SocketStream, hops: int) -> None:
         raise LinkClosed("it opens no tunnel; only the mesh port of an edge does")
 
 
-async def _read_head(stream: trio.SocketStream) -> bytes:
+async def _read_head(stream: trio.SocketStream, bytes_max: int = _HEAD_BYTES_MAX) -> bytes:
     """Read up to an empty line, and no byte more."""
     head = b""
     try:
-        while b"\r\n\r\n" not in head and len(head) < _HEAD_BYTES_MAX:
+        while b"\r\n\r\n" not in head and len(head) < bytes_max:
             waiting = await stream.socket.recv(_HEAD_BYTES_MAX, socket.MSG_PEEK)
             if not waiting:
                 raise LinkClosed("it closed the connection before the tunnel was open")

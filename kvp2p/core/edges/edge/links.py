@@ -253,7 +253,7 @@ class Links:
         link = self._add(-self._dials, is_member=is_member, name=name)
         link.url = url
         link.is_tunnel = is_tunnel
-        state.effects.append(Dial(link.number, url, is_tunnel))
+        state.effects.append(Dial(link.number, url, is_tunnel, is_neighbour=not is_member))
         return link
 
     def _add(self, number: int, *, is_member: bool, name: str) -> EdgeLink:
