@@ -11,7 +11,8 @@ from __future__ import annotations
 import os
 from typing import Final
 
-# From the headers of Linux. Both are the same on all processors.
+# From the headers of Linux. They are the same on all processors.
+IP_FREEBIND: Final = 15
 TCP_NOTSENT_LOWAT: Final = 25
 _MFD_CLOEXEC: Final = 1
 

@@ -14,19 +14,22 @@ import errno
 import socket
 import ssl
 from abc import abstractmethod
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, NamedTuple, Protocol
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 
 from kvp2p.core.errors import TlsFailed
 from kvp2p.core.limits import NOT_SENT_BYTES_MAX
 from kvp2p.net.addresses import tls_problem
-from kvp2p.net.linux import TCP_NOTSENT_LOWAT
+from kvp2p.net.linux import IP_FREEBIND, TCP_NOTSENT_LOWAT
 from kvp2p.net.tls.contexts import public_key_in
 from kvp2p.net.tls.tls_socket import TlsSocket, open_tls
 
 _RECEIVE_BYTES: Final = 64 * 1024
+_LOOKUPS_MAX: Final = 40  # as many threads as trio has for all other work
 
 
 class PeerCertificate(NamedTuple):
@@ -190,10 +193,13 @@ class Sockets(Protocol):
 class TcpSockets:
     """The network of this machine."""
 
-    async def listen(
-        self, address: str, port: int
-    ) -> tuple[int, list[trio.abc.Listener[trio.abc.Stream]]]:
-        listeners = await trio.open_tcp_listeners(port, host=address)
+    async def listen(self, address: str, port: int) -> tuple[int, list[trio.abc.Listener[Any]]]:
+        try:
+            listeners = await trio.open_tcp_listeners(port, host=address)
+        except OSError as error:
+            if error.errno != errno.EADDRNOTAVAIL:
+                raise
+            listeners = [await _listen_ahead(address, port)]
         return listeners[0].socket.getsockname()[1], [*listeners]
 
     async def dial(self, host: str, port: int, dial_from: str | None) -> trio.abc.Stream:
@@ -208,3 +214,35 @@ class TcpSockets:
         except OSError:
             return "closed connection"
         return f"{host}:{port}"
+
+
+async def _listen_ahead(address: str, port: int) -> trio.SocketListener:
+    """Listen at an address that this machine will get later, for example by DHCP."""
+    listener = trio.socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+        await listener.bind((address, port))
+        listener.listen(socket.SOMAXCONN)
+    except OSError:
+        listener.close()
+        raise
+    return trio.SocketListener(listener)
+
+
+class NameLookups(trio.abc.HostnameResolver):
+    """Looks up names in threads of its own. A lookup that hangs keeps its thread, also after its
+    dial was given up. With trio's common threads, it would block the work of the disk.
+    """
+
+    def __init__(self) -> None:
+        self._threads = trio.CapacityLimiter(_LOOKUPS_MAX)
+
+    async def getaddrinfo(self, *arguments: Any, **named: Any) -> Any:
+        return await self._in_thread(partial(socket.getaddrinfo, *arguments, **named))
+
+    async def getnameinfo(self, *arguments: Any, **named: Any) -> Any:
+        return await self._in_thread(partial(socket.getnameinfo, *arguments, **named))
+
+    async def _in_thread(self, look_up: Callable[[], object]) -> object:
+        return await trio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=self._threads)

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import trio
 
+from kvp2p.net.tcp import NameLookups
 from kvp2p.runtime import log_output
 
 # These signals stop a node. Ctrl-C and Ctrl-\ send SIGINT and SIGQUIT to all its processes, but
@@ -109,10 +110,11 @@ class ChildProcess:
     @asynccontextmanager
     async def supervised(self) -> AsyncIterator[Drain]:
         """Set `Drain.requested` when SIGTERM arrives while the body of the `async with` runs. Log
-        signals that have no effect.
+        signals that have no effect. Look up names in threads of their own.
 
         This works only in the main thread.
         """
+        trio.socket.set_custom_hostname_resolver(NameLookups())
         drain = Drain()
         with trio.open_signal_receiver(signal.SIGTERM, *IGNORED_SIGNALS) as signals:
             async with trio.open_nursery() as nursery:

@@ -59,7 +59,7 @@ BUCKET_SOCKET_FILE: Final = "bucket.sock"
 SOCKET_PATH_BYTES_MAX: Final = 107
 PIDS_FILE: Final = "pids.json"
 
-AUTO: Final = "auto"  # a value of `host`; `listeners.py` finds the address
+AUTO: Final = "auto"  # a value of `host`; `own_address.py` finds the address
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 PLAIN_HTTP: Final = ("loopback", "always", "never")
 LOG_FORMATS: Final = ("console", "json")

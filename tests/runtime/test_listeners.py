@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import socket
 import stat
+import threading
 from pathlib import Path
 
 import pytest
+import trio
 
 from kvp2p.core.errors import ConfigError
+from kvp2p.net.tcp import NameLookups
 from kvp2p.runtime.config import NodeConfig
-from kvp2p.runtime.listeners import data_hosts, has_lost_address, open_unix_listener, with_address
+from kvp2p.runtime.listeners import data_hosts, open_unix_listener
+from kvp2p.runtime.own_address import ADDRESSES_FILE, has_lost_address, was_own, with_address
+from tests.waiting import until
 
 
 def test_listener_replaces_an_old_socket_and_sets_the_file_mode(
@@ -29,11 +35,18 @@ def test_listener_keeps_a_regular_file_at_its_path(short_tmp_path: Path) -> None
     assert path.read_text() == "mine"
 
 
-def test_automatic_host_needs_a_node_to_reach_and_is_loopback_without_a_route() -> None:
+def test_automatic_host_needs_a_node_to_reach() -> None:
     with pytest.raises(ConfigError, match="but join is empty"):
         NodeConfig(directory=Path("/n"), host="auto")
-    config = NodeConfig(directory=Path("/n"), host="auto", join=("wss://nowhere.invalid:1",))
+
+
+@pytest.mark.parametrize("stored", [b"", b"[]", b'{"auto": 1}', b'{"auto": "name"}'])
+def test_damaged_file_of_addresses_is_replaced(tmp_path: Path, stored: bytes) -> None:
+    (tmp_path / ADDRESSES_FILE).write_bytes(stored)
+    config = NodeConfig(directory=tmp_path, host="auto", join=("wss://127.0.0.1:1",))
+    assert not was_own(config, "auto")
     assert with_address(config).data_url == "http://127.0.0.1:8787"
+    assert was_own(config, "auto")
 
 
 @pytest.mark.parametrize(
@@ -44,3 +57,26 @@ def test_data_port_also_listens_where_commands_look_for_it(host: str, more: list
     config = NodeConfig(directory=Path("/n"), host=host, advertise="n1")
     assert data_hosts(config) == (host, *more)
     assert has_lost_address(host) == bool(more)
+
+
+async def test_lookups_that_hang_leave_the_common_threads_free(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    answered = threading.Event()
+    asked: list[object] = []
+
+    def hang(host: object, *_: object) -> None:
+        asked.append(host)
+        answered.wait()
+
+    monkeypatch.setattr(socket, "getaddrinfo", hang)
+    lookups = NameLookups()
+    try:
+        async with trio.open_nursery() as nursery:
+            for _ in range(50):
+                nursery.start_soon(lookups.getaddrinfo, "n1.example", 1)
+            await until(lambda: len(asked) == 40)
+            nursery.cancel_scope.cancel()
+        assert trio.to_thread.current_default_thread_limiter().borrowed_tokens == 0
+    finally:
+        answered.set()

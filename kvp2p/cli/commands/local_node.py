@@ -123,7 +123,7 @@ def init(
     """
     from kvp2p.net.joining import parse_join_token
     from kvp2p.runtime.config import CONFIG_FILE, load_config
-    from kvp2p.runtime.listeners import with_address
+    from kvp2p.runtime.own_address import with_address
     from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
 
     settings: dict[str, object] = {

@@ -24,7 +24,8 @@ import trio
 from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.runtime.child_process import EXIT_UNNEEDED, ChildProcess
 from kvp2p.runtime.config import API_SOCKET_FILE, SOCKET_FILE, NodeConfig
-from kvp2p.runtime.listeners import end_at_new_address, open_unix_listener
+from kvp2p.runtime.listeners import open_unix_listener
+from kvp2p.runtime.own_address import end_at_new_address
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 

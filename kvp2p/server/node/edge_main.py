@@ -28,6 +28,7 @@ from kvp2p.core.state.apply import state_of
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
 from kvp2p.net.edges.links import EdgeLinks
+from kvp2p.net.tcp import TcpSockets
 from kvp2p.runtime.cache.slice_server import SliceServer
 from kvp2p.runtime.cache.value_cache import ValueCache
 from kvp2p.runtime.child_process import NODE_DRAIN_SECONDS, ChildProcess
@@ -38,7 +39,8 @@ from kvp2p.runtime.ipc.messages import (
     ReadinessReport,
     RecoverToken,
 )
-from kvp2p.runtime.listeners import end_at_new_address, open_cache_listener
+from kvp2p.runtime.listeners import open_cache_listener
+from kvp2p.runtime.own_address import end_at_new_address, listen_address
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import certificate_gauges, edge_credentials
 from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
@@ -107,8 +109,8 @@ async def _serve(
         driver.slices = SliceServer(nursery, str(config.directory), driver.links.perform)
         await nursery.start(driver.run)
         nursery.start_soon(cache.run, reads)
-        listen = partial(trio.serve_tcp, driver.links.accept, config.mesh_port, host=config.host)
-        await nursery.start(listen)
+        _, listeners = await TcpSockets().listen(listen_address(config), config.mesh_port)
+        await nursery.start(trio.serve_listeners, driver.links.accept, listeners)
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(facts.run, process, drain)
         if follows_address:

@@ -27,6 +27,7 @@ from kvp2p.net.members.mesh import Mesh
 from kvp2p.runtime.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
 from kvp2p.runtime.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
+from kvp2p.runtime.own_address import listen_address
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.ipc_server import MemberServer
@@ -122,7 +123,7 @@ async def _serve(
     driver.on_events_handled = report_changes
     driver.on_judging = server.send_answers
     async with process.supervised() as drain, trio.open_nursery() as nursery:
-        await nursery.start(mesh.run, config.host, config.mesh_port)
+        await nursery.start(mesh.run, listen_address(config), config.mesh_port)
         await nursery.start(driver.run)
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(certificates.run, mesh)

@@ -26,8 +26,8 @@ from kvp2p.net.tls.names import advice_on_missing
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.child_process import ChildProcess, Drain
 from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
-from kvp2p.runtime.listeners import has_lost_address
 from kvp2p.runtime.log_output import logged_problems, problem_samples
+from kvp2p.runtime.own_address import has_lost_address, listen_address
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
 from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauges
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
@@ -117,9 +117,9 @@ class ProcessFacts:
         """Complete the status document that a machine has begun."""
         config = self.config
         sums = self._sums()
-        if has_lost_address(config.host):
+        if has_lost_address(address := listen_address(config)):
             status.problems.append(
-                f"this machine does not have the address {config.host} any more. Unless `host` in "
+                f"this machine does not have the address {address} any more. Unless `host` in "
                 'kvp2p.toml is "auto", correct it, and restart the node'
             )
         uses_authority = credentials.authority and config.http.certificate_file is None

@@ -68,7 +68,7 @@ from kvp2p.runtime.config import (
     put_setting,
     toml_value,
 )
-from kvp2p.runtime.listeners import with_address
+from kvp2p.runtime.own_address import with_address
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store

@@ -31,7 +31,8 @@ from kvp2p.runtime.config import (
     STORE_DIRECTORY,
     NodeConfig,
 )
-from kvp2p.runtime.listeners import open_cache_listener, open_unix_listener, with_address
+from kvp2p.runtime.listeners import open_cache_listener, open_unix_listener
+from kvp2p.runtime.own_address import with_address
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.server.supervisor import startup_checks
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor

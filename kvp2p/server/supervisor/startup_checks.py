@@ -23,8 +23,10 @@ from kvp2p.core.errors import ConfigError, StoreError, StoreLocked
 from kvp2p.net.addresses import LOOPBACK
 from kvp2p.net.free_ports import check_port
 from kvp2p.net.tls.contexts import client_port_context, load_certificate_files
+from kvp2p.runtime import log_output
 from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
 from kvp2p.runtime.listeners import data_hosts
+from kvp2p.runtime.own_address import has_lost_address, listen_address, was_own
 from kvp2p.server.supervisor.process_group import read_process
 from kvp2p.store.lmdb_environment import open_environment
 from kvp2p.store.tables.layout import META
@@ -124,9 +126,20 @@ def check_ports(config: NodeConfig) -> None:
 
     Raises ConfigError if it cannot. The message names the port, path or host.
     """
+    address = listen_address(config)
+    is_awaited = was_own(config, config.host) and has_lost_address(address)
     for host in data_hosts(config):
-        check_port("data", "data_port", host, config.data_port)
-    check_port("mesh", "mesh_port", config.host, config.mesh_port)
+        if not (is_awaited and host == address):
+            check_port("data", "data_port", host, config.data_port)
+    if is_awaited:
+        log_output.get_logger("kvp2p.supervisor").warning(
+            "address_missing",
+            address=address,
+            check=f"the node serves at {LOOPBACK} until this machine has the address again; if it "
+            "has another one for good, correct `host`",
+        )
+    else:
+        check_port("mesh", "mesh_port", address, config.mesh_port)
     for bound in config.namespace_ports:
         if bound.port:
             check_port("bound", "port in bind_namespaces", LOOPBACK, bound.port)
@@ -166,9 +179,9 @@ def _check_socket(path: Path) -> None:
 
 
 def check_dial_from(config: NodeConfig) -> None:
-    """Raise ConfigError if `dial_from` is not an address of this machine."""
+    """Raise ConfigError if `dial_from` is not an address of this machine, and never was."""
     address = config.mesh.dial_from
-    if address is None:
+    if address is None or was_own(config, address):
         return
     try:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as claim:

@@ -51,6 +51,7 @@ class Machine:
         self._responses = process.stdout
         self.pid = process.pid
         assert self._responses.readline(), "this machine does not allow network namespaces"
+        self.enter: tuple[str, ...]
         self.enter = ("nsenter", f"--target={self.pid}", "-U", "-n", "--preserve-credentials")
         self._node: subprocess.Popen[bytes] | None = None
         stack.callback(self.stop)

@@ -11,7 +11,7 @@ from typing import Any
 
 from kvp2p import Client
 from kvp2p.runtime.config import CONFIG_FILE, load_config
-from kvp2p.runtime.listeners import with_address
+from kvp2p.runtime.own_address import with_address
 from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.disks.nodes import ROOT, Answer, request

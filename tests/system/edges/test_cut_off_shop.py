@@ -1,0 +1,139 @@
+"""A shop without a name server, without a route, and with a proxy as its only way out.
+
+    dc 198.51.100.1 --- router, with the proxy --- till-1 and till-2, at 192.168.1.10 and 11
+
+Each machine is a network namespace with its own /etc/hosts, and a name server that never answers.
+The tests run in order, on one cluster. They need `ip`, `unshare` and `nsenter`, but no privilege.
+"""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.system.cluster.test_changed_addresses import Machine
+from tests.system.edges import http_proxy
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.deadline_s(300)]
+DC, LAN = "198.51.100.1", "192.168.1"
+# A lookup that /etc/hosts does not answer takes ten minutes, which is longer than the test waits.
+RESOLVER = "nameserver 127.0.0.53\n" * 3 + "search a b c\noptions timeout:30 attempts:5\n"
+SILENT_SERVER = """import socket, sys
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("127.0.0.53", 53))
+print(flush=True)
+sys.stdin.read()
+"""
+OWN_FILES = 'for f in hosts resolv.conf; do mount --bind "$0/$f" /etc/$f || exit; done; exec "$@"'
+
+
+class Shop(NamedTuple):
+    dc: Machine
+    tills: list[Machine]
+    proxy_log: Path
+
+
+def set_hosts(machine: Machine, *lines: str) -> None:
+    hosts = machine.directory.with_suffix(".etc") / "hosts"
+    hosts.write_text("\n".join(["127.0.0.1 localhost", *lines, ""]))
+
+
+def new_machine(stack: ExitStack, directory: Path, router: Machine, address: str) -> Machine:
+    machine = Machine(stack, directory, *router.enter, "unshare", "--net")
+    router.ip(
+        f"link add name port{machine.pid} type veth peer name eth0 netns {machine.pid}",
+        f"link set port{machine.pid} master switch up",
+    )
+    machine.ip("link set lo up", "link set eth0 up")
+    machine.set_address(address)
+    files = directory.with_suffix(".etc")
+    files.mkdir()
+    (files / "resolv.conf").write_text(RESOLVER)
+    set_hosts(machine)
+    silent = [*machine.enter, sys.executable, "-IS", "-c", SILENT_SERVER]
+    pipe = subprocess.PIPE
+    server = stack.enter_context(subprocess.Popen(silent, stdin=pipe, stdout=pipe))
+    assert server.stdout is not None
+    assert server.stdout.readline()
+    machine.enter += ("unshare", "--mount", "sh", "-c", OWN_FILES, str(files))
+    return machine
+
+
+def listens_at(machine: Machine, address: str) -> bool:
+    dial = f"exec 3<>/dev/tcp/{address}/8787 4<>/dev/tcp/{address}/8789"
+    return machine.run("bash", "-c", dial).returncode == 0
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    folder = tmp_path_factory.mktemp("cut")
+    with ExitStack() as stack:
+        router = Machine(stack, folder, "unshare", "--map-root-user", "--net")
+        router.ip("link add name switch type bridge", "link set switch up")
+        router.ip(f"address add {LAN}.1/24 dev switch", "address add 198.51.100.2/24 dev switch")
+        dc = new_machine(stack, folder / "dc", router, DC)
+        tills = [new_machine(stack, folder / f"till-{n}", router, f"{LAN}.{9 + n}") for n in (1, 2)]
+        set_hosts(dc, f"{DC} dc.example")
+        (folder / "hosts").write_text(f"{DC} dc.example\n")
+        (folder / "resolv.conf").write_text("")
+        with_files = (*router.enter, "unshare", "--mount", "sh", "-c", OWN_FILES, str(folder))
+        log = stack.enter_context((folder / "proxy.log").open("w"))
+        serve = (*with_files, sys.executable, "-P", http_proxy.__file__)
+        stack.callback(stack.enter_context(subprocess.Popen(serve, stdout=log)).kill)
+
+        init = ("kvp2p", "init", "--gateways", "1", "--json", "--dir")
+        created = json.loads(dc.must_run(*init, str(dc.directory), "--host", "dc.example"))
+        for machine in (dc, *tills):
+            machine.environment["KVP2P_TOKEN"] = created["admin_token"]
+        dc.start()
+        dc.wait_for("/admin/v1/status", '"takes_writes":true')
+        dc.ask("PUT /v1/prices")
+        dc.ask("PUT /v1/prices/tea 1.00")
+        terms = '{"edge":true,"namespaces":["prices"],"uses":2}'
+        token = json.loads(dc.ask(f"POST /admin/v1/join-tokens {terms}"))["join_token"]
+        for till in tills:
+            till.environment["HTTPS_PROXY"] = f"http://{http_proxy.CREDENTIALS}@{LAN}.1:3128"
+            till.must_run(*init, str(till.directory), "--join", token, "--site", "berlin")
+            till.start()
+        yield Shop(dc, tills, folder / "proxy.log")
+
+
+def test_tills_reach_the_member_through_the_proxy_and_each_other_directly(shop: Shop) -> None:
+    first, second = shop.tills
+    first.wait_for("/admin/v1/status", '"neighbours":["till-2"]')
+    shop.dc.ask("PUT /v1/prices/tea 1.10")
+    second.wait_for("/v1/prices/tea", "1.10")
+    assert set(shop.proxy_log.read_text().split()) == {"dc.example:8789"}
+
+
+def test_member_whose_host_is_a_name_starts_without_a_name_server_and_before_dhcp(
+    shop: Shop,
+) -> None:
+    dc = shop.dc
+    dc.stop()
+    set_hosts(dc)
+    dc.ip("address flush dev eth0")
+    dc.start()
+    dc.wait_for("/v1/prices/tea", "1.10")
+    dc.set_address(DC)
+    assert listens_at(dc, DC)
+
+
+def test_till_that_restarts_without_name_server_and_route_serves_its_shop(shop: Shop) -> None:
+    till, other = shop.tills
+    till.stop()
+    del till.environment["HTTPS_PROXY"]
+    till.start()
+    wait_until(lambda: listens_at(other, f"{LAN}.10"))
+    till.stop()
+    till.ip("address flush dev eth0")
+    till.start()
+    till.wait_for("/v1/prices/tea", "1.10")
+    till.set_address(f"{LAN}.77")
+    wait_until(lambda: listens_at(other, f"{LAN}.77"))
