@@ -8,6 +8,7 @@
     ├── TlsFailed                an encrypted connection could not be opened
     ├── RequestError             the request of a client is invalid
     │   └── ValueUnavailable     the key exists, but its value is not cached and cannot be fetched
+    │       └── ValueArriving    the node still receives the first value of the key
     ├── ConfigError              a setting, flag or file is wrong
     ├── StoreError               the data directory cannot be used
     │   ├── StoreLocked          another node uses the data directory
@@ -33,6 +34,8 @@ the call change anything?) and `blame` (who can fix it?). A missing key is not a
 from __future__ import annotations
 
 from typing import ClassVar, Literal
+
+from kvp2p.core.ids import NamespaceId
 
 Applied = Literal["no", "yes", "unknown"]
 Blame = Literal["caller", "peer", "us", "world"]
@@ -137,6 +140,14 @@ class ValueUnavailable(RequestError):
         message = f"the key exists, but this node cannot fetch its value: {reason}"
         super().__init__("value_unavailable", message)
         self.reason = reason
+
+
+class ValueArriving(ValueUnavailable):
+    """The node still receives a large value. `at` is its namespace and key."""
+
+    def __init__(self, at: tuple[NamespaceId, bytes]) -> None:
+        super().__init__("it is large, and is still arriving; retry")
+        self.at = at
 
 
 class ConfigError(KvError):

@@ -606,6 +606,7 @@ CACHE_MEMORY_BYTES_MAX: Final = 128 * 1024 * 1024  # values that pass without a 
 CACHE_FETCHES_MAX: Final = 64
 CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a node; guess
 CACHE_READ_ATTEMPTS_MAX: Final = 3  # rows that one read tries, if each is replaced meanwhile
+ARRIVING_WAIT_SECONDS: Final = 2.0  # a read waits this long for the first value of a key; guess
 CACHE_WAIT_SECONDS: Final = 10.0  # a reader waits this long for each chunk; guess
 # Values of more than one chunk that a process sends while they are fetched, and bulk gets that
 # need the cache. None keeps a transaction open. Guess.

@@ -107,7 +107,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "too_many_connections": ErrorStatus(503, "the gateway is at its limit", retryable=True),
     "unavailable": ErrorStatus(503, "the store or a peer has failed", retryable=True),
     "value_unavailable": ErrorStatus(
-        503, "the key exists, but its value is not cached and cannot be fetched", retryable=True
+        503, "the key exists, but its value is still arriving, or cannot be fetched", retryable=True
     ),
     "bucket_unavailable": ErrorStatus(503, "the bucket did not store the value", retryable=True),
     "audit_log_unavailable": ErrorStatus(503, "the audit log is full", retryable=True),

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from kvp2p.client.admin_documents import Health
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import RequestError, ValueArriving
 from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.http.cloudflare.errors import method_not_allowed
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
@@ -99,6 +99,7 @@ class Router:
         self._view = guard.view
         self._unlimited = guard.view.token_checker.unlimited
         self._flags = flags
+        self._delayed = reads.delayed
         self._origins = {origin.encode() for origin in config.http.cors_origins}
         writes = WriteHandler(guard.view)
         submit = submitter.handler
@@ -178,7 +179,11 @@ class Router:
                     is_native=exchange.route in _WITH_CONDITIONS,
                     stores_headers=exchange.route is Route.KEY,
                 )
-            response = handler(exchange)
+            try:
+                response = handler(exchange)
+            except ValueArriving:
+                self._delayed.wait_for_value(exchange, handler)
+                return
         except REFUSALS as error:
             response = error_response_for(exchange, error)
         if response is not None:

@@ -4,9 +4,9 @@ Decides: what readers see of a key and of a `Watch`, and which namespace a name 
 Keeps true
 * I7: tombstones, expired rows and rows of deleted or hidden namespaces are never visible.
 * I3: while chunks of a new row are missing, readers see the previous row of the key, with the
-  previous version and metadata.
+  previous version and metadata. `arriving_values.py` decides on a key without one.
 * I12: a damaged or lost row raises StoreCorrupt. It never looks absent.
-* A read waits for the node only if its value is in a bucket, or an edge has chosen to cache it.
+* A read waits for the node only if its value is in a bucket, is only cached, or is arriving.
 In and out: namespaces and keys in, copies of the stored values out.
 
 Rows expire by the leader's clock. A gateway gets the time of this clock from its node. Other
@@ -67,13 +67,14 @@ from kvp2p.core.limits import (
     WATCH_POLL_SECONDS,
 )
 from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
-from kvp2p.core.state.chunk_rows import shown_of, shown_row
+from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.read_transaction import StoreReadTransaction
+from kvp2p.store.reads.arriving_values import readable_row, wait_until_arrived
 from kvp2p.store.reads.cached_values import needs_cache, read_cached_value
 from kvp2p.store.reads.large_values import OpenValue, read_whole_value
 from kvp2p.store.reads.listing import (
@@ -214,7 +215,7 @@ class View:
     def visible_row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
         """Return the row whose value readers see at a key, or None if they see no value.
 
-        It is the latest row whose chunks are all stored [I3].
+        It is the latest row whose chunks are all stored [I3]. Raises ValueArriving.
         """
         replica = self._replica
         row = replica.stored_row(self._transaction, namespace + key)
@@ -225,8 +226,9 @@ class View:
             if expires_at and not self._now_s:
                 self._now_s = replica.now()
             return None if 0 < expires_at <= self._now_s else row
-        row = shown_of(self.transaction, row) if is_chunked(row) else row
-        return None if row is None or is_hidden(row, replica.now) else row
+        if is_chunked(row):
+            return readable_row(self.transaction, (namespace, key), row, replica.now)
+        return None if is_hidden(row, replica.now) else row
 
     def has_all_chunks(self, version: Version) -> bool:
         """Return whether readers see the write with this version and all earlier writes.
@@ -384,8 +386,8 @@ class Replica:
         """Return the value of a key, or None.
 
         `namespace` is an id (32 hex digits or 16 bytes) or a title. Raises RequestError
-        `namespace_not_found` or `bad_key`. If the node caches the value, a miss waits until the
-        node has fetched it, or raises ValueUnavailable. Damage raises StoreCorrupt.
+        `namespace_not_found` or `bad_key`. If the node must still fetch the value, the call waits
+        for a while, and may raise ValueUnavailable. Damage raises StoreCorrupt.
         """
         # This is a fast version of `find` for the usual case. `find` handles all other cases: the
         # first read after a commit, an unknown name, an invalid key, a subclass of str, and a row
@@ -426,7 +428,7 @@ class Replica:
             raise RequestError("bad_key", message, KEY_BYTES_MAX)
         failure: tuple[bytes, ValueUnavailable] | None = None
         for _ in range(CACHE_READ_ATTEMPTS_MAX):
-            at, row, value = self._read(namespace, raw_key)
+            at, row, value = wait_until_arrived(self._read, namespace, raw_key)
             if row is None:
                 return None
             if failure is not None and failure[0] == row:
@@ -450,7 +452,7 @@ class Replica:
                 at = self._refresh(transaction).names.find(namespace), key
                 row = self.stored_row(transaction, at[0] + key)
                 if row is not None and is_chunked(row):
-                    return at, *self._shown_in(transaction, row)
+                    return at, *self._shown_in(transaction, at, row)
             finally:
                 transaction.abort()
                 del transaction
@@ -478,11 +480,11 @@ class Replica:
         return cached_field(field, raw, self.store.decoded)
 
     def _shown_in(
-        self, transaction: lmdb.Transaction[bytes], row: bytes
+        self, transaction: lmdb.Transaction[bytes], at: RowKey, row: bytes
     ) -> tuple[bytes | None, bytes | None]:
         """Return what readers see at the key of a chunked row, which `transaction` has read."""
         reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
-        return self._shown(shown_of(reader, row), reader)
+        return self._shown(readable_row(reader, at, row, self.now), reader)
 
     def _shown(
         self, row: bytes | None, reader: ReadTransaction | None = None

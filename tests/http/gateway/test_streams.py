@@ -462,7 +462,6 @@ async def test_version_is_not_covered_while_its_value_lacks_chunks(short_tmp_pat
         for wanted, is_here in ((small, True), (version, False), (later, False)):
             await wire.ask(request("GET", "/v1/words/s", headers={"KV-Min-Version": wanted}))
             assert bool(r.node.awaited) is not is_here
-        assert (await wire.ask(GET)).code == "key_not_found"
         with r.writer.store.write() as txn:
             txn.delete_pending(version_of(version))
         r.node.awaited.clear()

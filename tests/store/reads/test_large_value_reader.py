@@ -18,13 +18,14 @@ from kvp2p.core.data.row import (
     encode_chunk_list,
     encode_row,
 )
-from kvp2p.core.errors import StoreCorrupt
+from kvp2p.core.errors import StoreCorrupt, ValueUnavailable
 from kvp2p.core.ids import AccountId, NamespaceId, Stamp, Version
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import ApplyBatch, ChunkBatch
 from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads import arriving_values
 from kvp2p.store.reads.large_values import chunk_list_of
 from tests.store import batches
 from tests.store.batches import row_without_chunks, write
@@ -128,17 +129,22 @@ def test_old_value_is_visible_until_all_chunks_of_the_new_one_arrive(
         assert not view.has_all_chunks(batches.at(node.stamp + 1))
 
 
-def test_new_key_is_not_visible_until_all_its_chunks_arrive(node: Follower) -> None:
+def test_new_key_is_unavailable_and_not_listed_until_all_its_chunks_arrive(
+    node: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(arriving_values, "ARRIVING_WAIT_SECONDS", 0.01)
+    node.apply(Put(SPACE, b"expired", b"old", None, 999))
+    node.receive(b"expired", os.urandom(50_000))
+    node.receive(b"late", os.urandom(50_000), expires_at=999)
+    assert node.replica.get("things", "late") is None
     node.apply(Put(SPACE, b"gone", b"old"))
     node.apply(Delete(SPACE, b"gone"))
     node.apply(Put(SPACE, b"z", b"last"))
     node.receive(b"fresh", LARGE)
     node.receive(b"gone", OTHER)
-    for key in ("fresh", "gone"):
-        assert node.replica.get("things", key) is None
-        assert node.replica.find("things", key) is None
-        with node.replica.view() as view:
-            assert view.visible_row(SPACE, key.encode()) is None
+    for key in ("fresh", "gone", "expired"):
+        with pytest.raises(ValueUnavailable, match="still arriving"):
+            node.replica.get("things", key)
     assert [listed.key for listed in node.replica.list("things").keys] == [b"z"]
     node.pull(LARGE, 0, 1, 2)
     node.pull(OTHER, 0, 1)
@@ -161,7 +167,8 @@ def test_old_large_value_is_visible_until_all_chunks_of_the_new_one_arrive(node:
 def test_old_value_that_expires_while_chunks_are_missing_is_hidden(node: Follower) -> None:
     node.apply(Put(SPACE, b"key", b"old", expires_at=1_000))
     node.receive(b"key", LARGE)
-    assert node.replica.get("things", "key") is None
+    with node.replica.view() as view, pytest.raises(ValueUnavailable):
+        view.visible_row(SPACE, b"key")
     assert node.replica.list("things").keys == ()
     node.pull(LARGE, 0, 1, 2)
     assert node.replica.get("things", "key") == LARGE
@@ -262,3 +269,13 @@ def test_view_reports_a_version_as_missing_when_there_are_many_pending_rows(node
         node.receive(b"%d" % number, LARGE)
     with node.replica.view() as view:
         assert not view.has_all_chunks(before)
+
+
+def test_read_waits_for_the_first_value_of_a_key(
+    node: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.receive(b"fresh", LARGE)
+    missing = [0, 1, 2]
+    monkeypatch.setattr(arriving_values, "ARRIVING_WAIT_SECONDS", 60)
+    monkeypatch.setattr("time.sleep", lambda _: node.pull(LARGE, missing.pop()))
+    assert node.replica.get("things", "fresh") == LARGE

@@ -28,6 +28,7 @@ import trio
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
@@ -59,6 +60,7 @@ from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_stream import ValueStreams
 from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
+from kvp2p.store.reads.arriving_values import is_pending, read_when_arrived
 
 _TIME_SLICE_SECONDS: Final = 0.003
 # How many strings, brackets and commas one item of a request may contain in total.
@@ -139,14 +141,19 @@ class Bulk:
         with self._credentials.replica.view() as view:
             self._credentials.namespace(view, call, Permission.READ, KEYS_LATER)
         body = await call.body.read(BULK_GET_BODY_BYTES_MAX, lambda _: None)
+        find = partial(self._find, call, bytes(body))
         try:
-            return await self._find(call, bytes(body))
+            return await read_when_arrived(find, self._is_pending, trio.sleep)
         except RequestError as error:
             if error.code in _BULK_GET_ERRORS:
                 raise CloudflareError(
                     400, BAD_BULK_GET, with_operation(_BULK_GET_NAME, error.message)
                 ) from error
             raise
+
+    def _is_pending(self, at: RowKey) -> bool:
+        with self._credentials.replica.view() as view:
+            return is_pending(view.transaction, at)
 
     async def _find(self, call: Call, body: bytes) -> Response:
         request = replace(parse_bulk_get(body), has_expiration=True)

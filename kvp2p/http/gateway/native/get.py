@@ -24,7 +24,6 @@ from kvp2p.core.limits import (
     LIST_VALUES_BYTES_MAX,
     PENDING_VERSIONS_MAX,
 )
-from kvp2p.core.state.chunk_rows import shown_of
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.request.exchange import Exchange, Response, Route, ValueFormat
 from kvp2p.http.gateway.request.query import (
@@ -49,6 +48,7 @@ from kvp2p.http.json_text import ascii_json
 from kvp2p.http.value_headers import raw_lines, served_lines
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.url_paths import decode_key
+from kvp2p.store.reads.arriving_values import is_pending
 from kvp2p.store.reads.listing import page_of
 
 _LIST_PARAMETERS: Final = frozenset(
@@ -201,14 +201,12 @@ class GetHandler:
             return "it is still catching up with the log"
         if exchange.route is Route.KEY:
             # A write may have a key twice. Its first row must not be shown without the second.
-            stored = transaction.row(*row_key(self.view, exchange, READ))
-            is_pending = stored is not None and shown_of(transaction, stored) is not stored
-            return "it is still receiving a large value of this key" if is_pending else ""
+            lacks_chunks = is_pending(transaction, row_key(self.view, exchange, READ))
+            return "it is still receiving a large value of this key" if lacks_chunks else ""
         if exchange.route is Route.KEYS:
             namespace = self._namespace_of_many(exchange)
-            rows = filter(None, (transaction.row(namespace, key) for key in exchange.keys))
-            is_pending = any(shown_of(transaction, row) is not row for row in rows)
-            return "it is still receiving a large value of these keys" if is_pending else ""
+            lacks_chunks = any(is_pending(transaction, (namespace, key)) for key in exchange.keys)
+            return "it is still receiving a large value of these keys" if lacks_chunks else ""
         if exchange.route is not Route.NAMESPACE:
             return ""
         namespace, query = prefix_query(self.view, exchange, _LIST_PARAMETERS)

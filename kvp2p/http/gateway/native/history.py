@@ -21,7 +21,7 @@ import trio
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import is_tombstone, is_value, row_body, row_version
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import RequestError, ValueArriving
 from kvp2p.core.ids import (
     LAST_POSITION,
     NamespaceId,
@@ -160,6 +160,9 @@ class HistoryHandler:
         view = self.view.open()
         found = next(versions_of(view.transaction, row_key, self.view.replica.now(), version), None)
         if found is None or row_version(found.row) != version:
+            pending = view.transaction.pending(version)
+            if pending is not None and (pending.namespace, pending.key) == row_key:
+                raise ValueArriving(row_key)
             why = "the key never had it, or the history does not reach back that far"
         elif is_tombstone(found.row):
             why = "it is a delete"

@@ -25,7 +25,7 @@ import trio
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.row import row_version
-from kvp2p.core.errors import RequestError, StoreError
+from kvp2p.core.errors import RequestError, StoreError, ValueArriving
 from kvp2p.core.ids import Version, version_term
 from kvp2p.core.limits import WATCH_POLL_SECONDS, WRITE_DEADLINE_MS
 from kvp2p.http.consistency import not_linearizable
@@ -121,6 +121,8 @@ class ReadRouter:
                 self.view.token(exchange.authorization)
             else:
                 check()
+        except ValueArriving:
+            pass  # the request is valid, and the value may arrive while it waits
         except RequestError as error:
             # A new namespace may arrive with the version.
             if has_version or not is_missing_namespace(error):
@@ -312,7 +314,10 @@ class KeyWaits:
 
 
 def _version_of(view: View, row_key: RowKey) -> Version | None:
-    row = view.visible_row(*row_key)
+    try:
+        row = view.visible_row(*row_key)
+    except ValueArriving:
+        return None
     return None if row is None else row_version(row)
 
 

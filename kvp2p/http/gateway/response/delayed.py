@@ -13,12 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from time import monotonic, thread_time
 from typing import TypeVar
 
 import structlog
 import trio
 
+from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import HTTP_LISTS_AHEAD_SECONDS_MAX
 from kvp2p.http.gateway.current_view import CurrentView
@@ -26,6 +28,7 @@ from kvp2p.http.gateway.request.exchange import REFUSALS, Exchange, Response
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.runtime.tokens.fair_shares import Holder, Shares, StepQueue
 from kvp2p.runtime.tokens.token_limits import TokenRules
+from kvp2p.store.reads.arriving_values import is_pending, read_when_arrived
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 T = TypeVar("T")
@@ -93,6 +96,27 @@ class DelayedResponses:
             return None
 
         return answer
+
+    def wait_for_value(
+        self, exchange: Exchange, handler: Callable[[Exchange], Response | None]
+    ) -> None:
+        """Call a handler again when the value for which it has raised ValueArriving is here."""
+        body = exchange.body  # the connection drops it when the handler has returned
+
+        def is_awaited(at: RowKey) -> bool:
+            try:
+                return is_pending(self._view.open().transaction, at)
+            finally:
+                self._view.close()
+
+        async def answer() -> Response | None:  # async is required by `read_when_arrived`
+            exchange.body = body
+            try:
+                return handler(exchange)
+            finally:
+                exchange.body = None
+
+        self.wait_for(exchange, partial(read_when_arrived, answer, is_awaited, trio.sleep))
 
     async def wait_for_step(self, exchange: Exchange) -> None:
         """Wait until the token of a request may do a costly step. This closes the view."""

@@ -1,0 +1,90 @@
+"""Reads of a key whose first value is still arriving, in all protocols of a gateway."""
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
+from kvp2p.core.limits import CHUNK_BYTES
+from kvp2p.store.reads import arriving_values
+from tests.http.flags.test_ofrep import evaluate, flags_rig
+from tests.http.gateway.rig import ACCOUNT, NAMESPACE, Reply, Rig, Wire, request, rig
+from tests.store.batches import apply, row_without_chunks
+from tests.waiting import until
+
+VALUE = b"large " * 7_000
+REST = f"/client/v4/accounts/{ACCOUNT.hex()}/storage/kv/namespaces/{NAMESPACE.hex()}"
+BINDING = {"X-KV-Namespace": NAMESPACE.hex()}
+READS = {
+    "native": request("GET", "/v1/words/big"),
+    "HEAD": request("HEAD", "/v1/words/big"),
+    "conditional": request("GET", "/v1/words/big", headers={"If-Match": "*"}),
+    "version": request("GET", "/v1/words/big?version=VERSION"),
+    "many keys": request("GET", "/v1/words?key=small&key=big"),
+    "binding": request("GET", "/big?urlencoded=true", headers=BINDING),
+    "bulk get": request("POST", "/bulk/get", b'{"keys":["small","big"]}', headers=BINDING),
+    "REST": request("GET", f"{REST}/values/big"),
+    "metadata": request("GET", f"{REST}/metadata/big"),
+}
+
+
+def receive_row(r: Rig) -> bytes:
+    """Store the row of the key `big` without its chunk. Return its version in hex."""
+    listed = encode_chunk_list(ChunkList(len(VALUE), CHUNK_BYTES, (chunk_id(VALUE),)))
+    result = apply(r.writer.store, row_without_chunks(r.writer.store, NAMESPACE, b"big", listed))
+    return result.state.tail.position.hex().encode()
+
+
+async def ask(wire: Wire, data: bytes) -> Reply:
+    await wire.send(data)
+    return await wire.reply(is_head=data.startswith(b"HEAD"))
+
+
+@pytest.mark.parametrize("read", READS)
+async def test_read_gets_503_after_a_wait_and_the_value_if_it_arrives_meanwhile(
+    read: str, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    polls: list[bool] = []
+
+    def is_pending(*arguments: object) -> bool:
+        polls.append(arriving_values.is_pending(*arguments))  # type: ignore[arg-type]
+        return polls[-1]
+
+    async def bring_chunk() -> None:
+        await until(lambda: polls)
+        r.writer.stage((chunk_id(VALUE), VALUE))
+
+    monkeypatch.setattr("kvp2p.http.gateway.response.delayed.is_pending", is_pending)
+    monkeypatch.setattr("kvp2p.http.gateway.response.delayed.DelayedResponses.must_wait", False)
+    monkeypatch.setattr(arriving_values, "ARRIVING_WAIT_SECONDS", 0.01)
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        await ask(wire, READS[read])  # the gateway remembers a GET, to answer it quickly again
+        data = READS[read].replace(b"VERSION", receive_row(r))
+        reply = await ask(wire, data)
+        assert (reply.status, reply.headers["retry-after"]) == (503, "1")
+        assert (await r.ask("GET", "/v1/words")).json["keys"] == []
+        polls.clear()
+        monkeypatch.setattr(arriving_values, "ARRIVING_WAIT_SECONDS", 60)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(bring_chunk)
+            assert (await ask(wire, data)).status == 200
+
+
+async def test_wait_for_a_new_key_ends_when_its_value_has_arrived(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        receive_row(r)
+        await wire.send(request("GET", "/v1/words/big", headers={"KV-Wait": "60"}))
+        assert (await r.ask("GET", "/v1/words/other")).status == 404
+        r.writer.stage((chunk_id(VALUE), VALUE))
+        assert (await wire.reply()).body == VALUE
+
+
+async def test_flag_whose_value_is_arriving_is_not_reported_as_missing(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(arriving_values, "ARRIVING_WAIT_SECONDS", 0.01)
+    async with flags_rig(short_tmp_path) as r:
+        receive_row(r)
+        reply = await evaluate(r, "/big")
+        assert (reply.status, reply.headers["retry-after"]) == (503, "1")
