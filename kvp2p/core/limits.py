@@ -638,6 +638,7 @@ EDGE_SLICE_BYTES_MAX: Final = 3 * CHUNK_BYTES
 EDGE_SLICES_MAX: Final = 32
 SLICES_WAITING_MAX: Final = 512  # requests of edges that wait for the cache of one node; guess
 EDGE_KEPT_BYTES_MAX: Final = 4 * 1024 * 1024  # deltas that an edge keeps for its neighbours; guess
+EDGE_WAITING_DELTAS_MAX: Final = 64  # that change no row, and are not stored yet; guess
 EDGE_PARTS_BYTES_MAX: Final = 4 * 1024 * 1024  # parts of snapshots that it keeps for them; guess
 EDGE_UNSTORED_BYTES_MAX: Final = 2 * 1024 * 1024  # deltas that wait for its disk; guess
 EDGE_NEIGHBOURS_MAX: Final = 32  # that a member names; an edge remembers twice as many

@@ -6,7 +6,7 @@ Decides: from which tables each method reads. `tables/layout.py` describes the t
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import takewhile
+from itertools import starmap, takewhile
 from typing import TypeVar
 
 from kvp2p.core.data.admission import Credentials
@@ -30,6 +30,7 @@ from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.store_port import (
     ChunkState,
     Identity,
+    KeptDelta,
     LostRange,
     NamespaceTotals,
     PendingRow,
@@ -248,6 +249,9 @@ class StoreReadTransaction:
     @property
     def tombstones(self) -> int:
         return self.tables.count(layout.TOMBSTONES)
+
+    def kept_deltas(self) -> Iterator[KeptDelta]:
+        return starmap(layout.decode_kept_delta, self.tables.scan(layout.DELTAS))
 
     def expiring(self, after: bytes = b"") -> Iterator[tuple[bytes, RowKey]]:
         for place, full_key in self.tables.scan(layout.EXPIRY, after, after=bool(after)):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Final, TypeVar
 
 from msgspec import structs
@@ -45,6 +45,7 @@ from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.store_port import (
     ChunkState,
     Identity,
+    KeptDelta,
     LostRange,
     NamespaceTotals,
     PendingRow,
@@ -388,6 +389,15 @@ class StoreWriteTransaction(StoreReadTransaction):
         if kept != before:
             self._set_fact(meta.BACKLOG_BYTES, kept)
         return large
+
+    def put_delta(self, kept: KeptDelta) -> None:
+        self.tables.put_many(layout.DELTAS, [(kept.after, layout.encode_kept_delta(kept))])
+
+    def drop_deltas(self, start: Version, end: Version) -> None:
+        scan = self.tables.scan
+        older = takewhile(lambda key: key < start, (key for key, _ in scan(layout.DELTAS)))
+        dropped = {*older, *(key for key, _ in scan(layout.DELTAS, end))}
+        self.tables.delete_many(layout.DELTAS, sorted(dropped))
 
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
         self.tables.put(layout.CHUNKS, chunk + layout.CONTENT_MARK, content)

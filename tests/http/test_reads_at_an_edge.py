@@ -23,6 +23,9 @@ from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.server.offline.data_directory import Created, create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
+from kvp2p.store.reads.watch import Position, encode_position, expiries_upto
+from tests.http.gateway.rig import NAMESPACE, hex_version, request, rig, version_of
+from tests.waiting import until
 
 MENU = NamespaceId(b"m" * 16)
 
@@ -118,3 +121,18 @@ def test_api_process_ends_when_idle_but_not_during_a_request(created: Created) -
 
     with closing(listener), Replica(created.directory) as replica:
         trio.run(play, replica, clock=clock)
+
+
+async def test_watch_asks_the_node_for_a_position_that_the_edge_has_not_stored(
+    short_tmp_path: Path,
+) -> None:
+    ahead = Position(version_of(hex_version(2**60)), expiries_upto(0))
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        with r.writer.store.write() as txn:
+            txn.set_enrolment(enrolment(0))
+        r.gateway._watchers._view.replica.is_edge = True
+        after = encode_position(ahead, NAMESPACE, b"")
+        await wire.send(request("GET", f"/v1/words?watch&after={after}"))
+        await until(lambda: r.node.awaited)
+        (asked,) = r.node.awaited
+        assert asked.version == ahead.version

@@ -58,13 +58,14 @@ from kvp2p.core.state.batches import (
     PurgeLimits,
 )
 from kvp2p.core.state.judge import WriteGroup, judge
-from kvp2p.core.state.store_port import Identity
+from kvp2p.core.state.store_port import Identity, KeptDelta
 from kvp2p.core.state.system_state import deleted_namespaces_with_rows, is_namespace_deleted
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.simulator.world.memory_store import MemoryStore
 
 Store = LmdbStore | MemoryStore
 
+KEPT_DELTA = KeptDelta(Version(bytes(20)), Version(b"u" * 20), b"a signed delta of an edge")
 IDENTITY = Identity(ClusterId(b"c" * 16), AccountId(b"a" * 16), NodeId(b"n" * 16), "n1")
 WALL_MS = 1_790_000_000_000
 EXPIRES_AT = WALL_MS // 1000 + 1_000_000

@@ -77,12 +77,20 @@ class TermVote(ArrayStruct, frozen=True):
     voted_for: NodeField | None = None
 
 
+class KeptDelta(NamedTuple):
+    """A signed delta that an edge keeps for its neighbours. It leads from `after` to `upto`."""
+
+    after: Version
+    upto: Version
+    signed: bytes
+
+
 @dataclass(frozen=True, slots=True)
 class PendingRow:
     """A stored row of a value whose chunks have not all arrived [I3].
 
     Until they arrive, readers see `shown`, the previous row of the key. For a new key, `shown` is
-    empty and readers find nothing. They may miss any write of this key after the position `since`.
+    empty, and a read fails. Readers may miss any write of this key after the position `since`.
     """
 
     version: Version
@@ -330,6 +338,9 @@ class ReadTransaction(Protocol):
     def tombstones(self) -> int:
         """The number of tombstones, including those in deleted namespaces."""
 
+    def kept_deltas(self) -> Iterator[KeptDelta]:
+        """Iterate over the deltas that an edge keeps, the oldest first."""
+
     def tombstones_by_version(self) -> Iterator[tuple[Version, RowKey]]:
         """Iterate over the tombstones, ordered by version."""
 
@@ -459,6 +470,11 @@ class WriteTransaction(ReadTransaction, Protocol):
 
         Return the dropped entries that have large values.
         """
+
+    def put_delta(self, kept: KeptDelta) -> None: ...
+
+    def drop_deltas(self, start: Version, end: Version) -> None:
+        """Drop the kept deltas, except those that begin from `start` on and before `end`."""
 
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
         """Store the content of a chunk, but do not change its state."""

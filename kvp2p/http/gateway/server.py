@@ -125,11 +125,17 @@ class Gateway:
         counters = Counters()
         values = ValueResponses(view, self.streams, delayed)
         memory = BodyMemory(uploads_max=UPLOADS_MAX // config.gateways)
-        self._watchers = Watchers(view, self._rules, lambda: node_lag_s(node), places)
+        wait_ms = settings.min_version_wait_ms
+        self._watchers = Watchers(
+            view,
+            self._rules,
+            lambda: node_lag_s(node),
+            lambda position: nursery.start_soon(node.await_version, position, wait_ms),
+            places,
+        )
         self._key_waits = KeyWaits(view)
         self._history = HistoryHandler(view, values, audit.file_with_writes)
         bucket_writes = LargeWriteQueue(active_bytes_max(config.gateways))
-        wait_ms = settings.min_version_wait_ms
         # A token gets half of these. So it cannot take all uploads that an edge has at its member.
         bucket_uploads = EDGE_UPLOADS_MAX if replica.is_edge else UPLOADS_MAX // 2
         submitter = Submitter(

@@ -252,7 +252,7 @@ class Reports:
             skew_ms=skew_ms,
             clock_offset_ms=clock.offset_ms if clock.is_adjustable else None,
             bootstrapped=store.bootstrapped,
-            position=state.store.position.hex(),
+            position=machine.tree.kept.position.hex(),
             last=state.head.hex(),
             uncovered=None if store.uncovered == VERSION_ZERO else store.uncovered.hex(),
             state_hash=f"{store.state_hash:032x}",

@@ -76,7 +76,13 @@ from kvp2p.store.tables.meta import FIELDS
 _ENTRY_BYTES: Final = 64
 _AFTER_ALL_KEYS: Final = b"\xff"  # keys are UTF-8, which has no such byte
 _PURGE: Final = SYSTEM_NAMESPACE + PURGE_MARK
-_ONLY_READ: Final = (layout.HISTORY_INDEX, layout.HISTORY_KEYS, layout.STAGING, layout.META)
+_ONLY_READ: Final = (
+    layout.HISTORY_INDEX,
+    layout.HISTORY_KEYS,
+    layout.STAGING,
+    layout.DELTAS,
+    layout.META,
+)
 
 
 class Damage(NamedTuple):

@@ -13,6 +13,7 @@ Decides: what the loss of a record means.
     the tail             it ends before the damage, and the node takes a new disk id. The node may
                          have acked the rest, so it counts as a voter that has lost its disk [I2]
     history, backlog     they get a gap
+    kept deltas          an edge ignores those before the gap
     the journal          the row is gone
     indexes and counts   they are derived again
     the node's own state the store is beyond repair, except for the values in `_REPLACEABLE`

@@ -7,6 +7,7 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
     rows, long_keys   begins with a byte from 0x80; a row begins with its kind, 0 to 2
     history           begins with a byte from 0x80; a plain entry begins with a lower one
     tail, backlog     begins with a byte from 0x80; a plain entry begins with 0x00
+    deltas            the same
     pending, journal  begins with a byte from 0x80; a plain entry begins with a length below 1 024
     system_copies     the same
     log               begins with LOG_MARK, 8 bytes; a plain entry begins with a random namespace id
@@ -35,6 +36,7 @@ from kvp2p.store.tables.layout import (
     BACKLOG,
     CHUNKS,
     CONTENT_MARK,
+    DELTAS,
     HASHES,
     HISTORY,
     JOURNAL,
@@ -67,6 +69,7 @@ CONTEXTS: Final = {
     HASHES: b"h",
     HISTORY: b"y",
     BACKLOG: b"b",
+    DELTAS: b"d",
     META: b"m",
 }
 

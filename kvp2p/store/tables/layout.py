@@ -23,6 +23,8 @@ length in bytes. In the file, checksums follow each value (`records.py`).
     history, history_index, history_keys
              rows that newer writes have replaced (`history.py`)
     backlog  applied entries that wait for the archive (`backlog.py`)
+    deltas   position 20 before a delta that an edge keeps → 0x00 ‖ its last position 20 ‖ the
+             signed delta
     hashes   namespace → state hash 16 ‖ number of rows 8 ‖ number of values among them 8 ‖
              bytes of the values 8 ‖ bytes of the tombstones 8
     meta     name → value that describes the whole store (`meta.py`)
@@ -61,7 +63,7 @@ from typing import Final, Protocol
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, LogEntry, Purge, RowKey
 from kvp2p.core.data.row import ROW_VERSION, STATE_HASH_MASK
 from kvp2p.core.ids import ID_BYTES, VERSION_BYTES, NamespaceId, Version
-from kvp2p.core.state.store_port import ChunkState, NamespaceTotals, PendingRow, Usage
+from kvp2p.core.state.store_port import ChunkState, KeptDelta, NamespaceTotals, PendingRow, Usage
 
 ROWS: Final = "rows"
 LONG_KEYS: Final = "long_keys"
@@ -79,10 +81,11 @@ HISTORY: Final = "history"
 HISTORY_INDEX: Final = "history_index"
 HISTORY_KEYS: Final = "history_keys"
 BACKLOG: Final = "backlog"
+DELTAS: Final = "deltas"
 META: Final = "meta"
 TABLE_NAMES: Final = (
     *(ROWS, LONG_KEYS, SYSTEM_COPIES, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
-    *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, HISTORY_KEYS, BACKLOG, META),
+    *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, HISTORY_KEYS, BACKLOG, DELTAS, META),
 )
 
 TABLE_KEY_BYTES_MAX: Final = 511
@@ -235,6 +238,17 @@ def decode_pending(version: bytes, raw: bytes) -> PendingRow:
     namespace, key, rest = decode_keyed_row(bytes(raw))  # `raw` may be a view of the file
     since = Version(rest[:VERSION_BYTES])
     return PendingRow(Version(version), namespace, key, rest[VERSION_BYTES:], since)
+
+
+def encode_kept_delta(kept: KeptDelta) -> bytes:
+    """Encode an entry of the table `deltas`."""
+    return b"\x00" + kept.upto + kept.signed
+
+
+def decode_kept_delta(after: bytes, raw: bytes) -> KeptDelta:
+    """Decode an entry of the table `deltas`."""
+    end = 1 + VERSION_BYTES
+    return KeptDelta(Version(bytes(after)), Version(bytes(raw[1:end])), bytes(raw[end:]))
 
 
 def encode_tail_entry(entry: LogEntry) -> bytes:

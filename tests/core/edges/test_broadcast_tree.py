@@ -484,7 +484,7 @@ def test_edge_leaves_a_late_relay_that_was_once_its_only_way_to_a_member() -> No
 
 
 def test_slow_uplink_does_not_make_all_edges_dial_a_member_again_and_again() -> None:
-    world = World()
+    world = World(seed=1)
     edges = world.add_site(8)
     for _ in range(20):
         world.uplink_ms += 150

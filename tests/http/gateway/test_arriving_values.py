@@ -6,10 +6,11 @@ import pytest
 import trio
 
 from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.store.reads import arriving_values
 from tests.http.flags.test_ofrep import evaluate, flags_rig
-from tests.http.gateway.rig import ACCOUNT, NAMESPACE, Reply, Rig, Wire, request, rig
+from tests.http.gateway.rig import ACCOUNT, NAMESPACE, Reply, Wire, Writer, request, rig
 from tests.store.batches import apply, row_without_chunks
 from tests.waiting import until
 
@@ -29,10 +30,10 @@ READS = {
 }
 
 
-def receive_row(r: Rig) -> bytes:
+def receive_row(writer: Writer, namespace: NamespaceId = NAMESPACE) -> bytes:
     """Store the row of the key `big` without its chunk. Return its version in hex."""
     listed = encode_chunk_list(ChunkList(len(VALUE), CHUNK_BYTES, (chunk_id(VALUE),)))
-    result = apply(r.writer.store, row_without_chunks(r.writer.store, NAMESPACE, b"big", listed))
+    result = apply(writer.store, row_without_chunks(writer.store, namespace, b"big", listed))
     return result.state.tail.position.hex().encode()
 
 
@@ -60,7 +61,7 @@ async def test_read_gets_503_after_a_wait_and_the_value_if_it_arrives_meanwhile(
     monkeypatch.setattr(arriving_values, "ARRIVING_WAIT_SECONDS", 0.01)
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         await ask(wire, READS[read])  # the gateway remembers a GET, to answer it quickly again
-        data = READS[read].replace(b"VERSION", receive_row(r))
+        data = READS[read].replace(b"VERSION", receive_row(r.writer))
         reply = await ask(wire, data)
         assert (reply.status, reply.headers["retry-after"]) == (503, "1")
         assert (await r.ask("GET", "/v1/words")).json["keys"] == []
@@ -73,7 +74,7 @@ async def test_read_gets_503_after_a_wait_and_the_value_if_it_arrives_meanwhile(
 
 async def test_wait_for_a_new_key_ends_when_its_value_has_arrived(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
-        receive_row(r)
+        receive_row(r.writer)
         await wire.send(request("GET", "/v1/words/big", headers={"KV-Wait": "60"}))
         assert (await r.ask("GET", "/v1/words/other")).status == 404
         r.writer.stage((chunk_id(VALUE), VALUE))
@@ -85,6 +86,6 @@ async def test_flag_whose_value_is_arriving_is_not_reported_as_missing(
 ) -> None:
     monkeypatch.setattr(arriving_values, "ARRIVING_WAIT_SECONDS", 0.01)
     async with flags_rig(short_tmp_path) as r:
-        receive_row(r)
+        receive_row(r.writer)
         reply = await evaluate(r, "/big")
         assert (reply.status, reply.headers["retry-after"]) == (503, "1")

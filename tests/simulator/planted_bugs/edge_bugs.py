@@ -67,7 +67,7 @@ class RevocationIgnored(EdgeHost):
                 for namespace, key, row, version in writes
                 if namespace != SYSTEM_NAMESPACE or not is_tombstone(row)
             )
-            batch = DeltaBatch(structs.replace(batch.delta, writes=tuple(kept)))
+            batch = replace(batch, delta=structs.replace(batch.delta, writes=tuple(kept)))
         return super().apply(batch)
 
 

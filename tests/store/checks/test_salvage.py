@@ -27,7 +27,7 @@ from kvp2p.store.tables import layout, meta
 from kvp2p.store.tables.layout import META, ROWS, SYSTEM_COPIES, TABLE_NAMES
 from scripts.programs.cluster.bit_flips import Flip, flip_bit, flip_random_bit
 from tests.simulator.world.damaged_file import encrypt_with_a_new_key
-from tests.store.batches import IDENTITY, NAMESPACES, apply, draw_batches, write
+from tests.store.batches import IDENTITY, KEPT_DELTA, NAMESPACES, apply, draw_batches, write
 
 DISK = DiskId(b"new disk")
 SPACE, OTHER = NAMESPACES[:2]
@@ -44,6 +44,8 @@ def healthy(
     with LmdbStore.create(path, IDENTITY, bootstrapped=True) as store:
         if request.param == "encrypted":
             encrypt_with_a_new_key(store)
+        with store.write() as writer:
+            writer.put_delta(KEPT_DELTA)
         for batch in islice(draw_batches(SEED), 2_000):
             apply(store, batch)
             with store.read() as txn:

@@ -58,7 +58,7 @@ from kvp2p.store.tables.layout import (
 )
 from kvp2p.store.tables.meta import Field, decode_field
 from kvp2p.store.tables.records import CHECKSUMS_BYTES, with_checksums
-from tests.store.batches import IDENTITY, NAMESPACES, draw_batches
+from tests.store.batches import IDENTITY, KEPT_DELTA, NAMESPACES, draw_batches
 from tests.store.whole_check import check_store
 
 SPACE = NAMESPACES[0]
@@ -92,6 +92,7 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
 
 def fill(store: LmdbStore, seed: int, count: int) -> None:
     with store.write() as writer:
+        writer.put_delta(KEPT_DELTA)
         for batch in islice(draw_batches(seed), count):
             apply_batch(writer, batch)
 

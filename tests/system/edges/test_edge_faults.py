@@ -75,6 +75,29 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         assert edge.ask("PUT", "/v1/menu/tea", b"x").status == 200
 
 
+def test_till_that_was_off_catches_up_after_its_shop_has_restarted_offline(tmp_path: Path) -> None:
+    key = tmp_path / "master.key"
+    key.write_text(secrets.token_hex(32))
+    key.chmod(0o600)
+    photo = os.urandom(400_000)
+    with edge_cluster(tmp_path) as cluster:
+        first, late = (cluster.add_edge(name, site="berlin") for name in ("till-1", "till-2"))
+        encrypt_node(first.directory, f"file:{key}")
+        wait_until(lambda: late.status()["neighbours"] == ["till-1"])
+        late.stop()
+        cluster.admin.put("menu", "photo", photo)
+        cluster.admin.put("menu", "tea", "a price that the disk must not show")
+        wait_until(lambda: first.ask("GET", "/v1/menu/photo").body == photo)
+        wait_until(lambda: first.ask("GET", "/v1/menu/tea").status == 200)
+        first.stop()
+        cluster.member.stop()
+        assert b"must not show" not in (first.directory / "store" / "data.mdb").read_bytes()
+        first.start()
+        late.start()
+        wait_until(lambda: late.ask("GET", "/v1/menu/tea").status == 200)
+        wait_until(lambda: late.ask("GET", "/v1/menu/photo").body == photo)
+
+
 @pytest.mark.parametrize("days", [365, -365])
 def test_edge_whose_clock_is_a_year_off_goes_by_the_clock_of_the_cluster(
     cluster: EdgeCluster, days: int

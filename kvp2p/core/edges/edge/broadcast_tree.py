@@ -17,14 +17,13 @@ parent and catches up by position, and any node can become the source of its sit
 
 from __future__ import annotations
 
-from collections import deque
-from itertools import dropwhile
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec import structs
 
 from kvp2p.core.data.row import check_row
 from kvp2p.core.edges.connection import HEARTBEAT_NS, MS
+from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState, Route
 from kvp2p.core.edges.edge.store import DeltaBatch
@@ -41,11 +40,10 @@ from kvp2p.core.edges.messages import (
     decoded_bytes,
 )
 from kvp2p.core.edges.signatures import require_signed
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
+from kvp2p.core.ids import VERSION_ZERO, Version
 from kvp2p.core.limits import (
     DELTA_BYTES,
     EDGE_HOPS_MAX,
-    EDGE_KEPT_BYTES_MAX,
     EDGE_UNSTORED_BYTES_MAX,
 )
 
@@ -57,30 +55,22 @@ _IDLE_ANNOUNCE_NS: Final = 60_000 * MS
 _LACKS_NS: Final = 30_000 * MS  # then ask again: the answer may have been for an earlier Graft
 _LAGGING_NS: Final = 30_000 * MS  # an upstream that is late for this long is compared with a member
 _IDLE_LAGGING_NS: Final = 5_000 * MS  # the same while there are only heartbeats
-_STORE_CLOCK_MS: Final = 60_000  # heartbeats without a new position are stored this often
+_STORE_CLOCK_MS: Final = 60_000  # deltas that change no row are stored this often
 _ANSWER_BYTES: Final = 4 * DELTA_BYTES
-_DELTA_OVERHEAD_BYTES: Final = 300  # what a small delta takes in memory besides its bytes
-
-
-class _KeptDelta(NamedTuple):
-    after: Version
-    upto: Version
-    signed: bytes
 
 
 class Tree:
     """Receives and relays deltas. `route` is None while this edge has no upstream."""
 
-    def __init__(self, state: EdgeState, links: Links) -> None:
+    def __init__(self, state: EdgeState, links: Links, kept: KeptDeltas) -> None:
         self.state = state
         self.links = links
+        self.kept = kept
         self.route: Route | None = None
         # False while the edge may lack a revocation. It then takes and passes on no values [E3].
         self.has_all_revocations = state.is_following
         self.head_current_ms = state.current_ms  # what `current_ms` is when the head is stored
         self.changed_at = VERSION_ZERO  # the position of a delta with another holding
-        self._kept: deque[_KeptDelta] = deque()
-        self._kept_bytes = 0
         self._heartbeat = b""  # the newest delta, if it has no writes
         self._clock_ms = 0  # of the newest delta
         self._heard_ns = state.now_ns
@@ -96,7 +86,7 @@ class Tree:
     @property
     def is_idle(self) -> bool:
         """Whether the last delta was a heartbeat that has brought no new position."""
-        is_kept = bool(self._kept) and self._kept[-1].signed == self._heartbeat
+        is_kept = self.kept.is_newest(self._heartbeat)
         return self.state.is_following and bool(self._heartbeat) and not is_kept
 
     @property
@@ -400,18 +390,12 @@ class Tree:
         is_new_position = delta.upto > state.head
         state.head = delta.upto
         if is_new_position:
-            self._keep(_KeptDelta(delta.after, delta.upto, signed))
+            self.kept.add(delta, signed, has_all_revocations=self.has_all_revocations)
             self._last_write = delta.upto if delta.writes else self._last_write
         is_old = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
-        if is_new_position or (is_old and not state.storing):
-            if not self.has_all_revocations:
-                # A revocation may be in a part that is still missing [E2]. The later parts bring
-                # the other rows, because they are not older than the head.
-                system = tuple(
-                    keyed_row for keyed_row in delta.writes if keyed_row[0] == SYSTEM_NAMESPACE
-                )
-                delta = structs.replace(delta, writes=system)
-            state.persist(DeltaBatch(delta), None, decoded_bytes(signed) + _DELTA_OVERHEAD_BYTES)
+        if is_old and not state.storing:
+            self.kept.store_waiting()
+            state.persist(DeltaBatch(structs.replace(delta, writes=())))
 
     def _doubt_clock(self, delta: Delta) -> None:
         """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
@@ -421,34 +405,24 @@ class Tree:
         if self._is_late and not was_late:
             self.links.renew_early()
 
-    def _keep(self, kept: _KeptDelta) -> None:
-        self._kept.append(kept)
-        self._kept_bytes += len(kept.signed) + _DELTA_OVERHEAD_BYTES
-        while self._kept_bytes > EDGE_KEPT_BYTES_MAX:
-            self._kept_bytes -= len(self._kept.popleft().signed) + _DELTA_OVERHEAD_BYTES
-
     def restart_at(self, head: Version) -> None:
         """Continue from another position: that of a snapshot, or of the store after a full disk."""
         state = self.state
         state.head = head
         self.head_current_ms = state.current_ms
-        self.forget_deltas()
+        self.kept.restart_at(head)
+        self.forget_news()
         for link in state.links.values():
             link.needs_graft = link.is_grafted
 
-    def forget_deltas(self) -> None:
-        """Drop the kept deltas, because they are of another key, stream, epoch or position."""
-        self._kept.clear()
-        self._kept_bytes = self._clock_ms = self._trial_clock_ms = 0
+    def forget_news(self) -> None:
+        """Forget the newest delta, because it is of another key, stream, epoch or position."""
+        self._clock_ms = self._trial_clock_ms = 0
         self._heartbeat = b""
         self._last_write = VERSION_ZERO
         self.changed_at = VERSION_ZERO
 
     # --- passing deltas on
-
-    def can_continue(self, after: Version) -> bool:
-        """Return whether the kept deltas lead from a position to the head."""
-        return after >= (self._kept[0].after if self._kept else self.state.head)
 
     def on_graft(self, link: EdgeLink, graft: Graft) -> None:
         """Answer with at least one message, so that the neighbour sees that the link lives."""
@@ -458,11 +432,11 @@ class Tree:
         state.send(link, self.hint())
         last = b""
         if after is not None and self.has_all_revocations:
-            if not self.can_continue(after):
+            if not self.kept.can_continue(after):
                 state.send(link, Lacks())
                 return
             size = 0
-            for kept in dropwhile(lambda kept: kept.upto <= after, self._kept):
+            for kept in self.kept.after(after):
                 if size >= _ANSWER_BYTES:
                     state.send(link, More())
                     return

@@ -25,6 +25,7 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.edges.connection import MS, NOT_WRITABLE
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS
+from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import CallerWrite
@@ -77,9 +78,10 @@ class _HeldAnswer:
 class CallerRequests:
     """Passes writes to a member, and answers the clients of this edge."""
 
-    def __init__(self, state: EdgeState, links: Links) -> None:
+    def __init__(self, state: EdgeState, links: Links, kept: KeptDeltas) -> None:
         self.state = state
         self.links = links
+        self._kept = kept
         self._passed: dict[int, _Passed] = {}
         self._waiting: dict[int, _HeldAnswer] = {}
         self._link: EdgeLink | None = None  # the member keeps uploads only for one link
@@ -250,6 +252,8 @@ class CallerRequests:
                 self._reply(request, self._waiting.pop(request).late)
             elif waiting.version > state.head and state.is_due(waiting.pull_at_ns):
                 needs_pull = True
+            elif store.position < waiting.version <= state.head and state.is_following:
+                self._kept.store_waiting()  # readers see only the stored position
         # Ask a member: for a version of another stream, the head only moves with a heartbeat.
         if needs_pull and state.is_following and (link := state.member_link()) is not None:
             self.links.keep_member()

@@ -17,6 +17,7 @@ from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, REPORT_NS, Allowance
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS, Tree
 from kvp2p.core.edges.edge.caller_requests import CallerRequests
+from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.repair import EdgeRepair
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
@@ -76,12 +77,12 @@ class EdgeMachine:
     ) -> None:
         self.state = state = EdgeState(summary, secret, random, now)
         self.links = Links(state, url, join, self._rewind, self._send_report)
-        self.tree = Tree(state, self.links)
+        self.tree = Tree(state, self.links, KeptDeltas(state, summary.deltas))
         self.snapshots = Snapshots(state, self.tree)
         self.chunks = ChunkFetcher(state, self.links)
         self.values = MissFetcher(state, self.links)
         self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
-        self.callers = CallerRequests(state, self.links)
+        self.callers = CallerRequests(state, self.links, self.tree.kept)
         self._settings = settings
         self._log_ages = StampAges(settings.log_age_ms)
         self._cached = cached
@@ -156,7 +157,8 @@ class EdgeMachine:
                 # A removed member may have forged rows with the old key [E10].
                 self.tree.stop_following("the cluster has a new signing key")
             self._signer = signer
-            self.tree.forget_deltas()
+            self.tree.kept.forget()
+            self.tree.forget_news()
             self.snapshots.reset()
         links = len(state.links)
         self._convert()
@@ -401,7 +403,7 @@ class EdgeMachine:
             state.name,
             self._instance,
             clock_ms,
-            state.store.position if state.store.bootstrapped else VERSION_ZERO,
+            self.tree.kept.position if state.store.bootstrapped else VERSION_ZERO,
             self.lag_ms(),
             upstream.name if upstream else "",
             __version__,

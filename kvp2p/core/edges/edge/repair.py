@@ -80,7 +80,8 @@ class EdgeRepair:
 
     def _compare(self, delta: Delta) -> None:
         state, store = self.state, self.state.store
-        is_comparable = (store.position, store.progress.holding) == (delta.upto, delta.holding)
+        position = self.tree.kept.position
+        is_comparable = (position, store.progress.holding) == (delta.upto, delta.holding)
         if self.is_running or not (is_comparable and store.progress.is_complete):
             return
         if store.digest == delta.digest:
@@ -96,7 +97,7 @@ class EdgeRepair:
             self._repair_at_ns = state.now_ns + self._patience_ns
 
     def advance(self) -> None:
-        if self._expected is not None and self._expected.upto <= self.state.store.position:
+        if self._expected is not None and self._expected.upto <= self.tree.kept.position:
             self._compare(self._expected)
             self._expected = None
         state, step = self.state, self._step

@@ -21,14 +21,14 @@ from msgspec import structs
 
 from kvp2p.core.data.edges import REVOKED_PREFIX, EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey, Tail
+from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, Purge, RowKey, Tail
 from kvp2p.core.data.messages import Run
 from kvp2p.core.data.row import ChunkId, is_tombstone, row_chunks, row_version
 from kvp2p.core.data.system_rows import namespace_of_key
 from kvp2p.core.edges.edge.cached_namespaces import chunks_to_pull, convert_rows, follow_patterns
 from kvp2p.core.edges.messages import Delta, RangeDelta
 from kvp2p.core.edges.publisher.streams import rows_after, state_digest
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, version_ms
+from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, version_ms
 from kvp2p.core.limits import (
     LOG_TRIM_MAX,
     PENDING_VERSIONS_MAX,
@@ -45,6 +45,7 @@ from kvp2p.core.state.lost_ranges import mark_refilled
 from kvp2p.core.state.repair_rows import recount
 from kvp2p.core.state.store_port import (
     Identity,
+    KeptDelta,
     Purged,
     ReadTransaction,
     WriteTransaction,
@@ -55,9 +56,11 @@ from kvp2p.core.state.system_state import is_namespace_deleted
 
 @dataclass(frozen=True, slots=True)
 class DeltaBatch:
-    """Apply a delta."""
+    """Apply a delta. Keep it as `signed`, and drop those that begin before `keeps_from`."""
 
     delta: Delta
+    signed: bytes = b""
+    keeps_from: Version = VERSION_ZERO
 
     @property
     def may_use_reserve(self) -> bool:
@@ -149,6 +152,7 @@ class EdgeStoreState(NamedTuple):
     `head` is the position of the last delta. It is beyond `position` only during a snapshot.
     `wanted` has some missing chunks, each with a row that lists it. `digest` is as in a `Delta`.
     With `awaits_chunks`, the conversion of a namespace waits for some of them.
+    `first_garbage` has the oldest tombstone and the first expiry. No smaller Purge removes a row.
     """
 
     epoch: Epoch
@@ -160,6 +164,7 @@ class EdgeStoreState(NamedTuple):
     wanted: tuple[tuple[RowKey, ChunkId], ...]
     digest: int
     awaits_chunks: bool
+    first_garbage: Purge
     has_lost_rows: bool
 
 
@@ -186,6 +191,7 @@ class EdgeSummary(NamedTuple):
     clock_offset_ms: int
     revocations: tuple[KeyedRow, ...]
     is_recounting: bool
+    deltas: tuple[KeptDelta, ...]
 
 
 def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
@@ -199,6 +205,7 @@ def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
         clock_offset_ms=txn.clock_offset_ms,
         revocations=(*revoked,),
         is_recounting=txn.recount is not None,
+        deltas=tuple(txn.kept_deltas()),
     )
 
 
@@ -213,7 +220,9 @@ def apply_edge_batch(
     changed_rows = 0
     match batch:
         case DeltaBatch():
-            _apply_delta(txn, rows, batch.delta)
+            if _continues(txn, batch.delta):  # unless the disk was too full for an earlier batch
+                _apply_delta(txn, rows, batch.delta)
+                _keep(txn, batch, is_full=is_full)
             if any(keyed_row[0] == SYSTEM_NAMESPACE for keyed_row in batch.delta.writes):
                 follow_patterns(txn, txn.edge_progress.caching.patterns)
         case HashBatch():
@@ -301,6 +310,10 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
         wanted=(*wanted, *to_pull),
         digest=digest,
         awaits_chunks=bool(to_pull),
+        first_garbage=Purge(
+            next((version for version, _ in txn.tombstones_by_version()), LAST_POSITION),
+            next((index_key for index_key, _ in txn.expiring()), b"\xff" * EXPIRY_KEY_BYTES),
+        ),
         has_lost_rows=bool(txn.lost_ranges),
     )
 
@@ -316,11 +329,21 @@ def _with_purge(waiting: tuple[Purge, ...], new: Purge) -> tuple[Purge, ...]:
     return (*kept, Purge(horizon, new.expired_upto))
 
 
+def _continues(txn: ReadTransaction, delta: Delta) -> bool:
+    return delta.holding == txn.edge_progress.holding and delta.after <= _head(txn) <= delta.upto
+
+
+def _keep(txn: WriteTransaction, batch: DeltaBatch, *, is_full: bool) -> None:
+    if batch.signed:
+        kept = KeptDelta(batch.delta.after, batch.delta.upto, batch.signed)
+        # The reserve is for deletes. The older deltas then make room.
+        txn.drop_deltas(kept.after if is_full else batch.keeps_from, kept.after)
+        txn.put_delta(kept)
+
+
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
     head = _head(txn)
     progress = txn.edge_progress
-    if delta.holding != progress.holding or not delta.after <= head <= delta.upto:
-        return  # the disk was too full for an earlier batch
     written: list[tuple[Version, KeyedRow]] = []
     for namespace, key, row, other_position in delta.writes:
         position = other_position or row_version(row)
@@ -372,6 +395,7 @@ def _apply_part(
     if part.after is None and is_first_slice:
         progress = structs.replace(progress, holding=part.holding, is_complete=False)
         txn.set_uncovered(max(_head(txn), part.position))
+        txn.drop_deltas(VERSION_ZERO, VERSION_ZERO)
     if part.position > _head(txn):
         return None, 0  # the disk was too full for a delta, and the machine starts over [E2]
     in_range = takewhile(
@@ -441,6 +465,7 @@ def _end_loading(txn: WriteTransaction) -> None:
 
 def _rewind(txn: WriteTransaction, rows: RowJoiner, batch: RewindBatch) -> RewindBatch | None:
     txn.set_bootstrapped(False)
+    txn.drop_deltas(VERSION_ZERO, VERSION_ZERO)
     txn.set_edge_progress(EdgeProgress(caching=txn.edge_progress.caching))
     txn.set_log_start(txn.position)
     trimmed = trim_log(txn, LogTrim(txn.position, Stamp(0), 0, LOG_TRIM_MAX))

@@ -208,6 +208,7 @@ class Snapshots:
         attempt = self._attempt
         if part.after is None:
             state.holding, state.is_following, self._least = part.holding, True, part.position
+            tree.kept.forget()
             tree.restart_at(part.position)
         tree.links.on_signed_rows(part.clock_ms, part.rows)
         tree.has_all_revocations = part.upto is None or part.upto[0] != SYSTEM_NAMESPACE
@@ -250,7 +251,7 @@ class Snapshots:
                 for kept in self._kept
                 if kept.answers(request)
                 and (kept.holding == state.holding or kept.position > state.head)
-                and (kept.after is not None or tree.can_continue(kept.position))
+                and (kept.after is not None or tree.kept.can_continue(kept.position))
             ]
             # A part waits for the head, because a delta before it may revoke this neighbour [E3].
             reached = [kept for kept in usable if kept.position <= state.head]
@@ -345,12 +346,19 @@ class ChunkFetcher:
         self._is_idle = not wanted
         if self._is_idle or self._is_storing or not state.is_due(state.paused_until_ns):
             return
-        source = asker.source()
+        source = asker.source() or self._any_neighbour()
         if source is not None and asker.may_ask(source):
             # All slices of a chunk come from one link, so that a wrong hash shows who has lied.
             self._wanted = wanted[self._skips % len(wanted)]
             self._content = b""
             asker.ask(source, SliceRequest(*self._wanted, 0))
+
+    def _any_neighbour(self) -> EdgeLink | None:
+        """A site that is cut off has no upstream. But a neighbour may have the chunk."""
+        asked, neighbours = self._asker.asked, self.state.open_links(to_members=False)
+        if asked in neighbours and not self._asker.may_ask(asked):
+            return asked
+        return min(neighbours, key=lambda _: self.state.random.random(), default=None)
 
     def on_slice(self, link: EdgeLink, piece: Slice) -> None:
         state = self.state

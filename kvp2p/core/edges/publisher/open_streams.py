@@ -59,13 +59,16 @@ class Stream:
     """An open stream. It has had no writes after `published`, up to `OpenStreams.scanned`.
 
     `unsent` has the topics whose writes after `scanned` wait for a turn. With `is_due`, the stream
-    sends a delta in its turn even if it has no writes.
+    sends a delta in its turn even if it has no writes. A delta to a new position begins at
+    `quiet_since`, after the last write. So it covers the heartbeats before it, and edges need not
+    keep those.
     """
 
     id: StreamId
     holding: Holding
     scanned: Version
     published: Version
+    quiet_since: Version
     digest_at_ns: int = 0
     is_due: bool = False
     links: int = 0
@@ -108,7 +111,8 @@ class OpenStreams:
         stream = self.by_id.get(stream_id)
         if stream is None:
             holding = self.holdings.open(stream_id, patterns, txn.identity.account)
-            stream = self.by_id[stream_id] = Stream(stream_id, holding, txn.position, txn.position)
+            start = txn.position
+            stream = self.by_id[stream_id] = Stream(stream_id, holding, start, start, start)
             self._heartbeats_ns[stream] = now_ns + HEARTBEAT_NS
         stream.links += 1
         return stream
@@ -133,7 +137,7 @@ class OpenStreams:
         for stream_id, holding in holdings.items():
             stream = self.by_id[stream_id]
             stream.holding = holding
-            stream.scanned = stream.published = txn.position
+            stream.scanned = stream.published = stream.quiet_since = txn.position
         self.hurry(holdings)
 
     def hurry(self, stream_ids: Collection[StreamId]) -> None:
@@ -233,7 +237,7 @@ class OpenStreams:
                 changes = read_changes(txn, stream.holding, stream.scanned)
             if changes is None:  # the gap makes the edges take a snapshot
                 changes = StreamChanges(txn.position)
-                stream.published = txn.position
+                stream.published = stream.quiet_since = txn.position
                 stream.is_due = True
             work += 1 + len(changes.writes) // _ROWS_PER_DELTA
             stream.scanned = changes.upto
@@ -271,7 +275,10 @@ class OpenStreams:
             if is_at_end and now_ns >= stream.digest_at_ns and not txn.lost_ranges:
                 stream.digest_at_ns = now_ns + _DIGEST_NS
                 digest = state_digest(txn, stream.holding.namespaces)
-            yield DueDelta(stream, stream.published, changes, digest)
+            after = stream.quiet_since if changes.upto > stream.published else stream.published
+            yield DueDelta(stream, after, changes, digest)
         stream.published = changes.upto
+        if changes.writes or changes.purge:
+            stream.quiet_since = changes.upto
         self._heartbeats_ns[stream] = now_ns + HEARTBEAT_NS
         self._heartbeats_ns.move_to_end(stream)

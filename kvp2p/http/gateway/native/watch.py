@@ -29,7 +29,7 @@ import trio
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError, RowsLost, StoreError
-from kvp2p.core.ids import VERSION_ZERO, NamespaceId
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import (
     HTTP_READING_SECONDS,
     HTTP_ROUND_SECONDS,
@@ -185,19 +185,24 @@ class Watcher:
 
 
 class Watchers:
-    """The watchers of one gateway. `lag_s` returns for how long the node has been behind."""
+    """The watchers of one gateway. `lag_s` returns for how long the node has been behind.
+
+    `ask_for` tells the node that a reader waits for a position. An edge may not have stored it yet.
+    """
 
     def __init__(
         self,
         view: CurrentView,
         rules: TokenRules,
         lag_s: Callable[[], float],
+        ask_for: Callable[[Version], None],
         places: WaitingPlaces,
     ) -> None:
         self._view = view
         self._token_checker = view.token_checker
         self._rules = rules
         self._lag_s = lag_s
+        self._ask_for = ask_for
         self._places = places
         self._all: dict[Watcher, None] = {}
         # The watchers that read the log by themselves, in the order in which they are served.
@@ -242,6 +247,9 @@ class Watchers:
         is_chunked = exchange.head.partition(b"\r\n")[0].endswith(b"HTTP/1.1")
         holder = self._view.holder(authorization)
         self._places.require_one(holder)
+        view = self._view.open()
+        if view.is_edge and watch.position is not None and watch.position.version > view.position:
+            self._ask_for(watch.position.version)
         exchange.watcher = watcher = kind(
             self,
             watch,

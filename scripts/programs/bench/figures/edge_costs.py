@@ -1,4 +1,4 @@
-"""Measures what one real edge costs its shop: the bytes of its first copy.
+"""Measures what one real edge costs its shop: the bytes of its first copy, and disk wear.
 
 `scripts/bench edges` has these rows. `python -m scripts.programs.bench.figures.edge_costs` prints
 only them.
@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import json
 import re
+import time
+from itertools import islice
+from pathlib import Path
 from random import Random
 
 from kvp2p import Client
@@ -17,16 +20,19 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.results import CannotMeasure, Row, Spread, at_most
-from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.node_status import http_request, read_pids
 from scripts.programs.cluster.start_nodes import add_edges
 from scripts.programs.cluster.state_file import Node
 
 PRICES = 20_000
 FIRST_COPY_RATIO_MAX = 0.3
+WEAR_SECONDS = 120  # an idle edge writes once a minute
 METHOD = (
     f"First copy: a real edge gets {PRICES} prices of about 150 B of JSON, with random names, "
     "amounts, dates and bar codes, written in random order. Its messages in both directions are "
-    "compared with the same rows without compression."
+    "compared with the same rows without compression. Wear: the bytes that the node process of "
+    f"that edge sends to its disk in {WEAR_SECONDS} s, scaled to a day. First nothing is written, "
+    "then one key a second to a namespace that the edge does not hold, and then one price a second."
 )
 
 _LINK_BYTES = re.compile(rb"\nkvp2p_edge_(?:sent|received)_bytes_total\S* (\S+)")
@@ -63,7 +69,29 @@ def measure_rows(effort: Effort) -> tuple[Row, ...]:
         client.create_namespace("prices")
         client.put_many("prices", values)
         (edge,) = add_edges(running.directory, 1, ["prices"])
-        return (_first_copy(edge, running.token, values),)
+        first_copy = _first_copy(edge, running.token, values)
+        client.create_namespace("other")
+        seconds = effort.pick(1, WEAR_SECONDS)
+        wear = {}
+        for name, namespace in (("idle", None), ("foreign", "other"), ("own", "prices")):
+            effort.show(f"edges: the wear of the disk, {name}")
+            written = _written_bytes(edge)
+            began = time.monotonic()
+            for second, (key, value) in enumerate(islice(values.items(), seconds), 1):
+                if namespace is not None:
+                    client.put(namespace, key, value)
+                time.sleep(max(0, began + second - time.monotonic()))
+            daily_mb = (_written_bytes(edge) - written) * 86_400 / seconds / 1e6
+            wear[f"{name}_mb"] = Spread.of([daily_mb])
+        return first_copy, Row("the wear of an edge's disk in a day", wear)
+
+
+def _written_bytes(edge: Node) -> int:
+    pids = read_pids(edge)
+    if pids is None:
+        raise CannotMeasure(f"{edge.name} does not run")
+    counts = Path(f"/proc/{pids['node']}/io").read_text()
+    return int(counts.partition("\nwrite_bytes:")[2].split()[0])
 
 
 def _first_copy(edge: Node, token: str, values: dict[str, bytes]) -> Row:

@@ -21,6 +21,7 @@ from kvp2p.http.uploads import LargeWriteQueue
 from kvp2p.runtime.ipc.messages import LocalOutcome, SubmitWrite
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, in_parts, serving_rest
 from tests.http.gateway.rig import request
+from tests.http.gateway.test_arriving_values import receive_row
 from tests.waiting import until
 
 
@@ -546,3 +547,14 @@ async def test_invalid_bulk_get_gets_cloudflares_error_text(short_tmp_path: Path
             10022,
             "bulk get keys: 'Total size of request exceeds the limit of 25MB'",
         )
+
+
+@pytest.mark.slow
+async def test_bulk_get_of_a_value_that_is_still_arriving_gets_503_and_not_null(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvp2p.store.reads.arriving_values.ARRIVING_WAIT_SECONDS", 0.01)
+    async with serving_rest(short_tmp_path) as rest:
+        receive_row(rest.writer, NAMESPACE)
+        answer = await rest.client.post(f"{rest.here}/bulk/get", json={"keys": ["big"]})
+        assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")

@@ -2,7 +2,7 @@
 
 Decides: which sites and edges a seed gets, and what must become true after the faults.
 Keeps true: it reports a violation of L unless, in this order,
-1. the edges of a site that is cut off become equal,
+1. the edges of a site that is cut off become equal, after all of them have restarted,
 2. all honest edges become current while the liars go on lying, and can read the values that
    their caches miss,
 3. each site ends with one uplink for each stream, and each edge with the rows of the members.
@@ -212,7 +212,7 @@ class Edges(Feature):
                 yield f"the roots of {group[0].lan} are {roots}"
 
     def _converge_without_uplink(self, attempts: int = 5) -> None:
-        """Let one edge of a site miss a write. Then cut the uplink, and let this edge return."""
+        """Let one edge of a site miss a write. Then cut the uplink, and restart the whole site."""
         group = max(self._groups(), key=len, default=[])
         network = self.mesh.network
         leaves = [
@@ -222,6 +222,13 @@ class Edges(Feature):
             return
         late = leaves[0]
         others = [edge for edge in group if edge is not leaves[0]]
+
+        def without_deltas() -> Iterator[str]:
+            """An edge stores a position that has no writes for it only once a minute."""
+            stored = late.machine.state.store.position
+            return (x.name for x in others if not x.machine.tree.kept.can_continue(stored))
+
+        self._reach_none("the kept deltas reach back", CURRENT_S_MAX, without_deltas)
         late.crash(self.mesh.edges, is_silent=True)
         version = self.cluster.commit(
             Put(_KEPT, b"before the cut", b"one edge misses this")
@@ -243,7 +250,10 @@ class Edges(Feature):
             self._converge_without_uplink(attempts - 1)
             return
         network.cut(uplink_of(late.lan))
-        late.start()
+        for edge in others:
+            edge.crash(self.mesh.edges, is_silent=True)
+        for edge in group:
+            edge.start()
         self._reach_none("a site converges by itself", CUT_OFF_S_MAX, lambda: lacking(group))
         network.heal(uplink_of(late.lan))
 
