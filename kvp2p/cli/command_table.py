@@ -111,6 +111,15 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
             "remove": ListedCommand("cluster.remove_member"),
         },
     ),
+    "site": ListedGroup(
+        "Manage sites: groups of edges that hold and write the same namespaces.",
+        {
+            "set": ListedCommand("sites.change"),
+            "list": ListedCommand("sites.list_sites", only_reads=True),
+            "remove": ListedCommand("sites.remove"),
+            "import": ListedCommand("sites.import_sites"),
+        },
+    ),
     "edge": ListedGroup(
         "List, change and remove edges: nodes that hold only some namespaces.",
         {

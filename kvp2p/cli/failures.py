@@ -55,6 +55,7 @@ _NOT_FOUND_CODES: Final = frozenset(
         "token_not_found",
         "account_not_found",
         "member_not_found",
+        "site_not_found",
     }
 )
 

@@ -43,8 +43,7 @@ _EPILOG: Final = (
     "writes (status), 7 the command of --exec failed (watch), 130 interrupted before a write was "
     "sent."
 )
-# The pairs of command and parameter that accept "": an empty value, or the edges without a site.
-_MAY_BE_EMPTY: Final = {("put", "value"), ("list", "site")}
+_MAY_BE_EMPTY: Final = {("put", "value")}  # the pairs of command and parameter that accept ""
 
 
 def _reject_empty_arguments(context: click.Context, arguments: list[str]) -> None:

@@ -31,7 +31,7 @@ class Argument:
 
 class Option:
     """Marks an option. Without `names`, the parameter `dry_run` is `--dry-run`. A pair of flags is
-    one name: `--writable/--read-only`. `min` and `max` limit a number, and are allowed values.
+    one name: `--cache/--no-cache`. `min` and `max` limit a number, and are allowed values.
     """
 
     def __init__(

@@ -254,6 +254,8 @@ class NodeStatus(Struct, kw_only=True):
     # Only for an edge, whose `role` is "edge"
     site: str | None = None
     patterns: list[str] = []  # of the namespaces that it holds
+    write_patterns: list[str] = []  # those of `patterns` whose namespaces its site may write
+    write_only_patterns: list[str] = []
     upstream: str | None = None  # the node that sends it deltas
     neighbours: list[str] = []  # the edges to which it has links
     # TLS
@@ -273,13 +275,30 @@ class MemberReport(ListedMember, kw_only=True):
     error: str | None = None
 
 
-class EdgeSettings(Struct, kw_only=True):
-    """What the cluster stores about an edge. `namespaces` are patterns."""
+class SiteSettings(Struct, kw_only=True):
+    """The patterns of a site, and the number of its edges.
+
+    They hold the namespaces of `read` and `write`, but none that matches `write_only`.
+    """
 
     name: str
-    site: str | None
-    namespaces: list[str]
-    writable: bool
+    read: list[str]
+    write: list[str]
+    write_only: list[str]
+    edges: int
+
+
+class SiteList(Struct, kw_only=True):
+    """Sites, each with its rights."""
+
+    sites: list[SiteSettings]
+
+
+class EdgeSettings(Struct, kw_only=True):
+    """What the cluster stores about an edge."""
+
+    name: str
+    site: str
     forget_after_s: int  # 0: never
 
 
@@ -305,9 +324,9 @@ class EdgeInfo(EdgeSettings, kw_only=True):
 
 
 class SiteInfo(Struct, kw_only=True):
-    """The edges of a site, or those without one. `lag_ms` is the greatest that is known."""
+    """The edges of a site. `lag_ms` is the greatest that is known."""
 
-    name: str | None
+    name: str
     edges: int
     states: dict[str, int]
     problems: int  # edges that have any
@@ -398,7 +417,6 @@ class NewJoinToken(Struct, kw_only=True):
     join_token: str
     id: str
     expires_at: int
-    unmatched: list[str] = []  # its patterns that match no namespace now
 
 
 class JoinTokenInfo(Struct, kw_only=True):
@@ -410,9 +428,7 @@ class JoinTokenInfo(Struct, kw_only=True):
     used: int
     expires_at: int  # unix seconds
     no_vote: bool
-    edge: bool
-    namespaces: list[str]
-    writable: bool
+    site: str | None  # of the edges that it admits. None: it admits members
     forget_after_s: int
 
 
@@ -464,8 +480,8 @@ class Grant(Struct, kw_only=True):
     The other ids are its ancestors, tokens of earlier changes, and the join token of a machine.
     """
 
-    kind: str  # member, archive, bucket, token, join-token or edge
-    id: str  # for an edge its name, and for the archive and the bucket their URLs
+    kind: str  # member, archive, bucket, token, join-token, edge or site
+    id: str  # for a site or an edge its name, and for the archive and the bucket their URLs
     name: str = ""
     scope: str  # what it may use, as a text for people
     expires_at: int | None = None  # unix seconds

@@ -13,7 +13,8 @@ from msgspec import UNSET, Meta, UnsetType, field, structs
 
 from kvp2p.core import limits
 from kvp2p.core.data.admission import JOIN_TOKEN_SECONDS
-from kvp2p.core.data.edges import Patterns
+from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, Patterns
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.formats import MapStruct, between, length
 
@@ -87,6 +88,7 @@ _VoterCount = Annotated[int, between(1, limits.VOTERS_MAX)]
 _VoterIds = Annotated[list[_Id], length(1, limits.VOTERS_MAX)]
 _ReplaceAfter = Annotated[int, between(1, limits.REPLACE_VOTER_S_MAX)]
 _KeepDeleted = Annotated[int, between(0, limits.KEEP_DELETED_S_MAX)]
+_SiteName = Annotated[str, Meta(pattern=NAME_PATTERN, description=f"a name: {NAME_RULE}")]
 _ForgetAfter = Annotated[int, between(0, limits.EDGE_JOIN_TOKEN_SECONDS_MAX)]
 
 
@@ -106,14 +108,12 @@ class NodeRequest(AdminRequest, frozen=True):
 
 
 class JoinTokenRequest(AdminRequest, frozen=True):
-    """A new join token. Its limits depend on whether it admits members or edges."""
+    """A new join token. With a `site` it admits edges, and else members. Its limits differ."""
 
     uses: int = field(name="uses", default=1)
     expires_in: int = field(name="expires_in", default=JOIN_TOKEN_SECONDS)
     no_vote: bool = field(name="no_vote", default=False)
-    edge: bool = field(name="edge", default=False)
-    namespaces: tuple[str, ...] = field(name="namespaces", default=())
-    writable: bool = field(name="writable", default=False)
+    site: _SiteName | None = field(name="site", default=None)
     forget_after_s: int = field(name="forget_after_s", default=0)
 
 
@@ -124,11 +124,40 @@ class RotationRequest(AdminRequest, frozen=True):
     remove_names: tuple[str, ...] = field(name="remove_names", default=())
 
 
+class SiteRequest(AdminRequest, frozen=True):
+    """All rights of a site. A pattern is an id, or a title in which * matches any text.
+
+    Its edges hold the namespaces of `read` and `write`, but none that matches `write_only`.
+    """
+
+    read: Patterns = field(name="read", default=())
+    write: Patterns = field(name="write", default=())
+    write_only: Patterns = field(name="write_only", default=())
+
+    def rights(self) -> Rights:
+        """Return the rights as the cluster stores them."""
+        return Rights(self.read, self.write, self.write_only).normalized()
+
+
+class NamedSiteRequest(SiteRequest, frozen=True, kw_only=True):
+    """The name and all rights of a site."""
+
+    name: _SiteName = field(name="name")
+
+
+_Sites = Annotated[list[NamedSiteRequest], length(1, limits.SITES_PER_WRITE_MAX)]
+
+
+class SitesRequest(AdminRequest, frozen=True):
+    """Sites that are created or changed in one atomic write."""
+
+    sites: _Sites = field(name="sites")
+
+
 class EdgeChangeRequest(ChangeRequest, frozen=True):
     """A change of an edge. With `forget_after_s` 0, the cluster never forgets it."""
 
-    namespaces: Patterns | UnsetType = field(name="namespaces", default=UNSET)
-    writable: bool | UnsetType = field(name="writable", default=UNSET)
+    site: _SiteName | UnsetType = field(name="site", default=UNSET)
     forget_after_s: _ForgetAfter | UnsetType = field(name="forget_after_s", default=UNSET)
 
 

@@ -19,8 +19,16 @@ import msgspec
 from msgspec import UNSET
 
 from kvp2p.client import steps
-from kvp2p.client.admin_documents import EdgeList, EdgeSettings, Health, ListedMember, NodeStatus
-from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
+from kvp2p.client.admin_documents import (
+    EdgeList,
+    EdgeSettings,
+    Health,
+    ListedMember,
+    NodeStatus,
+    SiteList,
+    SiteSettings,
+)
+from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest, SiteRequest
 from kvp2p.client.documents import (
     AtomicDelete,
     AtomicIncrement,
@@ -508,35 +516,50 @@ class Calls:
         members = _typed(document.get("members"), list[ListedMember])
         return sorted(members, key=lambda member: (member.name, member.node_id))
 
+    def sites(self, *, linearizable: bool = False) -> Plan[builtins.list[SiteSettings]]:
+        """Return the sites with their rights, ordered by name. This needs an admin token."""
+        response = yield from self._nodes.read("/admin/v1/sites", linearizable=linearizable)
+        return _typed(_document(response), SiteList).sites
+
+    def set_site(
+        self,
+        name: str,
+        *,
+        read: Iterable[str] = (),
+        write: Iterable[str] = (),
+        write_only: Iterable[str] = (),
+    ) -> Plan[SiteSettings]:
+        """Create a site, or replace all its rights. This needs an admin token."""
+        if any(isinstance(patterns, str) for patterns in (read, write, write_only)):
+            raise TypeError("each right must be a list of patterns, not one text")
+        rights = SiteRequest(tuple(read), tuple(write), tuple(write_only))
+        return _typed((yield from self.admin("PUT", _path("sites", name), rights)), SiteSettings)
+
+    def remove_site(self, name: str) -> Plan[None]:
+        """Remove a site without edges, and revoke its join tokens. This needs an admin token."""
+        yield from self.admin("DELETE", _path("sites", name))
+
     def edges(self, *, site: str | None = None) -> Plan[EdgeList]:
         """Return the edges with their last reports, ordered by name. This needs an admin token."""
         query = "" if site is None else f"?site={quote(site, safe='')}"
         return _typed((yield from self.admin("GET", f"/edges{query}")), EdgeList)
 
     def change_edge(
-        self,
-        name: str,
-        *,
-        namespaces: Iterable[str] | None = None,
-        writable: bool | None = None,
-        forget_after_s: int | None = None,
+        self, name: str, *, site: str | None = None, forget_after_s: int | None = None
     ) -> Plan[EdgeSettings]:
         """Change the settings of an edge that are not None, and return all of them.
 
-        `namespaces` replaces all its patterns. This needs an admin token.
+        This needs an admin token.
         """
-        if isinstance(namespaces, str):
-            raise TypeError("namespaces must be a list of patterns, not one text")
         changes = EdgeChangeRequest(
-            namespaces=UNSET if namespaces is None else tuple(namespaces),
-            writable=UNSET if writable is None else writable,
+            site=UNSET if site is None else site,
             forget_after_s=UNSET if forget_after_s is None else forget_after_s,
         )
-        return _typed((yield from self.admin("PUT", _edge_path(name), changes)), EdgeSettings)
+        return _typed((yield from self.admin("PUT", _path("edges", name), changes)), EdgeSettings)
 
     def remove_edge(self, name: str) -> Plan[None]:
         """Remove an edge from the cluster for good. This needs an admin token."""
-        yield from self.admin("DELETE", _edge_path(name))
+        yield from self.admin("DELETE", _path("edges", name))
 
     def rewind_edges(self, epoch: str) -> Plan[None]:
         """Let each edge drop its data if it has writes that the present epoch lacks.
@@ -576,8 +599,8 @@ class Calls:
         return self._nodes.write(method, target, headers + self._write_headers, body)
 
 
-def _edge_path(name: str) -> str:
-    return "/edges/" + quote(name, safe="").replace(".", "%2E")  # `..` must not leave the path
+def _path(kind: str, name: str) -> str:
+    return f"/{kind}/" + quote(name, safe="").replace(".", "%2E")  # `..` must not leave the path
 
 
 def put_headers(

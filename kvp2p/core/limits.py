@@ -617,8 +617,10 @@ HTTP_BULK_CACHED_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
 # --- Edges. `core/edges/` has the timeouts of the protocol.
 
 EDGES_MAX: Final = 20_000  # twice the number that `scripts/simulate --edges` runs
+SITES_MAX: Final = EDGES_MAX  # each edge may be a site of its own
+SITES_PER_WRITE_MAX: Final = ATOMIC_OPERATIONS_MAX // 2  # a change also writes a revocation
 EDGE_NAME_CHARS_MAX: Final = 63  # of an edge or a site; as long as a label in DNS
-EDGE_PATTERNS_MAX: Final = 32  # the patterns of one edge; each can match many namespaces. Guess.
+EDGE_PATTERNS_MAX: Final = 32  # the patterns of one site; each can match many namespaces. Guess.
 EDGE_CERTIFICATE_MS: Final = 7 * 86_400_000  # a revocation is kept for as long. Guess.
 EDGE_FORGET_SECONDS_MIN: Final = 60  # the silence after which an edge may be forgotten; guess
 EDGE_JOIN_TOKEN_USES_MAX: Final = 1_000_000  # an autoscaling group uses one for each start; guess

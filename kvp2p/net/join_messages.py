@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta
-
-from kvp2p.core.data.edges import NAME_PATTERN, EdgeName, Key32
+from kvp2p.core.data.edges import EdgeName, Key32
 from kvp2p.core.formats import (
     AccountField,
     ArrayStruct,
@@ -53,12 +51,12 @@ class JoinAsMember(ArrayStruct, frozen=True, tag=7):
 
 
 class JoinAsEdge(ArrayStruct, frozen=True, tag=10):
-    """Ask the cluster to admit an edge. `site` is "" if it has none."""
+    """Ask the cluster to admit an edge. With `replaces`, it may take the name of an edge."""
 
     secret: _Secret
     name: EdgeName
-    site: Annotated[str, Meta(pattern=rf"^\Z|{NAME_PATTERN}")]
     public_key: Key32
+    replaces: bool
 
 
 class Welcome(ArrayStruct, frozen=True, tag=8):

@@ -234,7 +234,7 @@ async def _converse_as_edge(
     transport: Transport, token: JoinToken, edge: EdgeRequest
 ) -> JoinedEdge:
     await _check_authority(transport, token)
-    await _send(transport, JoinAsEdge(token.secret, edge.name, edge.site or "", edge.public_key))
+    await _send(transport, JoinAsEdge(token.secret, edge.name, edge.public_key, edge.replaces))
     welcome = _answer(await transport.receive(), EdgeWelcome)
     enrolment = decode_value(welcome.enrolment, Enrolment)
     if enrolment is None:
@@ -333,8 +333,8 @@ def _admission(data: bytes, security: LinkSecurity) -> Callable[[str], Awaitable
     match _request(data):
         case JoinAsMember(secret, node, public_key):
             return partial(security.admit, secret, node, public_key)
-        case JoinAsEdge(secret, name, site, public_key):
-            return partial(security.admit_edge, secret, EdgeRequest(name, site or None, public_key))
+        case JoinAsEdge(secret, name, public_key, replaces):
+            return partial(security.admit_edge, secret, EdgeRequest(name, public_key, replaces))
         case _:
             raise RemoteProtocolError(_ONLY_JOIN)
 

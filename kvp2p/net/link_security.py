@@ -37,11 +37,14 @@ _HANDOVER_BYTES: Final = 1024 * 1024  # a waiting connection takes 768; Linux ma
 
 
 class EdgeRequest(NamedTuple):
-    """What a new edge says about itself. `public_key` is its Ed25519 key."""
+    """What a new edge says about itself. `public_key` is its Ed25519 key.
+
+    With `replaces`, it may take the name of an edge of the same site.
+    """
 
     name: str
-    site: str | None
     public_key: bytes
+    replaces: bool = False
 
 
 class LinkSecurity(Protocol):

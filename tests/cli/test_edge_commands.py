@@ -53,12 +53,12 @@ def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cl
         SampleEdge("till-3", "berlin", "n1", "till-1", age_ms=5 * 3_600_000 + 60_000),
     )
     head, *rows = (line.split("\t") for line in cli("edge", "list").out.decode().splitlines())
-    assert head[:7] == ["EDGE", "SITE", "NAMESPACES", "STATE", "UPSTREAM", "LAG", "LAST CONTACT"]
-    assert [row[:6] for row in rows[:2]] == [
-        ["till-1", "berlin", "settings,menu-*", "current", "n1", "0 ms"],
-        ["till-2", "berlin", "settings,menu-*", "behind", "till-1", "12 s"],
+    assert head[:6] == ["EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT"]
+    assert [row[:5] for row in rows[:2]] == [
+        ["till-1", "berlin", "current", "n1", "0 ms"],
+        ["till-2", "berlin", "behind", "till-1", "12 s"],
     ]
-    assert rows[2][4:7] == ["-", "?", "5 h ago"]
+    assert rows[2][3:6] == ["-", "?", "5 h ago"]
     assert "No edge has the site 'paris'" in cli("edge", "list", "--site", "paris").err
     wait_until(lambda: cli("status").status == 0)
     assert "3 edges in 1 site: 1 current, 1 behind, 1 " in cli("status").err
@@ -69,22 +69,25 @@ def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cl
 
 def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli: Cli) -> None:
     add(cli, *(SampleEdge(f"oslo-{letter}", "oslo", "n1", "n1") for letter in "abc"))
-    changed = cli(
-        "edge", "set", "oslo-a", "--namespace", "x*", "--writable", "--forget-after", "600"
-    )
+    assert cli("site", "set", "bergen", "--read", "x*").status == 0
+    changed = cli("edge", "set", "oslo-a", "--site", "bergen", "--forget-after", "600")
     assert (
-        changed.err
-        == "oslo-a holds x*. It is writable, and is forgotten after 10 min of silence.\n"
+        changed.err == "oslo-a is in the site bergen, and is forgotten after 10 min of silence.\n"
     )
-    edge = cli("edge", "set", "oslo-a", "--read-only", "--json").document
-    assert (edge["namespaces"], edge["writable"], edge["forget_after_s"]) == (["x*"], False, 600)
+    edge = cli("edge", "set", "oslo-a", "--site", "oslo", "--json").document
+    assert edge == {"name": "oslo-a", "site": "oslo", "forget_after_s": 600}
     assert cli("edge", "set", "oslo-a").status == 2
-    assert "no edge has the name '..'" in cli("edge", "set", "..", "--writable").err
+    assert "no edge has the name '..'" in cli("edge", "set", "..", "--site", "oslo").err
     assert "use --yes" in cli("edge", "remove", "oslo-a").err
     assert "nothing was removed" in cli("edge", "remove", "oslo-a", "oslo-z", "--yes").err
     assert len(listed(cli, "--site", "oslo")) == 3
     assert cli("edge", "remove", "oslo-a", "oslo-c", "oslo-a", "--yes").status == 0
     assert [edge["name"] for edge in listed(cli, "--site", "oslo")] == ["oslo-b"]
+    assert "has edges, such as oslo-b" in cli("site", "remove", "oslo", "--yes").err
+    assert "oslo\t1 current\tsettings, menu-*\t-\t-\n" in cli("site", "list").out.decode()
+    assert "use --yes" in cli("site", "remove", "oslo", "--with-edges").err
+    assert cli("site", "remove", "oslo", "--with-edges", "--yes").status == 0
+    assert (listed(cli, "--site", "oslo"), b"oslo" in cli("site", "list").out) == ([], False)
 
 
 def test_status_names_a_copy_that_reports_to_another_member(cli: Cli) -> None:
@@ -115,7 +118,7 @@ def test_rewind_names_the_edges_beyond_the_fork_and_asks(cli: Cli) -> None:
 def test_list_and_status_say_what_to_do_about_an_unknown_signing_key(cli: Cli) -> None:
     add(cli, SampleEdge("deceived", "lisbon", "n1", "n1", key=(1, bytes(32))))
     row = cli("edge", "list", "--site", "lisbon").out.decode().splitlines()[1].split("\t")
-    assert (row[3:6], "kvp2p edge remove" in row[-1]) == (["behind", "-", "?"], True)
+    assert (row[2:5], "kvp2p edge remove" in row[-1]) == (["behind", "-", "?"], True)
     wait_until(lambda: "unknown signing key: deceived. A removed member" in cli("status").err)
 
 

@@ -42,7 +42,7 @@ def test_only_a_value_and_the_site_of_a_list_may_be_empty(kvp2p: Run) -> None:
     assert {("--url", ""), ("undo", "--prefix", ""), ("leader", "journal", "")} < set(lines)
     # With --help, a command that accepts its line does not run.
     accepted = [line for line in lines if "must not be empty" not in kvp2p(*line, "--help").err]
-    assert accepted == [("put", "x", "x", ""), ("edge", "list", "--site", "")]
+    assert accepted == [("put", "x", "x", "")]
 
 
 def test_empty_join_token_founds_no_cluster(

@@ -49,10 +49,13 @@ def test_name_of_the_directory_is_the_default_name_of_the_node(kvp2p: Run, tmp_p
 @pytest.mark.parametrize(
     ("is_for_edges", "arguments", "message"),
     [
-        (False, ["--site", "berlin"], "need a token from `kvp2p join-token create --edge`"),
-        (False, ["--via", "127.0.0.1:1"], "need a token from `kvp2p join-token create --edge`"),
+        (False, ["--replace"], "need a token from `kvp2p join-token create --site SITE`"),
+        (
+            False,
+            ["--via", "127.0.0.1:1"],
+            "need a token from `kvp2p join-token create --site SITE`",
+        ),
         (False, ["--cached-namespace", "*"], "--cached-namespace needs a token from"),
-        (True, ["--site", "new york"], "invalid site name 'new york'"),
         (True, ["--via", "till-1"], "--via must be the HOST:PORT"),
         (True, ["--via", "127.0.0.1:2"], "cannot join through 127.0.0.1:2: connection refused"),
     ],

@@ -152,7 +152,8 @@ def test_revocation_names_the_children_and_takes_them_along(page: Page, node: No
 
 def test_revocation_shows_the_edge_that_goes_on(page: Page, node: Node, tmp_path: Path) -> None:
     headers = {"Authorization": f"Bearer {node.create_token('installer', 'admin')}"}
-    fields = {"edge": True, "namespaces": ["*"]}
+    node.http.put("/admin/v1/sites/shop", json={"read": ["*"]})
+    fields = {"site": "shop"}
     created = node.http.post("/admin/v1/join-tokens", json=fields, headers=headers).json()
     create_edge(tmp_path / "edge", "planted", created["join_token"])
     sign_in(page, node.data_url, node.token, "tokens")

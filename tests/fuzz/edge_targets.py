@@ -30,6 +30,7 @@ from kvp2p.core.data.operations import (
     Put,
 )
 from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
+from kvp2p.core.data.sites import Rights, SiteRow, site_key
 from kvp2p.core.data.system_rows import encode_value, namespace_key
 from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import MS, dialler_context
@@ -112,13 +113,12 @@ def _member_stores() -> tuple[MemoryStore, ...]:
     """Return the store of the member at the start, and after each of some writes."""
     store = MemoryStore(Identity(_CLUSTER, _ACCOUNT, NodeId(b"n" * 16), "member"))
     puts = [
-        edge_put(
-            name, EdgeRow(PrivateKey(name.encode()).public_key, ("menu",), "a", "", True), None
-        )
+        edge_put(name, EdgeRow(PrivateKey(name.encode()).public_key, "a"), None)
         for name in ("till", "thief")
     ]
     first: tuple[Operation, ...] = (
         CreateNamespace(_MENU, _ACCOUNT, "menu"),
+        Put(SYSTEM_NAMESPACE, site_key("a"), encode_value(SiteRow(Rights(write=("menu",))))),
         CreateNamespace(_SECRETS, _ACCOUNT, "secrets"),
         Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(_SIGNING)),
         *puts,

@@ -61,7 +61,7 @@ from kvp2p.net.websocket_transport import Transport, upgrade_server
 
 _SECRET: Final = b"s" * SECRET_BYTES
 _NODE: Final = NodeId(b"n" * 16)
-_EDGE: Final = EdgeRequest("till-1", "berlin", bytes(32))
+_EDGE: Final = EdgeRequest("till-1", bytes(32))
 _ENROLMENT: Final = encode_value(Enrolment(Succession(0, bytes(32), bytes(64)), ()))
 _UPGRADE: Final = (
     b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -172,7 +172,6 @@ class _Security:
 
     async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> EdgeWelcome:
         assert re.match(NAME_PATTERN, edge.name)
-        assert edge.site is None or re.match(NAME_PATTERN, edge.site)
         assert len(edge.public_key) == len(_EDGE.public_key)
         await self.admit(secret, _NODE, edge.public_key, remote)
         return _EDGE_WELCOME
@@ -242,7 +241,9 @@ def join_seeds() -> list[bytes]:
         _with_lengths(0, ask, JOIN_CODEC.encode(JoinAsMember(_SECRET, _NODE, b"key"))),
         _with_lengths(0, ask, JOIN_CODEC.encode(JoinAsMember(bytes(SECRET_BYTES), _NODE, b"key"))),
         _with_lengths(
-            0, ask, JOIN_CODEC.encode(JoinAsEdge(_SECRET, _EDGE.name, "berlin", _EDGE.public_key))
+            0,
+            ask,
+            JOIN_CODEC.encode(JoinAsEdge(_SECRET, _EDGE.name, _EDGE.public_key, replaces=True)),
         ),
         _with_lengths(
             1,

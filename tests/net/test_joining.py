@@ -46,7 +46,7 @@ from tests.net.tls.connections import AUTHORITY, contexts
 
 SECRET = b"s" * 32
 WELCOME = Welcome(CLUSTER, AccountId(b"a" * 16), KEY, b"{}")
-EDGE = EdgeRequest("till-1", "berlin", b"p" * 32)
+EDGE = EdgeRequest("till-1", b"p" * 32, replaces=True)
 ENROLMENT = Enrolment(Succession(0, b"k" * 32, b"s" * 64), (Address("n1", "wss://10.0.0.1:1"),))
 
 

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from kvp2p.core.archive.objects import RowPart, Segment, SnapshotManifest, StoreOrigin
-from kvp2p.core.data import admission, edges, system_rows
+from kvp2p.core.data import admission, edges, sites, system_rows
 from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow
 from kvp2p.core.data.bucket_row import BucketProgress, BucketRow
 from kvp2p.core.data.epoch import Epoch
@@ -149,21 +149,20 @@ SYSTEM_ROWS = {
             uses=3,
             used=2,
             no_vote=True,
-            edge=edges.EdgeTerms(("menu-*",), is_writable=True, forget_after_s=4),
+            edge=edges.EdgeTerms("shop", forget_after_s=4),
         )
     ),
     "edge": system_row(
         edges.EdgeRow(
             public_key=KEY,
-            namespaces=("menu-*",),
             site="shop",
             url="wss://till",
-            is_writable=True,
             forget_after_s=1,
             generation=2,
             provenance=PROVENANCE,
         )
     ),
+    "site": system_row(sites.SiteRow(sites.Rights(("menu-*",), ("till",), ("sales",)), PROVENANCE)),
     "signing": system_row(edges.SigningRow(KEY, (SUCCESSION,), occasion=b"occasion", withheld=1)),
     "archive": system_row(
         ArchiveRow(

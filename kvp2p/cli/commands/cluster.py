@@ -215,19 +215,10 @@ def _require_empty_journal(session: Session, member: ListedMember) -> None:
 @with_session
 def create_join_token(
     session: Session,
-    edge: Annotated[
-        bool, Option("--edge", help="Admit edges, which hold only some namespaces.")
-    ] = False,
-    namespace: Annotated[
-        list[str] | None,
-        Option(
-            metavar="PATTERN",
-            help="What the edges hold: an id, or a title in which * matches any text. Repeatable.",
-        ),
+    site: Annotated[
+        str | None,
+        Option("--site", metavar="SITE", help="Admit edges to this site, and not members."),
     ] = None,
-    writable: Annotated[
-        bool, Option("--writable", help="The edges pass on the writes of their clients.")
-    ] = False,
     forget_after: Annotated[
         int, Option(metavar="SECONDS", help="Remove an edge that is silent for so long.")
     ] = 0,
@@ -239,8 +230,8 @@ def create_join_token(
 ) -> None:
     """Print a join token, with which new machines can join the cluster.
 
-    A member gets all data and keys of the cluster. An edge gets only its namespaces. On the new
-    machine, pass the token to `init`:
+    A member gets all data and keys of the cluster. An edge gets only the rights of its site: see
+    `kvp2p site set`. On the new machine, pass the token to `init`:
       kvp2p init --dir ./n2 --join TOKEN
 
     The join token ends early if your token expires or is revoked, and with `cluster rotate-ca`. If
@@ -251,20 +242,12 @@ def create_join_token(
 
     Examples:
       kvp2p join-token create
-      kvp2p join-token create --edge --namespace 'menu-*' --uses 200 --expires-in 2592000
+      kvp2p join-token create --site berlin --uses 10 --expires-in 2592000
     """
-    if not edge and (namespace or writable or forget_after):
-        usage("--namespace, --writable and --forget-after are only for edges; add --edge")
-    if edge and not namespace:
-        usage("an edge needs at least one --namespace; use '*' for all")
+    if site is None and forget_after:
+        usage("--forget-after is only for edges; add --site")
     wanted = JoinTokenRequest(
-        uses=uses,
-        expires_in=expires_in,
-        no_vote=no_vote,
-        edge=edge,
-        namespaces=tuple(namespace or ()),
-        writable=writable,
-        forget_after_s=forget_after,
+        uses=uses, expires_in=expires_in, no_vote=no_vote, site=site, forget_after_s=forget_after
     )
     created = session.ask(NewJoinToken, "POST", "/join-tokens", wanted)
     if session.as_json:
@@ -277,8 +260,6 @@ def create_join_token(
             f"Only this machine can use it, because its node advertises {address}. For other "
             "machines, set `host` or `advertise` in kvp2p.toml, and restart the node."
         )
-    for pattern in created.unmatched:
-        say(f"No namespace matches {pattern!r} now. The edges get those that match it later.")
     times = "once" if uses == 1 else f"{uses} times"
     say(f"It works {times}, until {_utc(created.expires_at)}: kvp2p init --dir DIR --join TOKEN")
 
@@ -304,16 +285,16 @@ def list_join_tokens(session: Session) -> None:
             _admits(invitation),
             f"{invitation.used}/{invitation.uses}",
             _utc(invitation.expires_at),
-            ", ".join(invitation.namespaces) if invitation.edge else "all",
+            invitation.site or "-",
         )
         for invitation in found.join_tokens
     ]
-    print_table(("ID", "ADMITS", "USED", "EXPIRES", "NAMESPACES"), rows, folds="NAMESPACES")
+    print_table(("ID", "ADMITS", "USED", "EXPIRES", "SITE"), rows, folds="SITE")
 
 
 def _admits(token: JoinTokenInfo) -> str:
-    if token.edge:
-        return "writable edges" if token.writable else "edges"
+    if token.site is not None:
+        return "edges"
     return "no-vote members" if token.no_vote else "members"
 
 

@@ -46,7 +46,7 @@ def list_edges(
         return
     print_table(LIST_COLUMNS, map(edge_row, found.edges), folds="PROBLEM")
     if not found.summary.edges:
-        say("The cluster has no edges. To add some: kvp2p join-token create --edge --help")
+        say("The cluster has no edges. To add some: kvp2p site set --help")
     elif not found.edges:
         say(f"No edge has the site {site!r}.")
     elif site is None:
@@ -90,43 +90,31 @@ def remove(
 def change(
     session: Session,
     name: Annotated[str, Argument(help=_NAME_HELP)],
-    namespaces: Annotated[
-        list[str] | None,
-        Option(
-            "--namespace",
-            metavar="PATTERN",
-            help="An id, or a title in which * matches any text. Repeat it for each namespace.",
-        ),
-    ] = None,
-    writable: Annotated[
-        bool | None,
-        Option("--writable/--read-only", help="Whether its clients may write through it."),
+    site: Annotated[
+        str | None, Option("--site", metavar="SITE", help="Move the edge to this site.")
     ] = None,
     forget_after: Annotated[
         int | None,
         Option(metavar="SECONDS", help="Remove it after this long without contact. 0: never."),
     ] = None,
 ) -> None:
-    """Change what an edge holds, and what it may do.
+    """Move an edge to another site, or change when it is forgotten.
 
-    --namespace replaces all its namespaces. The edge fetches the new ones, and deletes the
-    others. An edge that is away does this when it returns.
+    A moved edge gets the rights and the neighbours of its new site. It fetches the new namespaces,
+    and deletes the others. An edge that is away does this when it returns.
 
     Example:
-      kvp2p edge set till-1 --namespace settings --namespace 'menu-*' --read-only
+      kvp2p edge set till-1 --site paris
     """
-    if not namespaces and writable is None and forget_after is None:
-        usage("nothing to change; use --namespace, --writable, --read-only or --forget-after")
+    if site is None and forget_after is None:
+        usage("nothing to change; use --site or --forget-after. For rights, see `kvp2p site set`")
     with session.client() as client:
-        edge = client.change_edge(
-            name, namespaces=namespaces or None, writable=writable, forget_after_s=forget_after
-        )
+        edge = client.change_edge(name, site=site, forget_after_s=forget_after)
     silence = shown_duration(1_000 * edge.forget_after_s)
     report(
         session,
         to_builtins(edge),
-        f"{name} holds {', '.join(edge.namespaces)}. It is "
-        f"{'writable' if edge.writable else 'read-only'}, and is "
+        f"{name} is in the site {edge.site}, and is "
         + (f"forgotten after {silence} of silence." if edge.forget_after_s else "never forgotten."),
     )
 

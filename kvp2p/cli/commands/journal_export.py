@@ -33,6 +33,7 @@ from kvp2p.client.admin_documents import JournalRow, JournalValue
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.admission import JOIN_PREFIX
 from kvp2p.core.data.edges import EDGE_PREFIX
+from kvp2p.core.data.sites import SITE_PREFIX
 from kvp2p.core.data.system_rows import TOKEN_PREFIX
 from kvp2p.core.ids import VERSION_ZERO, EpochId, Version, version_epoch
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
@@ -44,6 +45,7 @@ _TITLE_CHARS_MAX: Final = 40  # in the name of a file; guess
 # them may be the operator's own.
 _REVOCATIONS: Final = {
     "edge remove": re.compile(EDGE_PREFIX.decode() + r"([A-Za-z0-9][A-Za-z0-9._-]*)"),
+    "site remove": re.compile(SITE_PREFIX.decode() + r"([A-Za-z0-9][A-Za-z0-9._-]*)"),
     "join-token revoke": re.compile(JOIN_PREFIX.decode() + "([0-9a-f]{16})[0-9a-f]*"),
     "token revoke": re.compile(TOKEN_PREFIX.decode() + "([0-9a-f]+)"),
 }

@@ -364,7 +364,7 @@ def _print_version(session: Session, version: WrittenVersion) -> None:
     if not version.is_visible:
         say(
             "The write is stored, but this node does not show it yet. "
-            "To wait for it, read with --min-version."
+            "To wait for it, read with --min-version. An edge never shows a write-only namespace."
         )
 
 

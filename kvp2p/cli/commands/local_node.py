@@ -79,9 +79,10 @@ def init(
             metavar="TOKEN",
         ),
     ] = None,
-    site: Annotated[
-        str | None, Option(help="For an edge: edges of one site pass data to each other.")
-    ] = None,
+    replace: Annotated[
+        bool,
+        Option("--replace", help="For an edge: take over the name from an edge of the same site."),
+    ] = False,
     via: Annotated[
         str | None,
         Option(
@@ -114,12 +115,15 @@ def init(
     Without --join, the node is the first one of a new cluster. With --join, the cluster must run.
     Then the node listens at the address from which it reaches the cluster, unless you set --host.
     It finds this address at each start, and follows when it changes. The join token decides whether
-    the node is a member or an edge. The name of an edge must be unique in its cluster.
+    the node is a member or an edge, and the site of an edge.
+
+    The name of an edge must be unique in its cluster. With --replace, the edge that has the name
+    is removed in the same write, and gets no further data.
 
     Examples:
       kvp2p init --dir ./n1 --host 10.0.0.1
       kvp2p init --dir ./n2 --join TOKEN
-      kvp2p init --dir ./till-1 --join TOKEN --site berlin
+      kvp2p init --dir ./till-1 --join TOKEN --replace
     """
     from kvp2p.net.joining import parse_join_token
     from kvp2p.runtime.config import CONFIG_FILE, load_config
@@ -141,10 +145,10 @@ def init(
     name = name or directory.absolute().name
     is_edge = join is not None and parse_join_token(join).is_for_edges
     if join is not None and is_edge:
-        created = create_edge(directory, name, join, settings, site=site, via=via)
-    elif site is not None or via is not None or cached_namespace:
-        flags = "--cached-namespace needs" if cached_namespace else "--site and --via need"
-        usage(f"{flags} a token from `kvp2p join-token create --edge`")
+        created = create_edge(directory, name, join, settings, replaces=replace, via=via)
+    elif replace or via is not None or cached_namespace:
+        flags = "--cached-namespace needs" if cached_namespace else "--replace and --via need"
+        usage(f"{flags} a token from `kvp2p join-token create --site SITE`")
     elif join is None:
         created = create_cluster(directory, name, settings)
     else:

@@ -11,9 +11,10 @@ from typing import Final
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeTotals
 from kvp2p.client.status.wording import counted, listed, shown_duration
+from kvp2p.core.data.sites import Rights
 
 LIST_COLUMNS: Final = (
-    *("EDGE", "SITE", "NAMESPACES", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "VERSION"),
+    *("EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "VERSION"),
     "PROBLEM",
 )
 _NAMED_MAX: Final = 5
@@ -23,8 +24,7 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
     """Return the cells of an edge, in the order of LIST_COLUMNS."""
     return (
         edge.name,
-        edge.site or "-",
-        ",".join(edge.namespaces) + " (writable)" * edge.writable,
+        edge.site,
         edge.state,
         edge.upstream or "-",
         "?" if edge.lag_ms is None else shown_duration(edge.lag_ms),
@@ -32,6 +32,12 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
         edge.version or "-",
         "; ".join(edge.problems) or "-",
     )
+
+
+def shown_rights(rights: Rights) -> str:
+    """Return the rights of a site, such as "read: common, prices; write: shop-berlin"."""
+    lists = {"read": rights.read, "write": rights.write, "write-only": rights.write_only}
+    return "; ".join(f"{right}: {', '.join(named)}" for right, named in lists.items() if named)
 
 
 def some_of(names: Sequence[str], count: int) -> str:

@@ -415,6 +415,11 @@ def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
     name = edge.name
     if edge.patterns:
         yield f"{name} holds the namespaces that match {listed(edge.patterns)}."
+    if edge.write_patterns:
+        yield f"Its site may write those that match {listed(edge.write_patterns)}."
+    if edge.write_only_patterns:
+        patterns = listed(edge.write_only_patterns)
+        yield f"Its site may write, but does not hold, the namespaces that match {patterns}."
     if edge.neighbours:
         yield f"It has links to its neighbours {listed(edge.neighbours)}."
     yield "It passes on writes." if edge.takes_writes else f"No writes: {edge.write_refusal}."

@@ -121,7 +121,6 @@ function edgeTable(edges, refresh) {
     Lag: lagOf,
     "Last contact": ({ silent_ms: ms }) => (ms === null ? "-" : `${duration(ms)} ago`),
     Upstream: ({ upstream }) => upstream ?? "-",
-    Namespaces: (edge) => [edge.namespaces.join(", "), edge.writable && " (writable)"],
     Version: ({ version }) => version || "-",
     "": (edge) => removeButton(edge, refresh),
   });

@@ -113,7 +113,7 @@ export function treePicture(edges, members, actionsOf) {
 
 function edgeCard(edge, actions) {
   const contact = edge.silent_ms === null ? "no report" : `seen ${duration(edge.silent_ms)} ago`;
-  const facts = [contact, edge.namespaces.join(", "), edge.writable && "writable", edge.version];
+  const facts = [contact, edge.version];
   return el(
     "div.card",
     {},

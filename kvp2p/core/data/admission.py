@@ -21,7 +21,7 @@ from typing import Annotated, Final
 from msgspec import Meta, field, structs
 
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value
-from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import row_expires_at, row_version
 from kvp2p.core.data.system_rows import decode_value, encode_value, node_in_key
@@ -169,17 +169,19 @@ def join_token_creation(
     return Put(SYSTEM_NAMESPACE, join_token_key(secret), encode_value(terms), expires_in=seconds)
 
 
-def join_token_use(key: bytes, row: bytes, terms: JoinTerms, admitted: Put) -> tuple[Put, Put]:
+def join_token_use(
+    key: bytes, row: bytes, terms: JoinTerms, *admitted: Put | Delete
+) -> tuple[Put | Delete, ...]:
     """Return the write that counts a use of a join token, and stores the row of the new machine.
 
-    The leader applies both operations or none, and none if the token's row has changed. It refuses
+    The leader applies all operations or none, and none if the token's row has changed. It refuses
     a row that has expired with `bad_expiry`. So its clock ends the token.
     """
     value = encode_value(structs.replace(terms, used=terms.used + 1))
     expires_at = row_expires_at(row)
     version = row_version(row)
     use = Put(SYSTEM_NAMESPACE, key, value, None, expires_at, Condition.VERSION_IS, version)
-    return structs.replace(use, is_atomic=True), structs.replace(admitted, is_atomic=True)
+    return tuple(structs.replace(operation, is_atomic=True) for operation in (use, *admitted))
 
 
 class Credentials(MapStruct, frozen=True):

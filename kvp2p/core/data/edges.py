@@ -1,8 +1,8 @@
 """What members store about edges, and what an edge stores about itself.
 
 Decides: the keys and values of these system rows, and which namespaces a pattern matches.
-Keeps true: a change that takes namespaces from an edge also revokes its certificates, in the same
-write. So its neighbours learn of it before they pass on a later row.
+Keeps true: a change that removes, moves or replaces an edge also revokes its certificates, in the
+same write. So its neighbours learn of it before they pass on a later row.
 In and out: typed values in, writes and (key, compact JSON) out. An invalid row counts as missing.
 
     edge/{name}      an `EdgeRow`. Only members have it.
@@ -45,6 +45,7 @@ REWIND_KEY: Final = b"rewind"
 # Like the authority, this key comes after `removed/`, so that no removed member gets a new one.
 SIGNING_KEY: Final = b"tls/signing"
 NAME_PATTERN: Final = rf"^[A-Za-z0-9][A-Za-z0-9._-]{{0,{EDGE_NAME_CHARS_MAX - 1}}}\Z"
+NAME_RULE: Final = f"1 to {EDGE_NAME_CHARS_MAX} of A-Z a-z 0-9 . _ -, with a letter or digit first"
 _REVOCATION_SECONDS: Final = EDGE_CERTIFICATE_MS // 1_000 + 86_400  # a day more, for clocks
 
 StreamId = NewType("StreamId", bytes)  # 16 bytes: the hash of a set of patterns
@@ -55,7 +56,7 @@ KeyId = tuple[Annotated[int, Meta(ge=0)], Key32]  # of a signing key: generation
 Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 Patterns = Annotated[
     tuple[Annotated[str, Meta(min_length=1, max_length=NAMESPACE_TITLE_CHARS_MAX)], ...],
-    Meta(min_length=1, max_length=EDGE_PATTERNS_MAX),
+    Meta(max_length=EDGE_PATTERNS_MAX),
 ]
 _T = TypeVar("_T")
 
@@ -63,19 +64,16 @@ _T = TypeVar("_T")
 class EdgeRow(MapStruct, frozen=True, omit_defaults=True):
     """An edge that the cluster has admitted.
 
-    public_key       its Ed25519 key. It never changes
-    namespaces       patterns: ids, or titles in the first account. `*` matches any text
-    site             edges of one site and with the same patterns link to each other
+    public_key       its Ed25519 key. A machine that replaces the edge has another one
+    site             it has the rights of this site (`sites.py`), and links to its other edges
     url              where its neighbours dial it, or ""
     forget_after_s   the cluster removes the edge after this long without contact. 0: never
     generation       that of the signing key when the edge joined
     """
 
     public_key: Key32 = field(name="public_key")
-    namespaces: Patterns = field(name="namespaces")
-    site: EdgeName | None = field(name="site", default=None)
+    site: EdgeName = field(name="site")
     url: Url = field(name="url", default="")
-    is_writable: bool = field(name="is_writable", default=False)
     forget_after_s: Annotated[int, Meta(ge=0)] = field(name="forget_after_s", default=0)
     generation: Annotated[int, Meta(ge=0)] = field(name="generation", default=0)
     provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
@@ -84,23 +82,16 @@ class EdgeRow(MapStruct, frozen=True, omit_defaults=True):
 class EdgeTerms(MapStruct, frozen=True, omit_defaults=True):
     """What a join token grants to each of its edges. `EdgeRow` explains the fields."""
 
-    namespaces: Patterns = field(name="namespaces")
-    is_writable: bool = field(name="is_writable", default=False)
+    site: EdgeName = field(name="site")
     forget_after_s: Annotated[int, Meta(ge=0)] = field(name="forget_after_s", default=0)
 
     def row(
-        self,
-        public_key: bytes,
-        site: str | None,
-        generation: int,
-        provenance: Provenance = NO_PROVENANCE,
+        self, public_key: bytes, generation: int, provenance: Provenance = NO_PROVENANCE
     ) -> EdgeRow:
         """Return the row of a new edge."""
         return EdgeRow(
             public_key=public_key,
-            namespaces=self.namespaces,
-            site=site,
-            is_writable=self.is_writable,
+            site=self.site,
             forget_after_s=self.forget_after_s,
             generation=generation,
             provenance=provenance,
@@ -235,14 +226,18 @@ def edge_put(name: str, edge: EdgeRow, replaces: Version | None) -> Put:
     return Put(SYSTEM_NAMESPACE, edge_key(name), encode_value(edge), None, 0, condition, replaces)
 
 
-def edge_change(name: str, edge: EdgeRow | None, replaces: Version) -> tuple[Put, Put | Delete]:
-    """Return the atomic write that changes what an edge may do, or removes the edge."""
+def revocation(name: str) -> Put:
+    """Return the operation of an atomic write that voids all certificates of this name so far."""
     key = REVOKED_PREFIX + name.encode()
-    revocation = Put(SYSTEM_NAMESPACE, key, b"", expires_in=_REVOCATION_SECONDS, is_atomic=True)
+    return Put(SYSTEM_NAMESPACE, key, b"", expires_in=_REVOCATION_SECONDS, is_atomic=True)
+
+
+def edge_change(name: str, edge: EdgeRow | None, replaces: Version) -> tuple[Put, Put | Delete]:
+    """Return the atomic write that gives an edge another site or key, or removes the edge."""
     if edge is None:
         condition = Condition.VERSION_IS
-        return revocation, Delete(SYSTEM_NAMESPACE, edge_key(name), condition, replaces, True)
-    return revocation, structs.replace(edge_put(name, edge, replaces), is_atomic=True)
+        return revocation(name), Delete(SYSTEM_NAMESPACE, edge_key(name), condition, replaces, True)
+    return revocation(name), structs.replace(edge_put(name, edge, replaces), is_atomic=True)
 
 
 def edge_rewind(epoch: EpochId) -> Put:
@@ -259,18 +254,24 @@ def edge_adoption(signing: SigningRow, replaces: Version, epoch: EpochId) -> tup
     )
 
 
-def stream_of(patterns: Iterable[str]) -> StreamId:
-    """Return the id of the stream that serves a set of patterns."""
-    return StreamId(blake2b(msgspec.json.encode(sorted(set(patterns))), digest_size=16).digest())
+def stream_of(held: Iterable[str], write_only: Iterable[str] = ()) -> StreamId:
+    """Return the id of the stream for some patterns.
+
+    The write-only ones count, because the stream has the titles and tokens of their namespaces.
+    """
+    text = msgspec.json.encode([sorted(set(held)), sorted(set(write_only))])
+    return StreamId(blake2b(text, digest_size=16).digest())
 
 
 def matches(patterns: Iterable[str], namespace: StoredNamespace, first: AccountId) -> bool:
     """Return whether one of the patterns names a namespace. `first` is the first account."""
     return any(
         pattern == namespace.namespace.hex()
-        or (
-            namespace.account == first
-            and fnmatchcase(namespace.title, pattern.replace("[", "[[]").replace("?", "[?]"))
-        )
+        or (namespace.account == first and matches_title(pattern, namespace.title))
         for pattern in patterns
     )
+
+
+def matches_title(pattern: str, title: str) -> bool:
+    """Return whether a pattern matches a title. Only `*` is special."""
+    return fnmatchcase(title, pattern.replace("[", "[[]").replace("?", "[?]"))

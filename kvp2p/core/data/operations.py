@@ -309,6 +309,12 @@ def is_atomic(operation: Operation) -> bool:
     return isinstance(operation, Put | Delete) and operation.is_atomic
 
 
+def reads_its_key(operation: Put | Delete) -> bool:
+    """Return whether the outcome of an operation depends on the present value of its key."""
+    is_increment = isinstance(operation, Put) and operation.is_increment
+    return is_increment or operation.condition != Condition.ALWAYS
+
+
 def encode_amount(amount: int) -> bytes:
     """Return the value of an increment. It is as long as any sum, so all limits of size hold."""
     return b"%17d" % amount

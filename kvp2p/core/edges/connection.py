@@ -31,7 +31,7 @@ _ALLOWANCE_PER_SECOND: Final = 100
 REPEATED_REQUEST: Final = 100
 PASSED_REPORT: Final = 2  # a relay uses at most half of its allowance for the reports of others
 NOT_WRITABLE: Final = (
-    "this edge takes no writes; write through a member, or run `kvp2p edge set NAME --writable`"
+    "the site of this edge may write nothing; write through a member, or see `kvp2p site set`"
 )
 
 

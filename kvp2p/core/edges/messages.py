@@ -22,13 +22,13 @@ from kvp2p.core.data.edges import (
     EdgeName,
     Key32,
     KeyId,
-    Patterns,
     Signature,
     Successions,
     Url,
 )
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges.packing import pack, unpack, unpacked_bytes
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.errors import RemoteProtocolError
@@ -126,9 +126,8 @@ class EdgeCertificate(ArrayStruct, frozen=True):
 
     name: EdgeName
     public_key: Key32
-    site: EdgeName | None
-    namespaces: Patterns
-    is_writable: bool
+    site: EdgeName
+    rights: Rights
     position: VersionField
     issued_ms: _Milliseconds
 
@@ -350,10 +349,14 @@ class UploadEnd(ArrayStruct, frozen=True, tag=19):
 
 
 class WriteResponse(ArrayStruct, frozen=True, tag=20):
-    """The outcome of a WriteRequest or an UploadChunk, in CBOR."""
+    """The outcome of a WriteRequest or an UploadChunk, in CBOR.
+
+    With `is_write_only`, the edge holds no namespace of the write, so it will never show it.
+    """
 
     request: Count
     outcome: bytes
+    is_write_only: bool = False
 
 
 EdgeMessage = (

@@ -50,6 +50,7 @@ from kvp2p.core.data.operations import (
     is_atomic,
     is_large,
     not_applied,
+    reads_its_key,
     refused,
     title_changed,
 )
@@ -108,7 +109,7 @@ _REVOKED: Final = (
 _TOO_MANY_MEMBERS: Final = refused(
     "member_limit",
     f"the cluster has {MEMBERS_MAX} members, which is the limit. Join as an edge, with a token "
-    "from `kvp2p join-token create --edge`, or first remove a member",
+    "from `kvp2p join-token create --site SITE`, or first remove a member",
 )
 _TOO_MANY_EDGES: Final = refused(
     "edge_limit",
@@ -461,7 +462,7 @@ class _Judge:
                     )
                     if refusal is not None:
                         return refusal
-                if _reads_its_key(operation) and is_lost(
+                if reads_its_key(operation) and is_lost(
                     self._txn, operation.namespace, operation.key
                 ):
                     return _ROW_LOST
@@ -673,11 +674,6 @@ class _Judge:
     def _namespaces_of(self, account: AccountId) -> dict[str, tuple[NamespaceId, Version]]:
         shown = self._owned_by(account, system_rows.shows_namespace)
         return {record.title: (record.namespace, version) for version, record in shown}
-
-
-def _reads_its_key(operation: Put | Delete) -> bool:
-    is_increment = isinstance(operation, Put) and operation.is_increment
-    return is_increment or operation.condition != Condition.ALWAYS
 
 
 def _must_be_alone(operation: Operation) -> bool:

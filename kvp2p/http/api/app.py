@@ -36,6 +36,7 @@ from kvp2p.http.api.admin.journal import JournalRoutes
 from kvp2p.http.api.admin.namespaces import AdminNamespaces
 from kvp2p.http.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.sites import AdminSites
 from kvp2p.http.api.admin.tokens import AdminTokens, describe_token
 from kvp2p.http.api.cloudflare_rest.envelope import internal_error_response
 from kvp2p.http.api.cloudflare_rest.path_matching import is_cloudflare
@@ -98,6 +99,7 @@ class Api:
         node = self._node
         route = self.endpoints.route
         edges = AdminEdges(permissions, node, self.edges)
+        sites = AdminSites(permissions, node, self.edges)
         accounts = AdminAccounts(permissions, node)
         tokens = AdminTokens(permissions, node)
         cluster = AdminCluster(permissions, node)
@@ -136,6 +138,16 @@ class Api:
             route(
                 "/admin/v1/members/{node_id}",
                 DELETE=(cluster.remove_member, audit_log.REMOVE_MEMBER),
+            ),
+            route(
+                "/admin/v1/sites",
+                GET=(sites.list, SHOW_CLUSTER),
+                POST=(sites.set_many, audit_log.SET_SITE),
+            ),
+            route(
+                "/admin/v1/sites/{site}",
+                PUT=(sites.set_one, audit_log.SET_SITE),
+                DELETE=(sites.remove, audit_log.REMOVE_SITE),
             ),
             route("/admin/v1/edges", GET=(edges.list, SHOW_CLUSTER)),
             route(

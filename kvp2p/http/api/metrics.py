@@ -125,7 +125,7 @@ METRIC_HELP: Final = {
         "On the leader: the clock by which values expire, minus the machine's clock. Above 0,"
         " values expire too early. `kvp2p status` reports more than 1 s, and says what to do."
     ),
-    "kvp2p_edge_takes_writes": "1 if this edge is writable, and not cut off from the members.",
+    "kvp2p_edge_takes_writes": "1 if the site of this edge may write, and it reaches a member.",
     "kvp2p_edge_has_upstream": "1 while a member or a neighbour sends deltas to this edge.",
     "kvp2p_edge_neighbours": "Other edges to which this edge has links.",
     "kvp2p_edge_converting_namespaces": (

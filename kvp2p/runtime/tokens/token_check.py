@@ -12,7 +12,8 @@ Keeps true:
 A token sees all namespaces of its account, or only those that it is restricted to. For any other
 namespace the error is `namespace_not_found`. If the token sees the namespace but lacks the
 permission for the request, the error is `forbidden`. An edge says `namespace_not_held` instead of
-`namespace_not_found`, because it cannot know which namespaces exist.
+`namespace_not_found`, because it cannot know which namespaces exist. It says the same for a
+write-only namespace, unless the request only writes.
 """
 
 from __future__ import annotations
@@ -48,7 +49,12 @@ from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 from kvp2p.runtime.tokens.url_tokens import IN_URL, StreamTokenClaims, parse_url_token
 from kvp2p.runtime.url_paths import decode_name, title_in
-from kvp2p.store.reads.listing import missing_namespace, still_loading
+from kvp2p.store.reads.listing import (
+    missing_namespace,
+    not_readable,
+    still_loading,
+    write_only_namespaces,
+)
 from kvp2p.store.reads.replica import View
 
 _LOG = structlog.get_logger("kvp2p.gateway")
@@ -83,6 +89,7 @@ class TokenChecker:
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
         self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
         self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
+        self._write_only: dict[NamespaceId, StoredNamespace] = {}  # of an edge; not in the table
         self.with_flags: set[NamespaceId] = set()  # valid after a namespace was authorized
         self._unreadable_rows = 0  # how many rows of namespaces are invalid
         self._decoded: dict[bytes, StoredNamespace] = {}
@@ -281,6 +288,8 @@ class TokenChecker:
             raise RequestError(
                 "namespace_not_found", f"there is no namespace with the id or title {text[:80]!r}"
             )
+        if found.namespace in self._write_only and permission is not Permission.WRITE:
+            raise not_readable(text)
         if not token.allows(permission, found.namespace, found.account, KEYS_LATER):
             raise RequestError(
                 "forbidden",
@@ -299,13 +308,16 @@ class TokenChecker:
 
     def _find_namespace(self, view: View, account: AccountId, text: str) -> StoredNamespace | None:
         table = self._table(view)
-        found = (
-            table.get(NamespaceId(bytes.fromhex(text))) if LOOKS_LIKE_ID.fullmatch(text) else None
-        )
-        if found is None:
-            by_title = self._titles.get((account, text))
-            found = None if by_title is None else table[by_title]
-        return found
+        ids = [NamespaceId(bytes.fromhex(text))] if LOOKS_LIKE_ID.fullmatch(text) else []
+        for namespace in filter(None, (*ids, self._titles.get((account, text)))):
+            if found := table.get(namespace) or self._write_only.get(namespace):
+                return found
+        return None
+
+    def is_write_only(self, view: View, account: AccountId, segment: bytes) -> bool:
+        """Return whether a raw path segment names a namespace that this edge can only write."""
+        found = self._find_namespace(view, account, decode_name(segment))
+        return found is not None and found.namespace in self._write_only
 
     def is_free_title(self, view: View, account: AccountId, segment: bytes) -> bool:
         """Return whether a raw path segment is a title that no namespace of an account has."""
@@ -396,9 +408,12 @@ class TokenChecker:
                 table[namespace.namespace] = namespace
                 self._titles[namespace.account, namespace.title] = namespace.namespace
             self._namespaces = table
-            self.with_flags = {
-                namespace.namespace for namespace in table.values() if namespace.has_flags
-            }
+            self._write_only = {}
+            for namespace in write_only_namespaces(view.transaction):
+                self._write_only[namespace.namespace] = namespace
+                self._titles.setdefault((namespace.account, namespace.title), namespace.namespace)
+            every = (*table.values(), *self._write_only.values())
+            self.with_flags = {namespace.namespace for namespace in every if namespace.has_flags}
         return self._namespaces
 
 

@@ -7,6 +7,8 @@ Keeps true:
 * Only a token for members yields the cluster's key. An edge learns nothing that is secret.
 * An edge may repeat its request, for example because the answer was lost. That is no further use.
   A member may not: the token is the only secret in its request, and may have leaked since.
+* A new edge replaces an old one only if it asks for that, with a join token of the same site. The
+  same write revokes the old key. So a token gives no name in another site, and an edge's key none.
 In and out: requests from the mesh port in; writes to the leader, and the fields of a welcome out.
 """
 
@@ -37,12 +39,14 @@ from kvp2p.core.data.edges import (
     Enrolment,
     SigningRow,
     decode_row_value,
+    edge_change,
     edge_key,
     edge_put,
 )
-from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, Tokens, refused
+from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put, Tokens, refused
 from kvp2p.core.data.provenance import Provenance
-from kvp2p.core.data.row import is_value, row_body
+from kvp2p.core.data.row import is_value, row_body, row_version
+from kvp2p.core.data.sites import SiteRow, site_key
 from kvp2p.core.data.system_rows import decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
@@ -75,9 +79,10 @@ _FINAL_CODES: Final = frozenset(
     {"unauthorized", "address_not_allowed", "bad_request", "member_limit", "edge_limit"}
 )
 
+_Writes = tuple[Put | Delete, ...]
 Submit = Callable[[tuple[Operation, ...], Tokens], Awaitable[Outcome]]
-# Returns the row of the new machine, or None if it has one already. Raises RequestError.
-_Admission = Callable[[ReadTransaction, JoinTerms, Provenance], Put | None]
+# Returns the writes that admit the new machine: none if it is admitted. Raises RequestError.
+_Admission = Callable[[ReadTransaction, JoinTerms, Provenance], _Writes]
 
 log = structlog.get_logger("kvp2p.admissions")
 
@@ -98,12 +103,12 @@ class Admissions:
     ) -> None:
         """Admit a new member."""
 
-        def row(txn: ReadTransaction, terms: JoinTerms, provenance: Provenance) -> Put:
+        def row(txn: ReadTransaction, terms: JoinTerms, provenance: Provenance) -> _Writes:
             if terms.edge is not None:
                 raise RequestError("unauthorized", "the join token admits only edges")
             if txn.row(SYSTEM_NAMESPACE, admitted_key(node)) is not None:
                 raise RequestError("bad_request", "the cluster has a node with this id already")
-            return admission(node, public_key, no_vote=terms.no_vote, provenance=provenance)
+            return (admission(node, public_key, no_vote=terms.no_vote, provenance=provenance),)
 
         await self._admit(secret, row, remote, node.hex(), is_edge=False)
         log.info("node_admitted", node_id=node.hex(), remote=remote)
@@ -111,22 +116,13 @@ class Admissions:
     async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> bytes:
         """Admit a new edge, and return its `Enrolment` in JSON."""
 
-        def row(txn: ReadTransaction, terms: JoinTerms, provenance: Provenance) -> Put | None:
+        def row(txn: ReadTransaction, terms: JoinTerms, provenance: Provenance) -> _Writes:
             if terms.edge is None:
                 raise RequestError("unauthorized", "the join token admits only members")
             generation = _enrolment(txn).key.generation  # it must not fail after the write
-            known = decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(edge.name)), EdgeRow)
-            if known is not None and known.public_key == edge.public_key:
-                return None
-            if known is not None or any(member.name == edge.name for member in _members(txn)):
-                hint = f", or run `kvp2p edge remove {edge.name}`" if known else ""
-                raise RequestError(
-                    "bad_request",
-                    f"the cluster has {'an edge' if known else 'a member'} with the name "
-                    f"{edge.name} already. Choose another name with --name{hint}",
-                )
-            admitted = terms.edge.row(edge.public_key, edge.site, generation, provenance)
-            return edge_put(edge.name, admitted, None)
+            return _edge_admission(
+                txn, edge, terms.edge.row(edge.public_key, generation, provenance)
+            )
 
         await self._admit(secret, row, remote, edge.name, is_edge=True)
         log.info("edge_admitted", edge=edge.name, remote=remote)
@@ -206,14 +202,14 @@ class Admissions:
                 message = "the join token is from before `kvp2p cluster rotate-ca`"
                 raise RequestError("unauthorized", f"{message}. {_CREATE}")
             admitted = row(txn, terms, Provenance((join_token_id(key), *lineage)))
-        if admitted is None:
+        if not admitted:
             return None
         if terms.used >= terms.uses:
             times = "once" if terms.uses == 1 else f"{terms.uses} times"
             message = f"the join token was used already: it works {times}. {_CREATE}"
             raise RequestError("unauthorized", message)
         tokens = (bytes.fromhex(terms.parent),) if terms.parent else ()
-        return join_token_use(key, stored, terms, admitted), tokens
+        return join_token_use(key, stored, terms, *admitted), tokens
 
     def _parent_lineage(
         self, txn: ReadTransaction, token_hash: bytes, address: str
@@ -235,6 +231,32 @@ class Admissions:
                 "Create the join token with a token that this machine may use",
             )
         return parent.lineage
+
+
+def _edge_admission(txn: ReadTransaction, request: EdgeRequest, edge: EdgeRow) -> _Writes:
+    """Return the writes that store the row of a new edge. Raises RequestError."""
+    name = request.name
+    if decode_row_value(txn.row(SYSTEM_NAMESPACE, site_key(edge.site)), SiteRow) is None:
+        raise RequestError("unauthorized", f"the site {edge.site} was removed. {_CREATE}")
+    row = txn.row(SYSTEM_NAMESPACE, edge_key(name))
+    known = decode_row_value(row, EdgeRow)
+    if row is None or known is None:
+        if all(member.name != name for member in _members(txn)):
+            return (edge_put(name, edge, None),)
+        holder, hint = "a member", ""
+    elif known.public_key == edge.public_key:
+        return ()
+    elif known.site != edge.site:
+        holder, hint = "an edge of another site", f", or run `kvp2p edge remove {name}`"
+    elif request.replaces:
+        return edge_change(name, edge, row_version(row))
+    else:
+        holder, hint = "an edge", ", or replace that edge with --replace"
+    raise RequestError(
+        "bad_request",
+        f"the cluster has {holder} with the name {name} already. Choose another name with "
+        f"--name{hint}",
+    )
 
 
 def _fingerprint(txn: ReadTransaction) -> bytes:

@@ -21,6 +21,7 @@ import trio
 
 from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
 from kvp2p.core.data.operations import Ending, Outcome, refused
+from kvp2p.core.data.sites import NO_RIGHTS
 from kvp2p.core.edges.events import Resync, Wake
 from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
@@ -231,6 +232,7 @@ class Reports:
         refusal = self._write_refusal()
         skew_ms = state.clock_ms() - state.now.wall_ms if state.clock.is_known else None
         certificate = state.certificate
+        rights = NO_RIGHTS if certificate is None else certificate.rights
         return NodeStatus(
             name=identity.name,
             node_id=identity.node.hex(),
@@ -269,7 +271,9 @@ class Reports:
                 log_positions=store.garbage.log_positions,
             ),
             site=None if certificate is None else certificate.site,
-            patterns=[] if certificate is None else list(certificate.namespaces),
+            patterns=list(rights.held),
+            write_patterns=list(rights.write),
+            write_only_patterns=list(rights.write_only),
             upstream=None if state.upstream is None else state.upstream.name,
             neighbours=sorted({link.name for link in state.open_links(to_members=False)}),
         )

@@ -104,10 +104,13 @@ class NewCluster(NamedTuple):
 
 
 class NewEdge(NamedTuple):
-    """How an edge joins: `via` is the HOST:PORT of another edge, which tunnels its connections."""
+    """How an edge joins: `via` is the HOST:PORT of another edge, which tunnels its connections.
+
+    With `replaces`, it may take the name of an edge of the same site.
+    """
 
     token: JoinToken
-    site: str | None
+    replaces: bool
     via: str | None
 
 
@@ -156,13 +159,11 @@ def create_edge(
     join_token: str,
     settings: Mapping[str, object] | None = None,
     *,
-    site: str | None = None,
+    replaces: bool = False,
     via: str | None = None,
 ) -> Created:
-    """Create an edge, as `create_member` does for a member. `NewEdge` explains `via`."""
+    """Create an edge, as `create_member` does for a member. `NewEdge` has the options."""
     token = parse_join_token(join_token)
-    if site is not None:
-        _require_name("site", site)
     try:
         parse_mesh_url(url := f"wss://{token.address if via is None else via}")
     except ValueError as error:
@@ -170,7 +171,7 @@ def create_edge(
         raise ConfigError(message) from error
     given = {key: value for key, value in (settings or {}).items() if value is not None}
     defaults = {"host": AUTO, "join": [url], "gateways": 1}
-    return _create(directory, name, {**defaults, **given}, NewEdge(token, site, via))
+    return _create(directory, name, {**defaults, **given}, NewEdge(token, replaces, via))
 
 
 def make_token() -> str:
@@ -181,10 +182,10 @@ def make_token() -> str:
     )
 
 
-def _require_name(kind: str, name: str) -> None:
+def _require_name(name: str) -> None:
     if not NAME_FORM.fullmatch(name):
         raise ConfigError(
-            f"invalid {kind} name {name[:80]!r}; a name has 1 to 63 characters of A-Z a-z 0-9 . _ -"
+            f"invalid node name {name[:80]!r}; a name has 1 to 63 characters of A-Z a-z 0-9 . _ -"
             " and starts with a letter or digit"
         )
 
@@ -192,7 +193,7 @@ def _require_name(kind: str, name: str) -> None:
 def _join_as_edge(name: str, edge: NewEdge) -> tuple[Welcome, Enrolment]:
     """Join, and return the edge's own key in place of the cluster's key and authority."""
     key = secrets.token_bytes(KEY_BYTES)
-    request = EdgeRequest(name, edge.site, PrivateKey(key).public_key)
+    request = EdgeRequest(name, PrivateKey(key).public_key, edge.replaces)
     cluster, account, enrolment = join_as_edge(edge.token, request, edge.via)
     relays = () if edge.via is None else (f"wss://{edge.via}",)
     return Welcome(cluster, account, key, b""), Enrolment(enrolment.key, enrolment.members, relays)
@@ -205,7 +206,7 @@ def checked_settings(
 
     Raises ConfigError if the name or a setting is invalid.
     """
-    _require_name("node", name)
+    _require_name(name)
     given = {key: value for key, value in settings.items() if value is not None}
     document: dict[str, object] = {}
     for key, value in given.items():

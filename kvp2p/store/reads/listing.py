@@ -34,12 +34,13 @@ from kvp2p.core.data.row import (
     is_tombstone,
     row_value_at,
 )
-from kvp2p.core.data.system_rows import namespace_key, shows_namespace
+from kvp2p.core.data.sites import WRITE_ONLY_PREFIX, decode_write_only
+from kvp2p.core.data.system_rows import StoredNamespace, namespace_key, shows_namespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.core.limits import FLAGS_BYTES_MAX, FLAGS_MAX, KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
 from kvp2p.core.state.chunk_rows import shown_of
-from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.store.tables.layout import NEVER
 
 _VERSION = b"\x01"
@@ -111,6 +112,18 @@ def missing_namespace(name: str, *, is_edge: bool) -> RequestError:
         message = f"this edge does not hold the namespace {name[:80]!r}; ask a member"
         return RequestError("namespace_not_held", message)
     return RequestError("namespace_not_found", f"there is no namespace {name[:80]!r}")
+
+
+def write_only_namespaces(transaction: ReadTransaction) -> list[StoredNamespace]:
+    """Return the namespaces that an edge may write, but does not hold."""
+    rows = system_rows_under(transaction, WRITE_ONLY_PREFIX)
+    return [namespace for key, row in rows if (namespace := decode_write_only(key, row))]
+
+
+def not_readable(name: str) -> RequestError:
+    """Return the error for a read of a write-only namespace."""
+    message = f"the namespace {name[:80]!r} is write-only for the site of this edge; ask a member"
+    return RequestError("namespace_not_held", message)
 
 
 def still_loading(name: str) -> RequestError:

@@ -85,6 +85,7 @@ from kvp2p.store.reads.listing import (
     missing_namespace,
     page_of,
     still_loading,
+    write_only_namespaces,
 )
 from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
 from kvp2p.store.tables import meta
@@ -661,7 +662,7 @@ class KnownNamespaces:
             ids[record.namespace.hex()] = ids[bytes(record.namespace)] = record.namespace
         thresholds = {
             record.namespace: record.bucket_threshold
-            for record in namespaces
+            for record in (*namespaces, *write_only_namespaces(transaction))
             if record.bucket_threshold
         }
         if transaction.enrolment is None:

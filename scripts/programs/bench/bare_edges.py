@@ -30,6 +30,8 @@ from kvp2p.core.data.edges import (
     stream_of,
 )
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.sites import Rights, SiteRow, site_key
+from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import REPORT_NS, dialler_context, listener_context
 from kvp2p.core.edges.messages import Delta, EdgeMessage
@@ -46,10 +48,11 @@ _RECEIVE_BYTES = 65_536
 _HEAD_BYTES = {126: 4, 127: 10}  # of a frame, by its second byte
 
 
-def admission(name: str, patterns: Sequence[str], *, is_writable: bool = False) -> Put:
-    """Return the write that admits a bare edge."""
-    row = EdgeRow(PrivateKey(name.encode()).public_key, tuple(patterns), is_writable=is_writable)
-    return edge_put(name, row, None)
+def admission(name: str, patterns: Sequence[str], *, is_writable: bool = False) -> tuple[Put, Put]:
+    """Return the writes that admit a bare edge, as the only one of a site with its name."""
+    rights = Rights(write=tuple(patterns)) if is_writable else Rights(tuple(patterns))
+    site = Put(SYSTEM_NAMESPACE, site_key(name), encode_value(SiteRow(rights)))
+    return site, edge_put(name, EdgeRow(PrivateKey(name.encode()).public_key, name), None)
 
 
 @dataclass(slots=True, eq=False)

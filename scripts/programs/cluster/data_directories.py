@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.ports import PORTS_PER_NODE, choose_ports, ports_from
@@ -98,34 +99,42 @@ def join(node: Node, member: Node, state: State) -> None:
         raise CannotError(str(error)) from error
 
 
-def _join_token(member: Node, state: State, **terms: object) -> str:
-    body = json.dumps(terms).encode()
-    answer = http_request(member, "/admin/v1/join-tokens", state.admin_token, "POST", body)
-    if answer is None or answer[0] != 201:
+def _administer(member: Node, state: State, method: str, path: str, **fields: object) -> Any:
+    body = json.dumps(fields).encode()
+    answer = http_request(member, f"/admin/v1/{path}", state.admin_token, method, body)
+    if answer is None or answer[0] not in (200, 201):
         reason = "no answer" if answer is None else answer[1].decode("utf-8", "replace")
-        raise CannotError(f"{member.name} has created no join token: {reason}")
-    return str(json.loads(answer[1])["join_token"])
+        raise CannotError(f"{member.name} has refused {method} {path}: {reason}")
+    return json.loads(answer[1])
+
+
+def _join_token(member: Node, state: State, **terms: object) -> str:
+    return str(_administer(member, state, "POST", "join-tokens", **terms)["join_token"])
 
 
 def join_edge(
     directory: Path, namespaces: Sequence[str], site: str | None, *, is_writable: bool = False
 ) -> str:
-    """Make the data directory of a new edge, add it to the state file, and return its name."""
+    """Make the data directory of a new edge, add it to the state file, and return its name.
+
+    The namespaces become those of its whole site. Without a site, it gets one with its own name.
+    """
     from kvp2p.core.errors import KvError
     from kvp2p.server.offline.data_directory import create_edge
 
     ensure_proxy(directory)
     with changing(directory):
         state = read_state(directory)
-        token = _join_token(
-            _running_node(state), state, edge=True, namespaces=namespaces, writable=is_writable
-        )
         # Never use a name twice: an attempt that seems to fail may have taken it.
         number = state.edges_max + 1
+        member, site = _running_node(state), f"e{number}" if site is None else site
+        rights = {"name": site, "write" if is_writable else "read": namespaces}
+        _administer(member, state, "POST", "sites", sites=[rights])
+        token = _join_token(member, state, site=site)
         write_state(directory, state._replace(edges_max=number))
     edge = _new_node(directory, f"e{number}", _more_ports(state), state.settings or {})
     try:
-        create_edge(edge.directory, edge.name, token, settings_of(edge, state), site=site)
+        create_edge(edge.directory, edge.name, token, settings_of(edge, state))
     except KvError as error:
         raise CannotError(str(error)) from error
     with changing(directory):

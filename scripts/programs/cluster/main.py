@@ -285,7 +285,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         help="a namespace of the edge: a title, in which * matches any text, or an id; may be "
         "repeated",
     )
-    adding.add_argument("--site", help="the site of the edge (default: none)")
+    adding.add_argument(
+        "--site", help="its site, whose edges all get these rights (default: its name)"
+    )
     adding.add_argument(
         "--writable", action="store_true", help="let clients write through the edge"
     )

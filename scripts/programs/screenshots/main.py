@@ -128,10 +128,10 @@ def show_edges(camera: Camera, state: State) -> None:
     camera.visit("empty-edges", "edges", "No edges")
     edges = sample_mesh([node.name for node in state.nodes], 500, 20)
     usual = [edge for index, edge in enumerate(edges[:160]) if index % 20 < 7]
-    usual.append(SampleEdge("kiosk", None, "n1", "n1"))
+    usual.append(SampleEdge("kiosk", "kiosk", "n1", "n1"))
     admit(state.nodes[0], usual)
     report(state.nodes, usual)
-    camera.visit("usual-edges", "edges", "without a site")
+    camera.visit("usual-edges", "edges", "kiosk")
     camera.visit("usual-site", "edges/paris-1", "paris-1-till-7")
     admit(state.nodes[0], [edge for edge in edges if edge not in usual])
     report(state.nodes, edges)

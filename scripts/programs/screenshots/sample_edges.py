@@ -10,9 +10,12 @@ import trio
 
 from kvp2p import __version__
 from kvp2p.core.data.edges import EdgeRow, KeyId, edge_put
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.sites import Rights, SiteRow, site_key
+from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
-from kvp2p.core.ids import VERSION_ZERO, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, WRITE_DEADLINE_MS
 from kvp2p.runtime.ipc.messages import SubmitWrite
 from kvp2p.store.reads.replica import Replica
@@ -30,7 +33,7 @@ class SampleEdge(NamedTuple):
     """An edge, and what it reports to `member`. The report is `age_ms` old."""
 
     name: str
-    site: str | None
+    site: str
     member: str
     upstream: str
     lag_ms: int = 0
@@ -63,12 +66,12 @@ def sample_mesh(members: Sequence[str], sites: int, edges_per_site: int) -> list
 
 
 def admit(node: Node, edges: Sequence[SampleEdge]) -> None:
-    """Write the rows of edges."""
-    for start in range(0, len(edges), ATOMIC_OPERATIONS_MAX):
-        puts = tuple(
-            edge_put(edge.name, EdgeRow(_key(edge).public_key, PATTERNS, edge.site), None)
-            for edge in edges[start : start + ATOMIC_OPERATIONS_MAX]
-        )
+    """Write the rows of edges, and those of their sites."""
+    site = encode_value(SiteRow(Rights(PATTERNS)))
+    rows = [Put(SYSTEM_NAMESPACE, site_key(name), site) for name in {edge.site for edge in edges}]
+    rows += [edge_put(edge.name, EdgeRow(_key(edge).public_key, edge.site), None) for edge in edges]
+    for start in range(0, len(rows), ATOMIC_OPERATIONS_MAX):
+        puts = tuple(rows[start : start + ATOMIC_OPERATIONS_MAX])
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * 1_000_000
         outcome = send_request(node, SubmitWrite(1, deadline_ns, puts))
         if outcome.version is None:

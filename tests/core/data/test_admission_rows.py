@@ -23,7 +23,7 @@ from kvp2p.core.data.admission import (
     key_hash,
 )
 from kvp2p.core.data.edges import EdgeRow, EdgeTerms, decode_row_value
-from kvp2p.core.data.operations import Condition
+from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.row import Kind, encode_row, row_expires_at
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.ids import VERSION_ZERO, NodeId
@@ -72,7 +72,7 @@ def test_admission_contains_the_hash_of_the_public_key() -> None:
 
 
 def test_write_that_admits_a_machine_counts_a_use_and_keeps_the_expiry() -> None:
-    terms = JoinTerms(uses=3, edge=EdgeTerms(("a*",), is_writable=True))
+    terms = JoinTerms(uses=3, edge=EdgeTerms("berlin"))
     created = join_token_creation(b"secret", terms, 100)
     assert b"secret" not in created.key + created.value
     row = encode_row(Kind.VALUE, created.value, None, 1_000 + created.expires_in, VERSION_ZERO)
@@ -80,6 +80,7 @@ def test_write_that_admits_a_machine_counts_a_use_and_keeps_the_expiry() -> None
     assert row_expires_at(row) == 1_100
     use, admit = join_token_use(created.key, row, terms, admission(NODE, b"public key"))
     assert (use.key, use.condition) == (created.key, Condition.VERSION_IS)
+    assert isinstance(use, Put)
     used = encode_row(Kind.VALUE, use.value, None, use.expires_at, VERSION_ZERO)
     assert decode_row_value(used, JoinTerms) == JoinTerms(uses=3, used=1, edge=terms.edge)
     assert row_expires_at(used) == 1_100
@@ -87,8 +88,8 @@ def test_write_that_admits_a_machine_counts_a_use_and_keeps_the_expiry() -> None
 
 
 def test_edge_gets_the_terms_of_its_join_token() -> None:
-    row = EdgeTerms(("a*",), is_writable=True, forget_after_s=60).row(bytes(32), "berlin", 3)
-    assert row == EdgeRow(bytes(32), ("a*",), "berlin", "", True, 60, generation=3)
+    row = EdgeTerms("berlin", forget_after_s=60).row(bytes(32), 3)
+    assert row == EdgeRow(bytes(32), "berlin", "", 60, generation=3)
 
 
 def test_join_token_holds_only_under_its_authority() -> None:

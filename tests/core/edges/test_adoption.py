@@ -159,7 +159,7 @@ def test_new_edge_is_fed_before_the_adoption_and_has_no_old_neighbours() -> None
     world.add_site(2)
     restored = Restored(world)
     key = restored.signing.keys[-1]
-    row = EdgeTerms(("menu*",)).row(PrivateKey(b"new").public_key, "shop", key.generation)
+    row = EdgeTerms("shop").row(PrivateKey(b"new").public_key, key.generation)
     restored.write(edge_put("new", row, None))
     store = MemoryStore(Identity(CLUSTER, ACCOUNT, NodeId(bytes(16)), "new"), bootstrapped=False)
     with store.write() as txn:

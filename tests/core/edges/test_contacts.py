@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass, field
 
-from kvp2p.core.data.edges import EdgeRow, stream_of
+from kvp2p.core.data.edges import EdgeRow
+from kvp2p.core.data.sites import NO_RIGHTS
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.contacts import (
     ROUND_MS,
@@ -69,8 +70,8 @@ def test_edge_that_restarts_and_reports_to_another_member_is_no_copy() -> None:
 
 
 def edge(forget_after_s: int, version: int = 1) -> KnownEdge:
-    row = EdgeRow(bytes(32), ("*",), forget_after_s=forget_after_s)
-    return KnownEdge(row, Version(version.to_bytes(20)), stream_of("*"))
+    row = EdgeRow(bytes(32), "shop", forget_after_s=forget_after_s)
+    return KnownEdge(row, Version(version.to_bytes(20)), NO_RIGHTS.stream, NO_RIGHTS)
 
 
 @dataclass

@@ -5,6 +5,7 @@ from msgspec import structs
 
 from kvp2p.core.data.edges import REWIND_KEY, Address, EdgeRow, edge_change, edge_put
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import encode_removed, removed_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import dialler_context
@@ -70,9 +71,12 @@ def test_edge_that_reaches_only_another_edge_renews_and_reads_through_a_tunnel()
 
 def test_neighbour_needs_the_same_site_the_same_namespaces_and_its_own_key() -> None:
     world = World()
+    curious = world.add_edge("curious", "shop", ("secrets",))
+    world.run(1)
+    curious.stop()
+    world.set_site("shop", Rights(("menu*",)))
     target, neighbour = world.add_site(2)
     stranger = world.add_edge("stranger", "other-shop")
-    curious = world.add_edge("curious", "shop", ("secrets",))
     world.run(1)
     assert "different sites or namespaces" in refusal(pose_as(world, target, stranger))
     assert "different sites or namespaces" in refusal(pose_as(world, target, curious))
@@ -207,7 +211,7 @@ def test_removed_edge_gets_nothing_that_was_written_after_its_removal() -> None:
     world.run(40)
     assert root.value(b"k")
     assert not any(b"after the removal" in encode(message) for message in removed.received)
-    assert "removed or forgotten" in removed.machine.unready_reason()
+    assert "removed, replaced or forgotten" in removed.machine.unready_reason()
     assert "e1" not in world.member.machine.contacts
     assert "no valid certificate" in refusal(world.raw(removed))
     root.stop()
@@ -215,7 +219,7 @@ def test_removed_edge_gets_nothing_that_was_written_after_its_removal() -> None:
     assert "certificate of e1 is void" in refusal(pose_as(world, root, removed))
     removed.stop()
     removed.start()
-    assert "removed or forgotten" in removed.machine.unready_reason()
+    assert "removed, replaced or forgotten" in removed.machine.unready_reason()
 
 
 def test_relay_that_forgets_revocations_refuses_all_older_certificates(
@@ -291,7 +295,7 @@ def test_member_that_is_behind_cannot_give_an_edge_its_old_namespaces_back() -> 
     edge = world.add_edge("till", namespaces=("menu", "secrets"))
     world.run(1)
     old = world.store.copy()
-    world.change_edge("till", namespaces=("menu",))
+    world.set_site("till", Rights(("menu",)))
     world.run(5)
     world.member.stop()
     world.members = [MemberNode(world, "m0")]
@@ -301,12 +305,13 @@ def test_member_that_is_behind_cannot_give_an_edge_its_old_namespaces_back() -> 
     assert "it is behind" in edge.machine.link_problem()
 
 
-def test_edge_with_other_namespaces_leaves_its_neighbours_and_changes_its_rows() -> None:
+def test_edge_in_another_site_leaves_its_neighbours_and_changes_its_rows() -> None:
     world = World()
     world.put(b"k")
     world.put(b"k", namespace=SECRETS)
     root, changed = world.add_site(2)
-    world.change_edge("e1", namespaces=("secrets",))
+    world.set_site("vault", Rights(("secrets",)))
+    world.change_edge("e1", site="vault")
     world.run(15)
     assert (changed.value(b"k"), changed.value(b"k", SECRETS)) == (None, b"v")
     assert changed.upstream == "member"
@@ -331,7 +336,7 @@ def test_new_address_enters_the_row_and_neighbours_find_the_edge_there() -> None
 def test_large_site_is_known_in_part() -> None:
     world = World()
     for index in range(100):
-        row = EdgeRow(bytes(32), ("menu*",), "shop", f"wss://absent{index}:1")
+        row = EdgeRow(bytes(32), "shop", f"wss://absent{index}:1")
         world.write(edge_put(f"n{index:02}", row, None))
     edge = world.add_edge("n50x", "shop")
     world.run(3)
@@ -478,7 +483,8 @@ def test_edge_without_uplink_keeps_its_tunnel_when_the_relay_is_no_neighbour_any
     world = World()
     _, edge = world.add_site(2)
     world.cut([edge], world.members)
-    world.change_edge(edge.name, namespaces=("menu*", "other"))
+    world.set_site("other", Rights(("menu*",)))
+    world.change_edge(edge.name, site="other")
     world.run_until(lambda: edge.upstream == "member", 60)
     world.run(1)
     edge.stop()

@@ -5,6 +5,7 @@ from msgspec import structs
 
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Ending, Operation, Put
 from kvp2p.core.data.row import chunk_id
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import Permission, hash_token
 from kvp2p.core.edges import events
 from kvp2p.core.edges.messages import (
@@ -28,6 +29,7 @@ def writable() -> tuple[World, EdgeNode]:
     world = World()
     edge = world.add_edge("till", is_writable=True)
     world.run(1)
+    world.member.submitted.clear()  # the address of the edge
     return world, edge
 
 
@@ -97,8 +99,8 @@ def test_wait_for_a_version_of_another_namespace_ends_before_the_next_heartbeat(
         (PUT, hash_token("writer"), "unauthorized"),
         (PUT, b"expired", "unauthorized"),
         (PUT, b"reader", "forbidden"),
-        (Put(SECRETS, b"k", b"v"), b"writer", "forbidden"),
-        (Put(SYSTEM_NAMESPACE, b"voters", b"{}"), b"writer", "forbidden"),
+        (Put(SECRETS, b"k", b"v"), b"writer", "member_required"),
+        (Put(SYSTEM_NAMESPACE, b"voters", b"{}"), b"writer", "member_required"),
         (DeleteNamespace(MENU), b"writer", "forbidden"),
         (
             Put(MENU, b"k", large_put(b"k", b"v")[0].value + bytes(52), is_object=True),
@@ -130,12 +132,13 @@ def test_edge_that_is_not_writable_cannot_write_even_if_it_lies() -> None:
     world = World()
     edge = world.add_edge("till")
     world.run(1)
+    world.member.submitted.clear()
     refusal = edge.outcome(edge.write(PUT))
-    assert (refusal.code, "--writable" in refusal.message) == ("member_required", True)
+    assert (refusal.code, "site set" in refusal.message) == ("member_required", True)
     state = edge.machine.state
     assert state.certificate is not None
-    state.certificate = structs.replace(state.certificate, is_writable=True)
-    assert edge.outcome(edge.write(PUT)) == refusal
+    state.certificate = structs.replace(state.certificate, rights=Rights(write=("*",)))
+    assert edge.outcome(edge.write(PUT)).code == "member_required"
     assert edge.outcome(upload(edge, [b"chunk"])[0]) == refusal
     assert (len(world.member.got(WriteRequest)), world.member.submitted) == (1, [])
 

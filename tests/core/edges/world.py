@@ -36,6 +36,7 @@ from kvp2p.core.data.row import (
     is_tombstone,
     row_version,
 )
+from kvp2p.core.data.sites import Rights, SiteRow, site_change, site_creation, site_key
 from kvp2p.core.data.system_rows import (
     Permission,
     Token,
@@ -439,9 +440,30 @@ class World:
         is_writable: bool = False,
         relay: Node | None = None,
     ) -> EdgeNode:
+        """Add an edge. A new site gets the rights. Without `site`, it has the name of the edge."""
         secret = name.encode()
-        row = EdgeRow(PrivateKey(secret).public_key, namespaces, site, is_writable=is_writable)
-        self.write(edge_put(name, row, None))
+        if self.system_row(site_key(site or name)) is None:
+            self.set_site(
+                site or name, Rights(write=namespaces) if is_writable else Rights(namespaces)
+            )
+        self.write(edge_put(name, EdgeRow(PrivateKey(secret).public_key, site or name), None))
+        return self._start_edge(name, secret, relay)
+
+    def replace_edge(self, old: EdgeNode) -> EdgeNode:
+        """Let a new machine take the name and the address of an edge."""
+        old.stop()
+        secret = b"new " + old.name.encode()
+        self.change_edge(old.name, public_key=PrivateKey(secret).public_key)
+        return self._start_edge(old.name, secret)
+
+    def set_site(self, name: str, rights: Rights) -> None:
+        row = self.system_row(site_key(name))
+        if row is None:
+            self.write(site_creation(name, SiteRow(rights)))
+        else:
+            self.write(*site_change(name, SiteRow(rights), row_version(row)))
+
+    def _start_edge(self, name: str, secret: bytes, relay: Node | None = None) -> EdgeNode:
         store = MemoryStore(Identity(CLUSTER, ACCOUNT, NodeId(bytes(16)), name), bootstrapped=False)
         members = tuple(Address(member.name, member.url) for member in self.members)
         with store.write() as txn:

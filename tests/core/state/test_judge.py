@@ -273,7 +273,7 @@ def test_limit_of_members_counts_the_store_the_tail_and_the_group() -> None:
     assert codes(judged(store, joining(first))) == [""]
     judgement = judged(store, joining(first + 1), joining(first + 2), joining(first + 3))
     assert codes(judgement) == ["", "member_limit", "member_limit"]
-    assert "kvp2p join-token create --edge" in judgement.outcomes[1].message
+    assert "kvp2p join-token create --site" in judgement.outcomes[1].message
 
 
 def test_refused_machine_joins_when_a_member_was_removed() -> None:
@@ -292,7 +292,7 @@ def test_limit_of_members_holds_for_puts_without_a_condition() -> None:
 
 
 def new_edge(name: str) -> tuple[Operation, ...]:
-    return (edge_put(name, EdgeRow(bytes(32), ("*",)), None),)
+    return (edge_put(name, EdgeRow(bytes(32), "shop"), None),)
 
 
 def test_limit_of_edges_counts_the_store_the_tail_and_the_group(

@@ -15,6 +15,7 @@ KINDS = dict.fromkeys(
     if isinstance(form.takes, type) and issubclass(form.takes, AdminRequest)
 )
 REQUIRED: dict[str, object] = {
+    "sites": [{"name": "shop"}],
     "name": "a",
     "permissions": ["read"],
     "node_id": "a" * 32,
@@ -55,10 +56,10 @@ def test_error_names_each_wrong_field_and_never_its_value(kind: type[AdminReques
         (bodies.StorageRequest, "storage", "\ud800", "one of bucket, local", None),
         (bodies.FlagsRequest, "has_flags", 1, "true or false", None),
         (
-            bodies.EdgeChangeRequest,
-            "namespaces",
+            bodies.SiteRequest,
+            "read",
             None,
-            "a list of 1 to 32 items (each a string of 1 to 512 characters)",
+            "a list of 0 to 32 items (each a string of 1 to 512 characters)",
             32,
         ),
     ],

@@ -26,6 +26,7 @@ from kvp2p.core.data.edges import (
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.sites import Rights, SiteRow, site_creation
 from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value, hash_token
 from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport, page_of
 from kvp2p.core.edges.messages import BEYOND_FORK
@@ -67,8 +68,8 @@ class Mesh:
         rest = sorted((report for report in self.reports[member] if report.name > after), key=repr)
         return ContactPage(self.listened_ms, rest[:2], len(rest) > 2, self.key)
 
-    def add(self, name: str, site: str | None = None, forget_after_s: int = 0) -> None:
-        row = EdgeRow(bytes(32), ("menu-*",), site, forget_after_s=forget_after_s)
+    def add(self, name: str, site: str = "alone", forget_after_s: int = 0) -> None:
+        row = EdgeRow(bytes(32), site, forget_after_s=forget_after_s)
         assert self.rest.writer.write(edge_put(name, row, None)).version
 
     def report(self, member: NodeId, name: str, age_ms: int = 0, **fields: Any) -> None:
@@ -200,7 +201,7 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
     async with two_members(short_tmp_path) as mesh:
         assert (await mesh.names(), mesh.questions) == ([], [])
         for name in ("away", "copy", "fork", "full", "late", "moved", "new"):
-            mesh.add(name, None if name == "new" else "berlin")
+            mesh.add(name, "alone" if name == "new" else "berlin")
         mesh.report(mesh.n1, "away", HOUR_MS // 2)
         mesh.report(mesh.n1, "copy", copied_ms=time.time_ns() // 1_000_000)
         mesh.report(
@@ -239,10 +240,10 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
         assert summary["states"] == {"current": 2, "behind": 3, "silent": 2, "unknown": 0}
         assert (summary["copied_names"], summary["beyond_fork_names"]) == (["copy"], ["fork"])
         assert [(site["name"], site["lag_ms"], site["upstreams"]) for site in found["sites"]] == [
-            (None, None, []),
+            ("alone", None, []),
             ("berlin", 9_000, ["n1", "n2"]),
         ]
-        assert await mesh.names("site=") == ["new"]
+        assert await mesh.names("site=alone") == ["new"]
         assert await mesh.names("site=berlin&search=F") == ["fork", "full"]
         assert await mesh.names("limit=3") == ["fork", "copy", "late"]
         assert (await mesh.rest.client.get(f"{EDGES}?limit=-1")).status_code == 400
@@ -261,7 +262,7 @@ async def test_edge_is_not_called_silent_while_its_report_may_be_missing(
         assert (found["edges"][0]["state"], found["summary"]["unanswered"]) == ("unknown", ["n2"])
 
 
-async def test_only_a_change_of_rights_revokes_the_certificates_of_an_edge(
+async def test_only_a_change_of_its_site_revokes_the_certificates_of_an_edge(
     short_tmp_path: Path,
 ) -> None:
     async with two_members(short_tmp_path) as mesh:
@@ -269,11 +270,12 @@ async def test_only_a_change_of_rights_revokes_the_certificates_of_an_edge(
         mesh.add("till", "berlin")
         assert (await client.put(f"{EDGES}/till", json={"forget_after_s": 60})).status_code == 200
         revocations = [mesh.row(revoked)]
-        for change in ({"writable": True}, {"namespaces": ["a", "b*"]}):
+        for change in ({"site": "paris"}, {"site": "rome"}):
+            mesh.rest.writer.write(site_creation(change["site"], SiteRow(Rights(("a",)))))
             assert (await client.put(f"{EDGES}/till", json=change)).status_code == 200
             revocations.append(mesh.row(revoked))
         provenance = Provenance(changed_by=(hash_token(mesh.rest.token).hex()[:16],))
-        expected = EdgeRow(bytes(32), ("a", "b*"), "berlin", "", True, 60, provenance=provenance)
+        expected = EdgeRow(bytes(32), "rome", "", 60, provenance=provenance)
         assert decode_row_value(mesh.row(edge_key("till")), EdgeRow) == expected
         assert (await client.delete(f"{EDGES}/till")).status_code == 204
         assert (revocations[0], len({*revocations, mesh.row(revoked)})) == (None, 4)
@@ -281,7 +283,7 @@ async def test_only_a_change_of_rights_revokes_the_certificates_of_an_edge(
         assert [(line["operation"], line["subject"]) for line in await logged(mesh.rest, 5)][
             2:4
         ] == [
-            ("edge.change", 'till {"namespaces": ["a", "b*"]}'),
+            ("edge.change", 'till {"site": "rome"}'),
             ("edge.remove", "till"),
         ]
 
@@ -291,12 +293,12 @@ async def test_invalid_change_of_an_edge_is_refused(short_tmp_path: Path) -> Non
         mesh.add("till")
         before = mesh.row(edge_key("till"))
         for body in (
-            *(b"{}", b'{"site":"x"}', b'{"writable":1}', b'{"writable":null}', b'{"\\ud800":1}'),
-            *(b'{"namespaces":%s}' % patterns for patterns in (b"[]", b'"a"', b'[""]', b'["\\n"]')),
+            *(b"{}", b'{"site":""}', b'{"site":null}', b'{"writable":true}', b'{"\\ud800":1}'),
             *(b'{"forget_after_s":%d}' % seconds for seconds in (-1, 59, 2**70)),
         ):
             answer = await mesh.rest.client.put(f"{EDGES}/till", content=body)
             assert answer.status_code == 400, body
+        assert (await mesh.rest.client.put(f"{EDGES}/till", json={"site": "x"})).status_code == 404
         assert mesh.row(edge_key("till")) == before
 
 
@@ -325,7 +327,7 @@ async def test_edges_of_the_original_are_listed_as_waiting_and_kept_until_their_
         signing = next_signing_row(cluster, b"new", key, first, old_cluster_key=key)
         mesh.add("old", forget_after_s=60)
         mesh.rest.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(signing)))
-        mesh.rest.writer.write(edge_put("new", EdgeRow(key, ("*",), generation=1), None))
+        mesh.rest.writer.write(edge_put("new", EdgeRow(key, "shop", generation=1), None))
         mesh.lead(mesh.n1)
         with closing(AuditLog(AuditSettings(), short_tmp_path, "n1")) as audit:
             for now_ms in range(0, 5 * ROUND_MS, ROUND_MS):

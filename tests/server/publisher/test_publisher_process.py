@@ -62,7 +62,7 @@ def member() -> Iterator[Member]:
         assert cluster.metric("n1", "kvp2p_publisher_links") == 0
         with Client(cluster.node("n1").data_url, cluster.state.admin_token) as client:
             namespace = NamespaceId(bytes.fromhex(client.create_namespace("menu").id))
-            assert cluster.submit("n1", admission("till", ["menu"], is_writable=True)).version
+            assert cluster.submit("n1", *admission("till", ["menu"], is_writable=True)).version
             yield Member(cluster, client, namespace)
 
 
@@ -215,7 +215,7 @@ async def test_edge_that_connects_while_the_publisher_is_down_waits_for_it(membe
 @pytest.mark.long
 async def test_stolen_edges_cannot_use_up_the_uploads_of_a_member(member: Member) -> None:
     async def fill_uploads(name: str) -> None:
-        member.cluster.submit("n1", admission(name, ["menu"], is_writable=True))
+        member.cluster.submit("n1", *admission(name, ["menu"], is_writable=True))
         thief = till.crowd.dial(name)
         await until(lambda: thief.head)
         thief.inbox.clear()

@@ -115,7 +115,7 @@ async def expired_token(cluster: Cluster) -> str:
 
 async def member_with_a_token_for_edges(cluster: Cluster) -> str:
     secret = os.urandom(SECRET_BYTES)
-    await write(cluster, [join_token_creation(secret, JoinTerms(edge=EdgeTerms(("*",))))])
+    await write(cluster, [join_token_creation(secret, JoinTerms(edge=EdgeTerms("shop")))])
     return await _answer(_token(cluster, secret))
 
 

@@ -20,9 +20,10 @@ def test_commands_take_the_names_of_edges() -> None:
         assert "need --edge" in cluster.run("add", "--site", "berlin", status=2).stderr
         assert "--namespace" in cluster.run("add", "--edge", status=2).stderr
         edge = ("--edge", "--namespace", "menu", "--site", "berlin")
-        assert cluster.document("add", *edge, "--writable")["site"] == "berlin"
+        assert cluster.document("add", *edge)["site"] == "berlin"
         ask(cluster, "n1", "PUT", "")
-        cluster.run("add", *edge)
+        assert ask(cluster, "e1", "PUT", "/soup", b"none")[0] == 421
+        cluster.run("add", *edge, "--writable")  # this holds for the whole site
         edges = cluster.document("status")["edges"]
         assert [(listed["name"], listed["ready"]) for listed in edges] == [
             ("e1", True),
@@ -30,7 +31,6 @@ def test_commands_take_the_names_of_edges() -> None:
         ]
         assert all(None not in map(listed.get, STATUS_FIELDS) for listed in edges)
         wait_until(lambda: ask(cluster, "e1", "PUT", "/soup", b"leek")[0] == 200)
-        assert ask(cluster, "e2", "PUT", "/soup", b"none")[0] == 421
         wait_until(lambda: ask(cluster, "e2", "GET", "/soup") == (200, b"leek"))
 
         assert cluster.run("partition", "e2").stdout == "e2 | n1,e1\n"

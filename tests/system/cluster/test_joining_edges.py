@@ -13,6 +13,7 @@ from kvp2p import Replica
 from kvp2p.core.data.admission import join_token_id, join_token_key
 from kvp2p.core.data.edges import (
     EDGE_PREFIX,
+    REVOKED_PREFIX,
     SIGNING_KEY,
     EdgeRow,
     SigningRow,
@@ -20,6 +21,7 @@ from kvp2p.core.data.edges import (
     edge_key,
 )
 from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import hash_token
 from kvp2p.core.edges.signatures import PrivateKey, newest_key
 from kvp2p.core.errors import ConfigError
@@ -52,15 +54,18 @@ def admin(cluster: Cluster, method: str, path: str, **fields: object) -> Any:
     return json.loads(answer[1] or b"null")
 
 
-def new_token(cluster: Cluster, **fields: object) -> tuple[JoinToken, str]:
+def new_token(cluster: Cluster, site: str = "shop", **fields: object) -> tuple[JoinToken, str]:
     """Return a join token for edges, and its id."""
-    made = admin(cluster, "POST", "join-tokens", edge=True, namespaces=["menu-*"], **fields)
+    admin(cluster, "PUT", f"sites/{site}", read=["menu-*"])
+    made = admin(cluster, "POST", "join-tokens", site=site, **fields)
     return parse_join_token(made["join_token"]), made["id"]
 
 
-async def answer(token: JoinToken, name: str, key: bytes = b"k" * 32) -> str:
+async def answer(
+    token: JoinToken, name: str, key: bytes = b"k" * 32, *, replaces: bool = False
+) -> str:
     try:
-        await _join_as_edge(token, EdgeRequest(name, None, key))
+        await _join_as_edge(token, EdgeRequest(name, key, replaces))
     except ConfigError as error:
         return str(error)
     return "joined"
@@ -80,10 +85,11 @@ def signing_at(cluster: Cluster, name: str) -> SigningRow:
 def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    options = ("--edge", "--namespace", "menu-*", "--writable", "--forget-after", "600")
+    cluster.kvp2p("site", "set", "berlin", "--write", "menu-*")
+    options = ("--site", "berlin", "--forget-after", "600")
     token = cluster.printed_by("join-token", "create", *options)
     directory = tmp_path / "till-1"
-    cluster.kvp2p("init", "--dir", str(directory), "--join", token, "--site", "berlin")
+    cluster.kvp2p("init", "--dir", str(directory), "--join", token)
     with Replica(directory) as replica, replica.view() as view:
         txn = view.transaction
         enrolment = txn.enrolment
@@ -103,7 +109,7 @@ def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     join_id = join_token_id(join_token_key(parse_join_token(token).secret))
     made_by = Provenance((join_id, hash_token(cluster.state.admin_token).hex()[:16]))
     assert decode_row_value(row_at(cluster, "n1", edge_key("till-1")), EdgeRow) == EdgeRow(
-        public_key, ("menu-*",), "berlin", is_writable=True, forget_after_s=600, provenance=made_by
+        public_key, "berlin", forget_after_s=600, provenance=made_by
     )
     with pytest.raises(ConfigError, match="was used already: it works once"):
         create_edge(tmp_path / "till-2", "till-2", token)
@@ -152,6 +158,29 @@ async def test_refused_and_repeated_requests_use_nothing(cluster: Cluster) -> No
     assert [await answer(token, "b"), await answer(token, "b")] == ["joined"] * 2
     assert "it works 2 times" in await answer(token, "c")
     assert token_id not in str(admin(cluster, "GET", "join-tokens"))
+
+
+async def test_join_token_replaces_only_an_edge_of_its_site_and_ends_with_the_site(
+    cluster: Cluster,
+) -> None:
+    (own, _), (other, _) = new_token(cluster, "rome", uses=2), new_token(cluster, "oslo")
+    new_key = b"n" * 32
+    assert await answer(own, "till") == "joined"
+    assert "an edge of another site" in await answer(other, "till", new_key, replaces=True)
+    assert "has a member" in await answer(own, "n2", new_key, replaces=True)
+    assert "with --replace" in await answer(own, "till", new_key)
+    assert row_at(cluster, "n1", REVOKED_PREFIX + b"till") is None
+    for _ in range(2):  # the answer may be lost
+        assert await answer(own, "till", new_key, replaces=True) == "joined"
+    row, revoked = (row_at(cluster, "n1", key + b"till") for key in (EDGE_PREFIX, REVOKED_PREFIX))
+    assert row_version(row or b"") == row_version(revoked or b"")
+    edge = decode_row_value(row, EdgeRow)
+    assert edge is not None
+    assert (edge.public_key, edge.site) == (new_key, "rome")
+    assert "it works 2 times" in await answer(own, "till", replaces=True)
+    admin(cluster, "DELETE", "sites/oslo")
+    admin(cluster, "PUT", "sites/oslo", read=["*"])
+    assert "the join token is revoked" in await answer(other, "late")
 
 
 async def test_revoked_and_expired_tokens_say_so(cluster: Cluster) -> None:

@@ -116,16 +116,21 @@ def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
             write(dc1, title)
         write(dc1, "settings/theme", "dark")
 
-        create, join, serve, _ = commands_of("Add edges")
+        site, create, join, serve, _ = commands_of("Add edges")
         assert serve == "kvp2p serve --dir ./till-1", "`Machine.start` does the same"
-        token = type_in(dc1, f"{create} --writable")
-        join = join.replace("TOKEN", token)
-        type_in(machines["till-1"], join)
+        tokens = {}
+        for city in ("berlin", "paris"):
+            type_in(dc1, f"{site.replace('berlin', city)} --write settings")
+            tokens[city] = type_in(dc1, create.replace("berlin", city))
+        token = tokens["berlin"]
+        type_in(machines["till-1"], join.replace("TOKEN", token))
         machines["till-1"].start()
-        type_in(machines["till-3"], join.replace("till-1", "till-3").replace("berlin", "paris"))
+        type_in(
+            machines["till-3"], join.replace("till-1", "till-3").replace("TOKEN", tokens["paris"])
+        )
         machines["till-3"].start()
         machines["till-1"].wait_for("/v1/settings/theme", "dark")
-        (join_through_till_1,) = commands_of("Sites")
+        join_through_till_1 = commands_of("Edges without a way out")[0]
         type_in(machines["till-2"], join_through_till_1.replace("TOKEN", token))
         machines["till-2"].start()
 
@@ -203,9 +208,10 @@ def test_edge_list_shows_the_shops_and_status_exits_with_0(company: Company) -> 
 def test_edge_is_changed_and_removed_as_documented(company: Company) -> None:
     dc1, till = company.machines["dc1"], company.machines["till-1"]
     _, change, remove = commands_of("Watch and change edges")
+    type_in(dc1, "kvp2p site set kiosk --read settings")
     type_in(dc1, change)
     till.wait_for("/v1/menu-berlin/soup", "namespace_not_held")
-    # till-2 has other namespaces than till-1 now, so it gets its writes through the tunnel.
+    # till-2 is in another site than till-1 now, so it gets its writes through the tunnel.
     write(dc1, "menu-berlin/soup", "leek")
     company.machines["till-2"].wait_for("/v1/menu-berlin/soup", "leek")
     type_in(dc1, f"{remove} --yes")

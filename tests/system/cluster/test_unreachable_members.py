@@ -113,7 +113,7 @@ async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
         for token in tokens:
             nursery.start_soon(join, token)
     assert len(refused) == members
-    assert all("`kvp2p join-token create --edge`" in text for text in refused.values())
+    assert all("`kvp2p join-token create --site SITE`" in text for text in refused.values())
     unseen = cluster.status_of("n1")["unseen_members"][0]
     await in_thread(cluster.kvp2p, "member", "remove", unseen, "--yes")
     token, _ = refused.popitem()

@@ -120,11 +120,16 @@ class EdgeCluster:
         via: str | None = None,
         admin: Client | None = None,
     ) -> Served:
-        """Join and start an edge, and wait until it is ready. `admin` names another cluster."""
-        terms = {"edge": True, "namespaces": ["menu*"], "writable": is_writable}
-        join_token = (admin or self.admin).admin("POST", "/join-tokens", terms)["join_token"]
+        """Join and start an edge, and wait until it is ready. `admin` names another cluster.
+
+        A new site gets the rights. Without `site`, it has the name of the edge.
+        """
+        admin, site = admin or self.admin, site or name
+        if all(known.name != site for known in admin.sites()):
+            admin.set_site(site, **{"write" if is_writable else "read": ["menu*"]})
+        join_token = admin.admin("POST", "/join-tokens", {"site": site})["join_token"]
         all_settings = {**_ports(), **(settings or {})}
-        create_edge(self._directory / name, name, join_token, all_settings, site=site, via=via)
+        create_edge(self._directory / name, name, join_token, all_settings, via=via)
         edge = Served(self._directory / name, self.token)
         self._stack.callback(edge.stop)
         edge.start()

@@ -187,7 +187,7 @@ def test_edge_follows_changes_of_its_namespaces_and_returns_from_a_backup(
     with edge.client() as client:
         watch = client.watch(cluster.menu, skip_existing=True)
         assert next(watch).event == "ready"
-        cluster.admin.change_edge("changing", namespaces=["secrets"])
+        cluster.admin.set_site("changing", read=["secrets"])
         with pytest.raises(RequestFailed, match="does not hold"):
             list(watch)
 

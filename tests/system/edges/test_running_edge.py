@@ -42,9 +42,14 @@ def edge(cluster: EdgeCluster) -> Served:
 
 
 @pytest.fixture(scope="module")
-def reader(cluster: EdgeCluster, edge: Served) -> Served:
-    """A neighbour that is not writable."""
+def neighbour(cluster: EdgeCluster, edge: Served) -> Served:
     return cluster.add_edge("till-2", site="berlin")
+
+
+@pytest.fixture(scope="module")
+def reader(cluster: EdgeCluster) -> Served:
+    """An edge of a site that may not write."""
+    return cluster.add_edge("kiosk")
 
 
 def rest(cluster: EdgeCluster, namespace: str) -> str:
@@ -76,12 +81,12 @@ def test_edge_answers_reads_on_all_protocols(cluster: EdgeCluster, edge: Served)
 
 
 def test_edge_waits_for_a_version_of_another_namespace_and_for_the_leader(
-    cluster: EdgeCluster, reader: Served
+    cluster: EdgeCluster, neighbour: Served
 ) -> None:
     version = cluster.admin.put("secrets", "other", "x")
-    assert reader.ask("GET", "/v1/menu/early", KV_Min_Version=version).status == 200
+    assert neighbour.ask("GET", "/v1/menu/early", KV_Min_Version=version).status == 200
     cluster.admin.put("menu", "latest", "now")
-    assert reader.ask("GET", "/v1/menu/latest", KV_Consistency="linearizable").body == b"now"
+    assert neighbour.ask("GET", "/v1/menu/latest", KV_Consistency="linearizable").body == b"now"
 
 
 def test_namespace_that_the_edge_does_not_hold_is_never_a_missing_key(
@@ -138,7 +143,7 @@ def test_watch_continues_at_an_edge_from_the_position_of_a_member_and_back(
 
 
 def test_writes_through_an_edge_are_visible_there_at_once(
-    cluster: EdgeCluster, edge: Served, reader: Served
+    cluster: EdgeCluster, edge: Served, neighbour: Served
 ) -> None:
     large = random.Random(1).randbytes(700_000)
     menu = rest(cluster, cluster.menu)
@@ -154,9 +159,9 @@ def test_writes_through_an_edge_are_visible_there_at_once(
     for key, value in (expected | {"bulk-large": b"l" * 100_000}).items():
         assert edge.ask("GET", f"/v1/menu/{key}").body == value
         assert cluster.admin.get("menu", key) == value
-        wait_until(lambda: reader.ask("GET", f"/v1/menu/{key}").body == value)  # noqa: B023
-    assert reader.ask("GET", "/v1/menu/gone", KV_Min_Version=version).status == 404
-    assert check_store(edge.directory / "store") == check_store(reader.directory / "store") == []
+        wait_until(lambda: neighbour.ask("GET", f"/v1/menu/{key}").body == value)  # noqa: B023
+    assert neighbour.ask("GET", "/v1/menu/gone", KV_Min_Version=version).status == 404
+    assert check_store(edge.directory / "store") == check_store(neighbour.directory / "store") == []
 
 
 def test_batch_through_an_edge_has_the_outcome_of_each_key(
@@ -204,12 +209,12 @@ def test_administration_gets_an_error_that_names_a_member(
     assert (recovery.returncode, "this is an edge" in recovery.stderr) == (3, True)
 
 
-def test_status_and_metrics_show_the_edge(edge: Served, reader: Served) -> None:
-    wait_until(lambda: reader.status()["upstream"] == "till-1")
+def test_status_and_metrics_show_the_edge(edge: Served, neighbour: Served) -> None:
+    wait_until(lambda: neighbour.status()["upstream"] == "till-1")
     status = edge.status()
     assert (status["role"], status["site"], status["patterns"]) == ("edge", "berlin", ["menu*"])
     assert (status["upstream"], status["neighbours"]) == ("n1", ["till-2"])
-    shown = reader.command("status")
+    shown = neighbour.command("status")
     assert shown.returncode == 0, shown.stderr
     assert shown.stdout.splitlines()[1].split()[:5] == ["till-2", "edge", "berlin", "yes", "till-1"]
     text = edge.ask("GET", "/metrics").body.decode()

@@ -24,12 +24,13 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 TABLE = (ROOT / "SECURITY.md").read_text().partition("| leaked | do |\n| --- | --- |\n")[2]
 STEPS = dict(re.findall(r"^\| (.*) \| (.*) \|$", TABLE, re.MULTILINE))
-ASKS_FIRST = ("member remove", "edge remove", "archive stop")
+ASKS_FIRST = ("member remove", "edge remove", "site remove", "archive stop")
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
     with edge_cluster(tmp_path_factory.mktemp("thieves")) as cluster:
+        cluster.admin.set_site("shop", read=["menu*"])
         yield cluster
 
 
@@ -137,13 +138,15 @@ def test_thief_of_an_admin_token_loses_all_that_it_has_added(
         as_child = Served(cluster.member.directory, used["token"])
         with as_child.client() as child:
             edge = cluster.add_edge("planted", admin=child)
-            child.admin("PUT", "/edges/widened", {"namespaces": ["*"]})
+            child.admin("PUT", "/sites/widened", {"read": ["*"]})
         member = cluster.add_member("planted", as_child)
         start_archive(as_child, tmp_path)
         thief.admin("DELETE", f"/tokens/{used['id']}")  # to hide who has done all this
         unused = thief.admin("POST", "/join-tokens", {})["join_token"]
-    cluster.admin.admin("PUT", "/edges/widened", {"writable": True})
-    assert f"edge\tplanted (read: menu*)\t{used['id']}\t-\n" in run(cluster, "access")
+    cluster.admin.admin("PUT", "/sites/widened", {"write": ["*"]})
+    assert f"edge\tplanted (the rights of the site planted)\t{used['id']}\t-\n" in run(
+        cluster, "access"
+    )
 
     follow(cluster, "an admin token", ID=id_of(stolen))
     assert is_refused(cluster, kept["token"])
@@ -155,7 +158,7 @@ def test_thief_of_an_admin_token_loses_all_that_it_has_added(
 
 
 def test_thief_of_a_join_token_loses_its_machines(cluster: EdgeCluster, tmp_path: Path) -> None:
-    for create, options in ((create_member, ""), (create_edge, "--edge --namespace menu")):
+    for create, options in ((create_member, ""), (create_edge, "--site shop")):
         stolen = json.loads(run(cluster, f"join-token create --uses 2 --json {options}"))
         create(tmp_path / create.__name__, "sleeper", stolen["join_token"])
         assert " remove " in follow(cluster, "a join token", ID=stolen["id"])
@@ -164,7 +167,7 @@ def test_thief_of_a_join_token_loses_its_machines(cluster: EdgeCluster, tmp_path
 
 
 def test_thief_of_an_edge_gets_no_more_data(cluster: EdgeCluster) -> None:
-    edge = cluster.add_edge("till")
+    edge = cluster.add_edge("till", site="shop")
     seen = cluster.new_token("read")
     follow(cluster, "the disk of an edge", NAME="till", ID=id_of(seen))
     assert is_refused(cluster, seen)

@@ -26,6 +26,7 @@ REFUSALS = (
     ("DELETE .*/members/", "is the leader|not a member"),
     ("POST .*/leader/", "not a member|rejoin itself|the epoch is"),
     ("POST /admin/v1/(adopt|rewind)-edges", "present epoch|was not restored"),
+    ("DELETE /admin/v1/sites/", "has edges"),
     ("PUT /admin/v1/archive", "bad_archive"),
     ("PUT /admin/v1/(archive|bucket)", "shortens_time"),
     ("PUT /admin/v1/accounts/", "first account has no quota"),
@@ -51,7 +52,11 @@ REFUSALS = (
     ("(PUT|POST) /v1/", "printable|bad_metadata"),
     ("POST /admin/v1/(accounts|namespaces|tokens|join-tokens)", "printable|must not look"),
     ("POST /admin/v1/tokens", "invalid address range"),
-    ("PUT /admin/v1/edges/", "printable|is too short"),
+    ("PUT /admin/v1/edges/", "is too short"),
+    (
+        "(PUT|POST) /admin/v1/sites",
+        "printable|no pattern|patterns; the|both held|same name|site name",
+    ),
     ("PUT /admin/v1/settings", "be odd"),
     ("POST /admin/v1/authority/rotate", "invalid name"),
 )

@@ -5,6 +5,7 @@ Keeps true
 * I10. A write is sent once, on this edge's own link to a member, and in the order of arrival. Its
   deadline on the member's clock is never later than the caller's. It is *unknown* only after that.
 * The reply to an acknowledged write waits until readers of this edge see it, for a limited time.
+  They never see a write to a write-only namespace, so its reply does not wait.
 * E6. The edge adds no right of its own: the member judges the caller's token.
 """
 
@@ -96,7 +97,7 @@ class CallerRequests:
     def write_refusal(self) -> str:
         """Return why this edge passes on no writes, or ""."""
         certificate = self.state.certificate
-        is_read_only = certificate is not None and not certificate.is_writable
+        is_read_only = certificate is not None and not certificate.rights.has_writes
         return self.state.enrolment.refusal or (NOT_WRITABLE if is_read_only else "")
 
     def on_write(self, event: CallerWrite | StageChunk) -> None:
@@ -151,6 +152,9 @@ class CallerRequests:
         event, version = passed.event, outcome.version
         if not isinstance(event, CallerWrite) or outcome.ending is not Ending.ACKED or not version:
             self._reply(event.request, outcome)
+            return
+        if response.is_write_only:
+            self._reply(event.request, structs.replace(outcome, visible=False))
             return
         waiting = _HeldAnswer(version, passed.deadline_ns, 0, outcome, _NOT_CAUGHT_UP)
         if event.operations:

@@ -17,9 +17,10 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from kvp2p.core.data.edges import REVOKED_PREFIX, Address, stream_of
+from kvp2p.core.data.edges import REVOKED_PREFIX, Address
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.row import row_version
+from kvp2p.core.data.sites import decode_revocation
 from kvp2p.core.edges.connection import (
     HANDSHAKE_NS,
     MS,
@@ -507,15 +508,17 @@ class Links:
         own = self.state.certificate
         if own is None or other.name == own.name:
             return "an edge does not link to itself, or without a certificate"
-        if own.site is None or (other.site, stream_of(other.namespaces)) != (
-            own.site,
-            self.state.stream,
-        ):
+        if (other.site, other.rights.stream) != (own.site, self.state.stream):
             return "the two edges have different sites or namespaces"
         return f"the certificate of {other.name} is void" if self._is_void(other) else ""
 
+    def _revoked_at(self, certificate: EdgeCertificate) -> Version:
+        """Return the position of the last known change of a certificate's edge or site."""
+        names = (certificate.name, f"/{certificate.site}")
+        return max(self._revoked.get(name, VERSION_ZERO) for name in names)
+
     def _is_void(self, certificate: EdgeCertificate) -> bool:
-        revoked_at = max(self._void_before, self._revoked.get(certificate.name, VERSION_ZERO))
+        revoked_at = max(self._void_before, self._revoked_at(certificate))
         has_expired = certificate.issued_ms + EDGE_CERTIFICATE_MS < self._signed_ms
         return certificate.position < revoked_at or has_expired
 
@@ -527,7 +530,7 @@ class Links:
         self._signed_ms = max(self._signed_ms, clock_ms)
         for namespace, key, row, *_ in rows:
             if namespace == SYSTEM_NAMESPACE and key.startswith(REVOKED_PREFIX):
-                name = key.removeprefix(REVOKED_PREFIX).decode("ascii", "replace")
+                _, name = decode_revocation(key)
                 self._revoked[name] = max(self._revoked.get(name, VERSION_ZERO), row_version(row))
                 if len(self._revoked) > EDGE_REVOCATIONS_MAX:
                     oldest = min(self._revoked, key=self._revoked.__getitem__)
@@ -561,8 +564,7 @@ class Links:
             if state.upstream is None and self._attempts >= len(state.enrolment.members):
                 self._on_refused(reason)
             return
-        revoked_at = self._revoked.get(state.name, VERSION_ZERO)
-        if certificate.position < revoked_at and not is_beyond_fork:
+        if certificate.position < self._revoked_at(certificate) and not is_beyond_fork:
             self.close(link, "it is behind, and does not know of the last change of this edge")
             return
         age_ms = (state.now_ns - (link.renew_sent_ns or link.began_ns)) // MS
@@ -581,7 +583,7 @@ class Links:
             else:
                 state.epoch = epoch
         # New edges that start together get their answers before any of their addresses is stored.
-        is_too_early = state.certificate is None and certificate.site and not renewal.neighbours
+        is_too_early = state.certificate is None and not renewal.neighbours
         self._enrol(link, renewal)
         self._failures = ["", ""]
         self._renewed_ns = state.now_ns
@@ -596,6 +598,7 @@ class Links:
     def _enrol(self, link: EdgeLink, renewal: Renewal) -> None:
         state = self.state
         before, stream = state.enrolment, state.stream
+        site = state.certificate and state.certificate.site
         members = renewal.members or before.members
         relays = before.relays
         if link.is_tunnel and link.url not in relays:
@@ -604,8 +607,8 @@ class Links:
         renewed = structs.replace(before, certificate=renewal.certificate, refusal="")
         state.use(structs.replace(renewed, members=members, relays=relays))
         linked = {other.name for other in state.open_links(to_members=False)}
-        if state.stream != stream:
-            self._close_others(link, "this edge has other namespaces now")
+        if state.stream != stream or (state.certificate and state.certificate.site) != site:
+            self._close_others(link, "this edge has another site or other namespaces now")
             linked.clear()
             link.needs_graft = link.is_grafted
         self._remember(

@@ -13,9 +13,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from kvp2p.core.data.edges import Enrolment, stream_of
+from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import ChunkId
+from kvp2p.core.data.sites import NO_RIGHTS
 from kvp2p.core.edges.connection import MS, NEVER, Allowance
 from kvp2p.core.edges.edge.clock import EdgeClock
 from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult, EdgeSummary, EnrolmentBatch
@@ -133,7 +134,7 @@ class EdgeState:
         self.enrolment = enrolment
         signed = enrolment.certificate
         self.certificate = decode_signed(signed, EdgeCertificate) if signed else None
-        self.stream = stream_of(self.certificate.namespaces if self.certificate else ())
+        self.stream = (self.certificate.rights if self.certificate else NO_RIGHTS).stream
         self.delta_context = context(Purpose.DELTA, self.cluster, self.stream)
 
     # --- effects

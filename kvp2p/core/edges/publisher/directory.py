@@ -1,4 +1,4 @@
-"""What a publisher knows of the system rows: edges, namespaces, and the signing key.
+"""What a publisher knows of the system rows: sites, edges, namespaces, and the signing key.
 
 Decides: which neighbours an edge is told of.
 Keeps true: after `update`, it agrees with the transaction. It follows the log, so a change costs
@@ -8,8 +8,11 @@ the same with ten edges as with ten thousand.
 from __future__ import annotations
 
 from bisect import bisect_right, insort
+from collections.abc import Collection
 from itertools import islice
 from typing import Final, NamedTuple
+
+from msgspec import structs
 
 from kvp2p.core.data.edges import (
     EDGE_PREFIX,
@@ -19,9 +22,9 @@ from kvp2p.core.data.edges import (
     SigningRow,
     StreamId,
     decode_row_value,
-    stream_of,
 )
 from kvp2p.core.data.row import row_body, row_version
+from kvp2p.core.data.sites import NO_RIGHTS, SITE_PREFIX, Rights, SiteRow, site_key
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     StoredNamespace,
@@ -36,15 +39,28 @@ from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 
 # Reading more positions takes longer than reading all rows of a large cluster again. Guess.
 _POSITIONS_MAX: Final = 200_000
-_KEPT: Final = (NAMESPACE_PREFIX, EDGE_PREFIX, SIGNING_KEY)
+_KEPT: Final = (NAMESPACE_PREFIX, EDGE_PREFIX, SITE_PREFIX, SIGNING_KEY)
 
 
 class KnownEdge(NamedTuple):
-    """The row of an edge, its version, and its stream."""
+    """The row of an edge, its version, and the stream and the rights of its site."""
 
     row: EdgeRow
     version: Version
     stream: StreamId
+    rights: Rights
+
+    def has_terms_of(self, other: KnownEdge) -> bool:
+        """Return whether the two differ at most in the address, which the edge itself changes."""
+        same_url = structs.replace(self.row, url=other.row.url)
+        return (same_url, self.rights) == (other.row, other.rights)
+
+
+class KnownSite(NamedTuple):
+    """The row of a site, and its version."""
+
+    row: SiteRow
+    version: Version
 
 
 class DirectoryChanges(NamedTuple):
@@ -56,6 +72,7 @@ class DirectoryChanges(NamedTuple):
     keys: list[bytes]
     edges: list[str]
     is_reload: bool
+    departed: list[str]  # the edges that were removed, or replaced by another machine
 
 
 class Directory:
@@ -63,10 +80,13 @@ class Directory:
 
     def __init__(self) -> None:
         self.edges: dict[str, KnownEdge] = {}
+        self.sites: dict[str, KnownSite] = {}
         self.namespaces: dict[bytes, StoredNamespace] = {}
         self.signing: SigningRow | None = None
         self._changed_edges: list[str] = []
-        self._sites: dict[tuple[str | None, StreamId], list[str]] = {}  # names, in order
+        self._departed: list[str] = []
+        self._edges_of: dict[str, set[str]] = {}  # by site
+        self._listeners: dict[str, list[str]] = {}  # by site: the edges with a URL, in order
         self.position = VERSION_ZERO
 
     def forget(self) -> None:
@@ -86,17 +106,21 @@ class Directory:
         if is_reload:
             keys = {key for prefix in _KEPT for key, _ in system_rows_under(txn, prefix)}
             keys |= {SIGNING_KEY, *self.namespaces, *(EDGE_PREFIX + x.encode() for x in self.edges)}
+            keys |= set(map(site_key, self.sites))
         ordered = sorted(keys)
         for key in ordered:
             self._read(key, txn.row(SYSTEM_NAMESPACE, key))
         edges, self._changed_edges = self._changed_edges, []
-        return DirectoryChanges(ordered, edges, is_reload) if keys else None
+        departed, self._departed = self._departed, []
+        return DirectoryChanges(ordered, edges, is_reload, departed) if keys else None
 
     def _read(self, key: bytes, row: bytes | None) -> None:
         if key == SIGNING_KEY:
             self.signing = decode_row_value(row, SigningRow)
         elif key.startswith(EDGE_PREFIX):
             self._read_edge(key.removeprefix(EDGE_PREFIX).decode("ascii", "replace"), row)
+        elif key.startswith(SITE_PREFIX):
+            self._read_site(key.removeprefix(SITE_PREFIX).decode("ascii", "replace"), row)
         elif key.startswith(NAMESPACE_PREFIX):
             try:
                 value = row_body(row) if shows_namespace(row) else b""
@@ -111,16 +135,40 @@ class Directory:
                 return
             del self.edges[name]
             self._changed_edges.append(name)
-            site = (known.row.site, known.stream)
+            site = known.row.site
+            self._edges_of[site].remove(name)
             if known.row.url:
-                self._sites[site].remove(name)
-                if not self._sites[site]:
-                    del self._sites[site]
+                self._listeners[site].remove(name)
+            if not self._edges_of[site]:
+                del self._edges_of[site], self._listeners[site]
         edge = decode_row_value(row, EdgeRow)
+        if known is not None and (edge is None or edge.public_key != known.row.public_key):
+            self._departed.append(name)
         if row is not None and edge is not None:
-            known = self.edges[name] = KnownEdge(edge, row_version(row), stream_of(edge.namespaces))
+            rights = self._rights_of(edge.site)
+            self.edges[name] = KnownEdge(edge, row_version(row), rights.stream, rights)
+            self._edges_of.setdefault(edge.site, set()).add(name)
+            listeners = self._listeners.setdefault(edge.site, [])
             if edge.url:
-                insort(self._sites.setdefault((edge.site, known.stream), []), name)
+                insort(listeners, name)
+
+    def _read_site(self, name: str, row: bytes | None) -> None:
+        before = self._rights_of(name)
+        self.sites.pop(name, None)
+        if row is not None and (site := decode_row_value(row, SiteRow)) is not None:
+            self.sites[name] = KnownSite(site, row_version(row))
+        if (rights := self._rights_of(name)) != before:
+            stream = rights.stream
+            for edge in self.edges_of(name):
+                self.edges[edge] = self.edges[edge]._replace(stream=stream, rights=rights)
+                self._changed_edges.append(edge)
+
+    def _rights_of(self, site: str) -> Rights:
+        return self.sites[site].row.rights if site in self.sites else NO_RIGHTS
+
+    def edges_of(self, site: str) -> Collection[str]:
+        """Return the names of the edges of a site."""
+        return self._edges_of.get(site, ())
 
     def awaits_adoption(self, name: str) -> bool:
         """Return whether an edge is from before a restore, and is not adopted yet [E8]."""
@@ -128,9 +176,8 @@ class Directory:
         return self.edges[name].row.generation < withheld
 
     def neighbours_of(self, name: str, random: Random) -> tuple[Address, ...]:
-        """Return the next edges of the same site and stream by name, and some random ones."""
-        known = self.edges[name]
-        names = self._sites.get((known.row.site, known.stream), []) if known.row.site else []
+        """Return the next edges of the same site by name, and some random ones."""
+        names = self._listeners[self.edges[name].row.site]
         start = bisect_right(names, name)
         count = len(names)
         steps = list(range(min(count, EDGE_NEIGHBOURS_MAX)))

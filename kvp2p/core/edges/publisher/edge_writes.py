@@ -1,9 +1,11 @@
 """The writes that edges pass to a publisher.
 
-Decides: whether the token and the edge permit a write.
+Decides: whether the token and the site permit a write.
 Keeps true
 * E6: a write needs the text of a token. The hash, which the edge knows, is not enough. The write
-  may only put and delete keys in the namespaces of a writable edge.
+  may only put and delete keys in namespaces that the site of the edge may write.
+* E3: in a write-only namespace, no write may depend on the present value of its key. The outcome of
+  a condition or an increment would show the keys of other sites.
 * E3: a large value may list only chunks that the same link has uploaded. Otherwise an edge could
   read a value of another namespace by the ids of its chunks.
 * I10: each request is submitted at most once, with the edge's deadline.
@@ -14,25 +16,38 @@ Keeps true
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
+from typing import Final
 
-from kvp2p.core.data.operations import Delete, Operation, Outcome, Put, chunks_of, not_applied
+from kvp2p.core.data.operations import (
+    Delete,
+    Operation,
+    Outcome,
+    Put,
+    chunks_of,
+    not_applied,
+    reads_its_key,
+)
 from kvp2p.core.data.row import ChunkId, chunk_id, row_body
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import (
     Permission,
+    StoredNamespace,
     Token,
+    decode_namespace,
     decode_token,
     hash_token,
     namespace_key,
+    shows_namespace,
     token_key,
 )
 from kvp2p.core.edges.connection import MS, NOT_WRITABLE
 from kvp2p.core.edges.events import LinkId, PublisherEffect, Submit, Transmit
 from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
-from kvp2p.core.edges.publisher.streams import Holding
 from kvp2p.core.errors import RemoteProtocolError, RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import (
     EDGE_MESSAGE_BYTES_MAX,
     EDGE_UPLOAD_CHUNKS_MAX,
@@ -42,10 +57,18 @@ from kvp2p.core.limits import (
     WRITE_TIMEOUT_MS_MAX,
 )
 from kvp2p.core.member.events import EndUpload, Reply, StageChunk
-from kvp2p.core.state.quotas import namespace_owner_in
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
+
+_NOT_GRANTED: Final = (
+    "the site of this edge may not write this namespace; write through a member, or see "
+    "`kvp2p site set`"
+)
+_WOULD_REVEAL: Final = (
+    "the namespace is write-only for the site of this edge, and a condition or an increment would "
+    "reveal its keys; write without them, or through a member"
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -76,6 +99,7 @@ class EdgeWrites:
         self._emit = emit
         self._numbers = count(1)
         self._submitted: dict[int, list[tuple[LinkWrites, int]]] = {}
+        self._write_only: set[int] = set()  # of the submitted writes
         self._open_read = 0
         self._next_readers: list[tuple[LinkWrites, int]] = []
 
@@ -87,21 +111,22 @@ class EdgeWrites:
         self,
         writer: LinkWrites,
         message: WriteRequest | UploadChunk | UploadEnd,
-        holding: Holding | None,
+        rights: Rights,
         txn: ReadTransaction,
         clock_ms: int,
         now_ns: int,
     ) -> None:
-        """Handle a message. `holding` has the writable namespaces: None for a read-only edge."""
+        """Handle a message. `rights` are those of the site of the edge."""
         if isinstance(message, UploadEnd):
             if message.upload in writer.uploads:
                 self._end_upload(writer, message.upload)
             return
+        is_write_only = False
         try:
             if writer.load.requests >= EDGE_WRITES_MAX:
                 raise RequestError("overloaded", f"this edge has {EDGE_WRITES_MAX} open writes")
             if isinstance(message, UploadChunk):
-                effect: Submit | StageChunk = self._stage(writer, message, holding)
+                effect: Submit | StageChunk = self._stage(writer, message, rights)
             else:
                 operations = decode_operations(
                     cbor.decode(message.operations, EDGE_MESSAGE_BYTES_MAX)
@@ -112,7 +137,7 @@ class EdgeWrites:
                     self._submit_read(now_ns)
                     return
                 token = _token_of(txn, message.token, clock_ms)
-                _check(txn, operations, token, _writable(holding), writer)
+                is_write_only = _check(txn, operations, token, rights, writer)
                 deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
                 effect = Submit(
                     request=next(self._numbers),
@@ -128,6 +153,8 @@ class EdgeWrites:
             return
         writer.load.requests += 1
         self._submitted[effect.request] = [(writer, message.request)]
+        if is_write_only:
+            self._write_only.add(effect.request)
         self._emit(effect)
 
     def _submit_read(self, now_ns: int) -> None:
@@ -136,10 +163,9 @@ class EdgeWrites:
             self._submitted[self._open_read], self._next_readers = self._next_readers, []
             self._emit(Submit(self._open_read, (), now_ns + WRITE_DEADLINE_MS * MS))
 
-    def _stage(
-        self, writer: LinkWrites, message: UploadChunk, holding: Holding | None
-    ) -> StageChunk:
-        _writable(holding)
+    def _stage(self, writer: LinkWrites, message: UploadChunk, rights: Rights) -> StageChunk:
+        if not rights.has_writes:
+            raise RequestError("member_required", NOT_WRITABLE)
         uploads = writer.load.uploads + (message.upload not in writer.uploads)
         if writer.load.chunks >= EDGE_UPLOAD_CHUNKS_MAX or uploads > EDGE_UPLOADS_MAX:
             raise RequestError("overloaded", "this edge uploads too many large values at once")
@@ -158,7 +184,9 @@ class EdgeWrites:
     def on_reply(self, reply: Reply, now_ns: int) -> None:
         for writer, request in self._submitted.pop(reply.request, ()):
             writer.load.requests -= 1
-            self._respond(writer, request, reply.outcome)
+            is_write_only = reply.request in self._write_only
+            self._respond(writer, request, reply.outcome, is_write_only=is_write_only)
+        self._write_only.discard(reply.request)
         self._submit_read(now_ns)
 
     def on_link_ended(self, writer: LinkWrites) -> None:
@@ -166,16 +194,12 @@ class EdgeWrites:
         for number in list(writer.uploads):
             self._end_upload(writer, number)
 
-    def _respond(self, writer: LinkWrites, request: int, outcome: Outcome) -> None:
+    def _respond(
+        self, writer: LinkWrites, request: int, outcome: Outcome, *, is_write_only: bool = False
+    ) -> None:
         if writer.is_linked:
-            response = WriteResponse(request, cbor.encode(encode_outcome(outcome)))
+            response = WriteResponse(request, cbor.encode(encode_outcome(outcome)), is_write_only)
             self._emit(Transmit((writer.link,), response))
-
-
-def _writable(holding: Holding | None) -> Holding:
-    if holding is None:
-        raise RequestError("member_required", NOT_WRITABLE)
-    return holding
 
 
 def _token_of(txn: ReadTransaction, text: bytes, clock_ms: int) -> Token:
@@ -193,20 +217,39 @@ def _check(
     txn: ReadTransaction,
     operations: tuple[Operation, ...],
     token: Token,
-    holding: Holding,
+    rights: Rights,
     writer: LinkWrites,
-) -> None:
-    keys = [operation.key for operation in operations if isinstance(operation, Put | Delete)]
-    if len(keys) < len(operations):
+) -> bool:
+    """Return whether the edge holds no namespace of a write. Raises RequestError to refuse it."""
+    writes = [operation for operation in operations if isinstance(operation, Put | Delete)]
+    if len(writes) < len(operations):
         raise RequestError("forbidden", "through an edge, clients can only put and delete keys")
     if any(isinstance(operation, Put) and operation.is_object for operation in operations):
         raise RequestError("forbidden", "only a member can store an object")
-    for namespace in {operation.namespace for operation in operations}:
-        owner = namespace_owner_in(txn.row(SYSTEM_NAMESPACE, namespace_key(namespace)))
-        if namespace not in holding.namespaces or owner is None:
-            raise RequestError("forbidden", "this edge does not hold the namespace")
-        if not token.allows(Permission.WRITE, namespace, owner, keys):
+    keys = [write.key for write in writes]
+    held = set()
+    for namespace in dict.fromkeys(write.namespace for write in writes):
+        stored = _writable_namespace(txn, namespace, rights)
+        if not token.allows(Permission.WRITE, namespace, stored.account, keys):
             raise RequestError("forbidden", f"the token {token.name!r} may not write here")
+        if rights.holds(stored, txn.identity.account):
+            held.add(namespace)
+    if any(write.namespace not in held and reads_its_key(write) for write in writes):
+        raise RequestError("member_required", _WOULD_REVEAL)
     uploaded = {chunk for _, chunks in writer.uploads.values() for chunk in chunks}
     if not uploaded.issuperset(chunks_of(operations)):
         raise RequestError("unavailable", "the link to the member has changed during the upload")
+    return not held
+
+
+def _writable_namespace(
+    txn: ReadTransaction, namespace: NamespaceId, rights: Rights
+) -> StoredNamespace:
+    """Return a namespace that a site may write. The refusal does not say whether it exists."""
+    key = namespace_key(namespace)
+    row = txn.row(SYSTEM_NAMESPACE, key)
+    with suppress(RemoteProtocolError):
+        stored = decode_namespace(key, row_body(row) if shows_namespace(row) else b"")
+        if rights.may_write(stored, txn.identity.account):
+            return stored
+    raise RequestError("member_required", _NOT_GRANTED)

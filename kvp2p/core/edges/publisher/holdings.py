@@ -5,7 +5,8 @@ Keeps true: after `update`, each holding agrees with the directory. A change of 
 replaces only the holdings that gain or lose it.
 In and out: the changed keys of the directory in; holdings, and the system rows of a stream, out.
 
-A *topic* is what a stream subscribes to: the id of a namespace, the id of an account, or EVERYBODY.
+A *topic* is what a stream subscribes to: the id of a namespace for its keys, its `system_topic` for
+its title and its tokens, the id of an account, the id of the stream itself, or EVERYBODY.
 Each row has topics, and only a stream with one of them can have the row.
 """
 
@@ -19,6 +20,7 @@ from typing import Final, TypeVar
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.row import is_value, row_body
+from kvp2p.core.data.sites import Rights, write_only_key
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     TOKEN_PREFIX,
@@ -29,7 +31,7 @@ from kvp2p.core.data.system_rows import (
 from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges
 from kvp2p.core.edges.publisher.streams import Holding, holding_of, system_row_of
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 
 Topic = bytes
@@ -53,7 +55,7 @@ class Holdings:
     def __init__(self, directory: Directory) -> None:
         self.subscribers: dict[Topic, dict[StreamId, None]] = {}
         self._directory = directory
-        self._streams: dict[StreamId, tuple[str, ...]] = {}
+        self._streams: dict[StreamId, Rights] = {}
         self._holdings: dict[StreamId, Holding] = {}
         self._patterns: dict[str, _Pattern] = {}
         # A search for a substring takes 30 ns, and so a fiftieth of a call of `matches`.
@@ -62,10 +64,10 @@ class Holdings:
         self._tokens: dict[Topic, dict[bytes, None]] = {}
         self._revoked_topics: dict[bytes, Collection[Topic]] = {}  # of the last update
 
-    def open(self, stream: StreamId, patterns: tuple[str, ...], first: AccountId) -> Holding:
+    def open(self, stream: StreamId, rights: Rights, first: AccountId) -> Holding:
         """Add a stream, and return its holding. `first` is the first account."""
-        self._streams[stream] = patterns
-        for text in patterns:
+        self._streams[stream] = rights
+        for text in rights.patterns:
             if text not in self._patterns:
                 self._patterns[text] = self._new_pattern(text, first)
             self._patterns[text].streams[stream] = None
@@ -74,7 +76,7 @@ class Holdings:
     def close(self, stream: StreamId) -> None:
         """Remove a stream."""
         _unlist(self.subscribers, _topics_of(self._holdings.pop(stream)), stream)
-        for text in dict.fromkeys(self._streams.pop(stream)):
+        for text in dict.fromkeys(self._streams.pop(stream).patterns):
             del self._patterns[text].streams[stream]
             if not self._patterns[text].streams:
                 del self._patterns[text]
@@ -87,9 +89,10 @@ class Holdings:
         return _Pattern(literal, matched)
 
     def _subscribe(self, stream: StreamId, first: AccountId) -> Holding:
-        patterns = self._streams[stream]
-        held = [record for text in patterns for record in self._patterns[text].matched.values()]
-        holding = holding_of(patterns, held, first)
+        rights = self._streams[stream]
+        patterns = [self._patterns[text] for text in rights.patterns]
+        named = [record for pattern in patterns for record in pattern.matched.values()]
+        holding = holding_of(rights, named, first)
         before = _topics_of(self._holdings[stream]) if stream in self._holdings else frozenset()
         topics = _topics_of(holding)
         _unlist(self.subscribers, before - topics, stream)
@@ -161,15 +164,26 @@ class Holdings:
             return
         tokens = {key for topic in _topics_of(holding) for key in self._tokens.get(topic, ())}
         revocations = (key for key, _ in system_rows_under(txn, REVOKED_PREFIX))
-        keys = sorted([*map(namespace_key, holding.namespaces), *revocations, *tokens])
-        for key in keys[bisect_right(keys, after[1]) if after else 0 :]:
+        # The keys at members, by the keys that the stream has.
+        stored = {
+            key: key for key in (*map(namespace_key, holding.namespaces), *revocations, *tokens)
+        }
+        stored |= {write_only_key(key): key for key in map(namespace_key, holding.write_only)}
+        keys = sorted(stored)
+        for key in map(stored.__getitem__, keys[bisect_right(keys, after[1]) if after else 0 :]):
             row = txn.row(SYSTEM_NAMESPACE, key)
             if row and is_value(row) and (sent := system_row_of(holding, key, row)) is not None:
                 yield sent
 
 
+def system_topic(namespace: NamespaceId) -> Topic:
+    """Return the topic of a namespace's system rows. It gives none of its keys [E3]."""
+    return NAMESPACE_PREFIX + namespace
+
+
 def _topics_of(holding: Holding) -> frozenset[Topic]:
-    return frozenset((*holding.namespaces, *holding.accounts, EVERYBODY))
+    known = map(system_topic, holding.namespaces | holding.write_only)
+    return frozenset((*holding.namespaces, *known, *holding.accounts, holding.stream, EVERYBODY))
 
 
 def _topics_of_token(key: bytes, row: bytes) -> Collection[Topic]:
@@ -177,7 +191,9 @@ def _topics_of_token(key: bytes, row: bytes) -> Collection[Topic]:
         token = decode_token(key, row_body(row))
     except RemoteProtocolError:
         return ()
-    return (token.account,) if token.namespaces is None else sorted(token.namespaces)
+    if token.namespaces is None:
+        return (token.account,)
+    return sorted(map(system_topic, token.namespaces))
 
 
 def _unlist(index: dict[_K, dict[_V, None]], keys: Iterable[_K], value: _V) -> None:

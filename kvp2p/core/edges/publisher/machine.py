@@ -2,7 +2,7 @@
 
 Decides: who may have a link, what it gets, and in which order requests are served.
 Keeps true
-* E3: an edge gets only the stream that its row names now. Its link closes when that changes.
+* E3: an edge gets only the stream of its site. Its link closes when its rights change.
 * E7: nothing that an edge sends changes the store, except its address and its callers' writes.
 * Each delta of a stream is signed once, however many edges get it. New deltas are sent before each
   request that reads much, and such requests take turns.
@@ -211,20 +211,18 @@ class PublisherMachine:
             self._close_all(reason)
         for name in changes.edges:
             self._on_edge_changed(name)
+        for name in changes.departed:  # a report says nothing about the edge's replacement
+            self.contacts.pop(name, None)
         self.streams.on_system_rows(self._txn, changes)
 
     def _on_edge_changed(self, name: str) -> None:
         known = self.directory.edges.get(name)
         for session in list(self._sessions_by_name.get(name, ())):
             assert session.edge is not None, "only an admitted edge has a name"
-            if known is None or structs.replace(known.row, url="") != structs.replace(
-                session.edge.row, url=""
-            ):
+            if known is None or not known.has_terms_of(session.edge):
                 self._close(session, "an administrator has changed this edge", messages.RENEW)
             else:
                 session.edge = known
-        if known is None:
-            self.contacts.pop(name, None)
 
     def _sign_delta(
         self, stream: Stream, after: Version, changes: StreamChanges, digest: int | None = None
@@ -351,9 +349,9 @@ class PublisherMachine:
         covered = dialler_context(self._cluster, session.tls_key, session.nonce)
         if known is None or not is_signed(known.row.public_key, covered, proof.proof):
             reason = (
-                f"the cluster has no edge {proof.name} with this key: it was removed or forgotten, "
-                "or the cluster was restored to a time before it joined. To use this machine "
-                "again, run `kvp2p init` with an empty directory"
+                f"the cluster has no edge {proof.name} with this key: it was removed, replaced or "
+                "forgotten, or the cluster was restored to a time before it joined. To use this "
+                "machine again, run `kvp2p init` with an empty directory"
             )
             if self._lag_ms() or not self._is_covered:
                 self._close(session, "this member is behind, and does not know this edge")
@@ -375,14 +373,12 @@ class PublisherMachine:
         session.edge = known
         session.heard_ns = self._now_ns
         session.writer.name = proof.name
-        session.stream = self.streams.attach(
-            known.stream, known.row.namespaces, self._txn, self._now_ns
-        )
+        session.stream = self.streams.attach(known.stream, known.rights, self._txn, self._now_ns)
         if others:
             session.writer.load = others[0].writer.load
         if len(others) >= PUBLISHER_LINKS_PER_EDGE_MAX:
             self._close(others[0], f"this edge has {PUBLISHER_LINKS_PER_EDGE_MAX} other links here")
-        session.url = proof.valid_url if known.row.site else ""
+        session.url = proof.valid_url
         self._renew(session, known)
 
     def _store_address(self, session: _Session, known: KnownEdge) -> None:
@@ -401,8 +397,7 @@ class PublisherMachine:
                 name=session.name,
                 public_key=row.public_key,
                 site=row.site,
-                namespaces=row.namespaces,
-                is_writable=row.is_writable,
+                rights=known.rights,
                 position=self.directory.position,
                 issued_ms=max(0, clock_ms - self._lag_ms()),
             )
@@ -460,9 +455,8 @@ class PublisherMachine:
                 allowance.spend(REPEATED_REQUEST, now_ns)
                 self._renew(session, known)
             case messages.WriteRequest() | messages.UploadChunk() | messages.UploadEnd():
-                rights = stream.holding if known.row.is_writable else None
                 self._writes.on_request(
-                    session.writer, message, rights, self._txn, self._clock_ms(), now_ns
+                    session.writer, message, known.rights, self._txn, self._clock_ms(), now_ns
                 )
             case _:
                 raise RemoteProtocolError(f"an edge must not send a {type(message).__name__}")

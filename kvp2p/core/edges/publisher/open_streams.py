@@ -25,11 +25,12 @@ from typing import Final, NamedTuple
 
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId
 from kvp2p.core.data.log_entry import PURGE_MARK
+from kvp2p.core.data.sites import Rights, decode_revocation
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, namespace_of_key
 from kvp2p.core.edges.connection import HEARTBEAT_NS, MS, NEVER
 from kvp2p.core.edges.events import LinkId
 from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges
-from kvp2p.core.edges.publisher.holdings import EVERYBODY, Holdings, Topic
+from kvp2p.core.edges.publisher.holdings import EVERYBODY, Holdings, Topic, system_topic
 from kvp2p.core.edges.publisher.streams import (
     Holding,
     Logged,
@@ -102,7 +103,7 @@ class OpenStreams:
         return len(self.by_id)
 
     def attach(
-        self, stream_id: StreamId, patterns: tuple[str, ...], txn: ReadTransaction, now_ns: int
+        self, stream_id: StreamId, rights: Rights, txn: ReadTransaction, now_ns: int
     ) -> Stream:
         """Count a link of a stream, and open the stream if it is the first."""
         if not self.by_id:
@@ -110,7 +111,7 @@ class OpenStreams:
             self._drop_kept()
         stream = self.by_id.get(stream_id)
         if stream is None:
-            holding = self.holdings.open(stream_id, patterns, txn.identity.account)
+            holding = self.holdings.open(stream_id, rights, txn.identity.account)
             start = txn.position
             stream = self.by_id[stream_id] = Stream(stream_id, holding, start, start, start)
             self._heartbeats_ns[stream] = now_ns + HEARTBEAT_NS
@@ -206,12 +207,15 @@ class OpenStreams:
         namespace, key = logged.row_key
         if namespace != SYSTEM_NAMESPACE:
             return (namespace,)
-        if logged.row is None or key.startswith((PURGE_MARK, REVOKED_PREFIX)):
+        if logged.row is None or key.startswith(PURGE_MARK):
             return (EVERYBODY,)
+        if key.startswith(REVOKED_PREFIX):
+            stream, _ = decode_revocation(key)
+            return (stream or EVERYBODY,)
         if key.startswith(TOKEN_PREFIX):
             return self.holdings.topics_of_token(key, logged.row)
         named = namespace_of_key(key)
-        return () if named is None else (named,)
+        return () if named is None else (system_topic(named),)
 
     def _enqueue(self, stream_ids: Collection[StreamId], topic: Topic) -> None:
         is_for_few = len(stream_ids) <= TURN_DELTAS

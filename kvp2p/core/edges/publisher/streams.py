@@ -3,7 +3,8 @@
 Decides: which rows belong to a stream, and how its log and its rows are cut into deltas.
 Keeps true
 * E3: a stream has the rows of its namespaces, their system rows, the tokens that concern them, and
-  the revocations of edges. Of any other revoked token it has only the public id.
+  the revocations of edges and of its sites. Of any other revoked token it has only the public id.
+  Of a write-only namespace it has the system row and the tokens, and no key.
 * E2: a delta ends only where no write is cut, and none of its rows is newer than its end.
 * I9: each call reads a limited number of rows and positions. A damaged row is never sent.
 In and out: a read transaction in; the content of deltas out, still without clock and signature.
@@ -19,7 +20,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from kvp2p.core.data.edges import REVOKED_PREFIX
+from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey
 from kvp2p.core.data.row import (
     Kind,
@@ -29,6 +30,7 @@ from kvp2p.core.data.row import (
     row_expires_at,
     row_version,
 )
+from kvp2p.core.data.sites import Rights, decode_revocation, write_only_key
 from kvp2p.core.data.system_rows import (
     TOKEN_PREFIX,
     StoredNamespace,
@@ -61,25 +63,33 @@ _Write = tuple[NamespaceId, bytes, bytes, Version | None]
 
 
 class Holding(NamedTuple):
-    """The namespaces that match the patterns of a stream now, and the hash of their ids."""
+    """The namespaces that the edges of a stream hold now, and those that they may only write.
+
+    `digest` is the hash of the ids of both.
+    """
 
     namespaces: frozenset[NamespaceId]
     accounts: frozenset[AccountId]
     digest: bytes
+    write_only: frozenset[NamespaceId]
+    stream: StreamId
 
 
-def holding_of(
-    patterns: Sequence[str], held: Sequence[StoredNamespace], first: AccountId
-) -> Holding:
-    """Return the holding of patterns that match `held`. `first` is the first account."""
-    ids = frozenset(record.namespace for record in held)
-    digest = blake2b(b"".join(sorted(ids)), digest_size=HOLDING_BYTES).digest()
-    accounts = {record.account for record in held}
+def holding_of(rights: Rights, named: Sequence[StoredNamespace], first: AccountId) -> Holding:
+    """Return the holding of rights whose patterns match `named`. `first` is the first account."""
+    write_only = frozenset(
+        record.namespace for record in named if matches(rights.write_only, record, first)
+    )
+    ids = frozenset(record.namespace for record in named) - write_only
+    # No stream holds the system namespace, so its id separates the two sets.
+    hashed = b"".join((*sorted(ids), SYSTEM_NAMESPACE, *sorted(write_only)))
+    digest = blake2b(hashed, digest_size=HOLDING_BYTES).digest()
+    accounts = {record.account for record in named}
     # A pattern for titles gets the tokens of the first account, even while nothing matches it.
     # Without tokens, the edge could show neither its status nor its metrics.
-    if not all(_NAMESPACE_ID.fullmatch(pattern) for pattern in patterns):
+    if not all(_NAMESPACE_ID.fullmatch(pattern) for pattern in rights.patterns):
         accounts.add(first)
-    return Holding(ids, frozenset(accounts), digest)
+    return Holding(ids, frozenset(accounts), digest, write_only, rights.stream)
 
 
 def state_digest(txn: ReadTransaction, namespaces: Iterable[NamespaceId]) -> int:
@@ -89,8 +99,14 @@ def state_digest(txn: ReadTransaction, namespaces: Iterable[NamespaceId]) -> int
 
 def system_row_of(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
     """Return the form in which a stream has a system row, or None if it does not have it."""
-    if key.startswith(REVOKED_PREFIX) or namespace_of_key(key) in holding.namespaces:
+    if key.startswith(REVOKED_PREFIX):
+        stream, _ = decode_revocation(key)
+        return (SYSTEM_NAMESPACE, key, row) if stream in (None, holding.stream) else None
+    namespace = namespace_of_key(key)
+    if namespace in holding.namespaces:
         return SYSTEM_NAMESPACE, key, row
+    if namespace in holding.write_only:
+        return SYSTEM_NAMESPACE, write_only_key(key), row
     if not key.startswith(TOKEN_PREFIX):
         return None
     if is_tombstone(row):
@@ -100,7 +116,9 @@ def system_row_of(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
         token = decode_token(key, row_body(row))
     except RemoteProtocolError:
         return None
-    held = None if token.namespaces is None else token.namespaces & holding.namespaces
+    held = token.namespaces
+    if held is not None:
+        held = held & holding.namespaces | held & holding.write_only
     if token.account not in holding.accounts or held == frozenset():
         return None
     _, value = encode_token(structs.replace(token, namespaces=held))

@@ -1,4 +1,4 @@
-"""The list of all access to a cluster: tokens, join tokens, members, edges, archive and bucket.
+"""The list of all access to a cluster: tokens, join tokens, nodes, sites, archive and bucket.
 
 Decides: what counts as a grant, and the command that ends each one.
 Keeps true: the list has every grant that was acknowledged before the request. The request fails if
@@ -10,16 +10,18 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import AccessList, Grant
+from kvp2p.client.status.edges import shown_rights
 from kvp2p.core.data.admission import ADMITTED_PREFIX, AdmittedRow, admitted_node
 from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
 from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.sites import SITE_PREFIX, SiteRow
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
@@ -57,7 +59,8 @@ class AdminAccess:
         titles = {found.namespace: found.title for found in self._permissions.replica.namespaces()}
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             txn = view.transaction
-            grants = [*_members(txn), *_object_stores(txn), *_tokens(view, titles), *_edges(txn)]
+            grants = [*_members(txn), *_object_stores(txn), *_tokens(view, titles)]
+            grants += [*_edges(txn), *_sites(txn)]
         if wanted is not None:
             grants = [grant for grant in grants if wanted in (*grant.created_by, *grant.changed_by)]
         return json_response(AccessList(grants=grants))
@@ -117,11 +120,10 @@ def _tokens(view: View, titles: dict[NamespaceId, str]) -> Iterator[Grant]:
             end_command=f"kvp2p token revoke {token.token_id}",
         )
     for join_token in usable_join_tokens(view):
-        edges = f"edges to {_edge_scope(join_token.namespaces, is_writable=join_token.writable)}"
         yield Grant(
             kind="join-token",
             id=join_token.id,
-            scope=f"admits {edges if join_token.edge else 'members'}",
+            scope=f"admits edges to {join_token.site}" if join_token.site else "admits members",
             expires_at=join_token.expires_at,
             created_by=tokens[join_token.parent].lineage if join_token.parent else (),
             end_command=f"kvp2p join-token revoke {join_token.id}",
@@ -142,12 +144,22 @@ def _edges(txn: ReadTransaction) -> Iterator[Grant]:
             yield Grant(
                 kind="edge",
                 id=name,
-                scope=_edge_scope(edge.namespaces, is_writable=edge.is_writable),
+                scope=f"the rights of the site {edge.site}",
                 created_by=edge.provenance.created_by,
                 changed_by=edge.provenance.changed_by,
                 end_command=f"kvp2p edge remove {shlex.quote(name)}",
             )
 
 
-def _edge_scope(patterns: Iterable[str], *, is_writable: bool) -> str:
-    return f"{'read, pass on writes' if is_writable else 'read'}: {', '.join(patterns)}"
+def _sites(txn: ReadTransaction) -> Iterator[Grant]:
+    for key, row in system_rows_under(txn, SITE_PREFIX):
+        if site := decode_row_value(row, SiteRow):
+            name = key.removeprefix(SITE_PREFIX).decode("utf-8", "replace")
+            yield Grant(
+                kind="site",
+                id=name,
+                scope=shown_rights(site.rights),
+                created_by=site.provenance.created_by,
+                changed_by=site.provenance.changed_by,
+                end_command=f"kvp2p site remove {shlex.quote(name)} --with-edges",
+            )

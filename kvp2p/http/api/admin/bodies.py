@@ -77,6 +77,9 @@ def _valid_values(kind: inspect.Type) -> _ValidValues:
             valid = _ValidValues(f"a whole number{bounds}", most)
         case inspect.LiteralType(values=words) | inspect.EnumType(cls=words):
             valid = _ValidValues(f"one of {', '.join(map(str, words))}")
+        case inspect.StructType(fields=fields):
+            each = (f"{field.encode_name}: {_valid_values(field.type).text}" for field in fields)
+            valid = _ValidValues(f"an object with {'; '.join(each)}")
         case inspect.BoolType():
             valid = _ValidValues("true or false")
         case _:

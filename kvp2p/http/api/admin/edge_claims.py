@@ -94,9 +94,5 @@ def _add_fork(edge: EdgeInfo, report: LastReport, epoch: Epoch) -> None:
 def _possible_upstream(report: LastReport, facts: ClusterFacts) -> str | None:
     """Return the upstream of a report if it is a member or a neighbour."""
     own, other = facts.edges[report.name], facts.edges.get(report.upstream)
-    is_neighbour = (
-        other is not None
-        and own.row.site is not None
-        and (other.row.site, other.stream) == (own.row.site, own.stream)
-    )
+    is_neighbour = other is not None and other.row.site == own.row.site
     return report.upstream if is_neighbour or report.upstream in facts.members else None

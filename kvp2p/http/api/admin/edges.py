@@ -61,6 +61,7 @@ from kvp2p.core.limits import (
 from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.cluster import empty_response, last_leader
 from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
+from kvp2p.http.api.admin.join_tokens import site_not_found
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, read_object, require_acked
@@ -100,13 +101,17 @@ class EdgeSurvey:
 
     def rows(self) -> dict[str, KnownEdge]:
         """Return the edges of the store. The next call changes this mapping."""
+        return self.directory().edges
+
+    def directory(self) -> Directory:
+        """Return the sites and edges of the store. The next call changes them."""
         with self._replica.view() as view:
             txn = view.transaction
             if txn.epoch.id != self._epoch or not txn.bootstrapped or any(txn.uncovered):
                 self._directory.forget()  # the log does not have all changes
             self._epoch = txn.epoch.id if txn.bootstrapped and not any(txn.uncovered) else b""
             self._directory.update(txn)
-        return self._directory.edges
+        return self._directory
 
     async def survey(self) -> tuple[list[EdgeInfo], EdgeTotals]:
         """Return all edges, ordered by name, and their summary."""
@@ -232,8 +237,6 @@ def _describe(
     edge = EdgeInfo(
         name=name,
         site=row.site,
-        namespaces=list(row.namespaces),
-        writable=row.is_writable,
         forget_after_s=row.forget_after_s,
         url=row.url,
         state="silent" if listened_ms > SILENT_MS else "unknown",
@@ -271,7 +274,7 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
     old_key = [edge.name for edge in edges if _runs_with_old_key(edge)]
     return EdgeTotals(
         edges=len(edges),
-        sites=len({edge.site for edge in edges} - {None}),
+        sites=len({edge.site for edge in edges}),
         states=_states(edges),
         copied=len(copied),
         copied_names=copied[:_NAMES_MAX],
@@ -287,13 +290,13 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
 
 
 def _sites(edges: Sequence[EdgeInfo], members: set[str]) -> list[SiteInfo]:
-    """Return the sites, ordered by name. The edges without a site come first, as one site."""
+    """Return the sites that have edges, ordered by name."""
     by_site: defaultdict[str, list[EdgeInfo]] = defaultdict(list)
     for edge in edges:
-        by_site[edge.site or ""].append(edge)
+        by_site[edge.site].append(edge)
     return [
         SiteInfo(
-            name=name or None,
+            name=name,
             edges=len(some),
             states=_states(some),
             problems=sum(bool(edge.problems) for edge in some),
@@ -306,9 +309,9 @@ def _sites(edges: Sequence[EdgeInfo], members: set[str]) -> list[SiteInfo]:
 
 def _chosen(edges: list[EdgeInfo], query: Mapping[str, str]) -> list[EdgeInfo]:
     if "site" in query:
-        edges = [edge for edge in edges if (edge.site or "") == query["site"]]
+        edges = [edge for edge in edges if edge.site == query["site"]]
     if text := query.get("search", "").lower():
-        edges = [edge for edge in edges if text in f"{edge.name} {edge.site or ''}".lower()]
+        edges = [edge for edge in edges if text in f"{edge.name} {edge.site}".lower()]
     return edges
 
 
@@ -362,22 +365,17 @@ class AdminEdges:
         asked = parse_request(fields, EdgeChangeRequest)
         _require_valid_change(asked)
         known = await self._find(request, name)
-        row = _changed_row(known.row, asked)
+        row = structs.replace(known.row, **asked.changes())
         if row != known.row:
             row = structs.replace(row, provenance=row.provenance.changed(caller.lineage))
-        if (row.namespaces, row.is_writable) != (known.row.namespaces, known.row.is_writable):
+        if row.site != known.row.site:
+            if row.site not in self._survey.directory().sites:
+                raise site_not_found(row.site)
             require_acked(await self._write(request, edge_change(name, row, known.version)))
         elif row != known.row:  # its certificates stay valid
             require_acked(await self._write(request, [edge_put(name, row, known.version)]))
-        return json_response(
-            EdgeSettings(
-                name=name,
-                site=row.site,
-                namespaces=list(row.namespaces),
-                writable=row.is_writable,
-                forget_after_s=row.forget_after_s,
-            )
-        )
+        settings = EdgeSettings(name=name, site=row.site, forget_after_s=row.forget_after_s)
+        return json_response(settings)
 
     async def remove(self, request: Request) -> Response:
         """Remove the edge whose name is in the path, and revoke its certificates."""
@@ -445,15 +443,3 @@ def _require_valid_change(asked: EdgeChangeRequest) -> None:
             "bad_request",
             f"forget_after_s is too short; use 0 for never, or at least {EDGE_FORGET_SECONDS_MIN}",
         )
-    if asked.namespaces is not UNSET and not all(map(str.isprintable, asked.namespaces)):
-        raise RequestError("bad_request", "a pattern has unprintable characters; remove them")
-
-
-def _changed_row(row: EdgeRow, asked: EdgeChangeRequest) -> EdgeRow:
-    if asked.namespaces is not UNSET:
-        row = structs.replace(row, namespaces=asked.namespaces)
-    if asked.writable is not UNSET:
-        row = structs.replace(row, is_writable=asked.writable)
-    if asked.forget_after_s is not UNSET:
-        row = structs.replace(row, forget_after_s=asked.forget_after_s)
-    return row

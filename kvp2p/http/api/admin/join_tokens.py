@@ -22,9 +22,10 @@ from starlette.responses import Response
 from kvp2p.client.admin_documents import JoinTokenInfo, JoinTokenList, NewJoinToken
 from kvp2p.client.admin_requests import JoinTokenRequest
 from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms, join_token_creation, join_token_id
-from kvp2p.core.data.edges import EdgeTerms, decode_row_value, matches
+from kvp2p.core.data.edges import EdgeTerms, decode_row_value
 from kvp2p.core.data.operations import Acknowledge, Delete
 from kvp2p.core.data.row import row_body, row_expires_at
+from kvp2p.core.data.sites import SiteRow, site_key
 from kvp2p.core.data.system_rows import Permission, decode_token, token_key
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -32,10 +33,8 @@ from kvp2p.core.limits import (
     EDGE_FORGET_SECONDS_MIN,
     EDGE_JOIN_TOKEN_SECONDS_MAX,
     EDGE_JOIN_TOKEN_USES_MAX,
-    EDGE_PATTERNS_MAX,
     MEMBER_JOIN_TOKEN_SECONDS_MAX,
     MEMBERS_MAX,
-    NAMESPACE_TITLE_CHARS_MAX,
 )
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.http.api.admin.authority import authority_of
@@ -63,24 +62,20 @@ class AdminJoinTokens:
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         wanted = await read_request(request, JoinTokenRequest)
         _require_valid_terms(wanted)
+        if wanted.site is not None:
+            require_acked(await self._node.read_index())  # the site may be new
         with self._permissions.view(request, Permission.ADMIN) as (view, parent):
             txn = view.transaction
             fingerprint = fingerprint_of(authority_of(view)[0].certificate)
             url = next(
                 member.mesh_url for member in txn.members if member.node == txn.identity.node
             )
-            existing = self._permissions.namespaces(view, parent)
-            unmatched = [
-                pattern
-                for pattern in wanted.namespaces
-                if not any(
-                    matches([pattern], namespace, txn.identity.account) for namespace in existing
-                )
-            ]
+            site_row = txn.row(SYSTEM_NAMESPACE, site_key(wanted.site or ""))
+        edge = None if wanted.site is None else EdgeTerms(wanted.site, wanted.forget_after_s)
+        if edge is not None and decode_row_value(site_row, SiteRow) is None:
+            raise site_not_found(edge.site)
         secret = secrets.token_bytes(SECRET_BYTES)
-        token = JoinToken(url.rpartition("://")[2], fingerprint, secret, wanted.edge)
-        patterns = tuple(dict.fromkeys(wanted.namespaces))
-        edge = EdgeTerms(patterns, wanted.writable, wanted.forget_after_s) if wanted.edge else None
+        token = JoinToken(url.rpartition("://")[2], fingerprint, secret, edge is not None)
         terms = JoinTerms(
             parent.token_hash.hex(), fingerprint.hex(), wanted.uses, 0, wanted.no_vote, edge
         )
@@ -91,7 +86,6 @@ class AdminJoinTokens:
             join_token=token.text,
             id=join_token_id(creation.key),
             expires_at=min(expires_at, parent.expires_at or expires_at),
-            unmatched=unmatched,
         )
         return json_response(created, 201)
 
@@ -124,6 +118,12 @@ class AdminJoinTokens:
         return json_response({"revoked": wanted})
 
 
+def site_not_found(name: str) -> RequestError:
+    """Return the error for an unknown site."""
+    advice = "`kvp2p site list` shows all, and `kvp2p site set` creates one"
+    return RequestError("site_not_found", f"no site has the name {name[:80]!r}; {advice}")
+
+
 def usable_join_tokens(view: View) -> Iterator[JoinTokenInfo]:
     """Yield the join tokens that can still admit a machine."""
     txn = view.transaction
@@ -150,19 +150,16 @@ def usable_join_tokens(view: View) -> Iterator[JoinTokenInfo]:
                 used=terms.used,
                 expires_at=expires_at,
                 no_vote=terms.no_vote,
-                edge=edge is not None,
-                namespaces=list(edge.namespaces) if edge else [],
-                writable=edge is not None and edge.is_writable,
+                site=edge.site if edge else None,
                 forget_after_s=edge.forget_after_s if edge else 0,
             )
 
 
 def _require_valid_terms(wanted: JoinTokenRequest) -> None:
     """Raise RequestError if a field does not suit the kind of the token: for members or edges."""
-    if not wanted.edge:
-        if wanted.namespaces or wanted.writable or wanted.forget_after_s:
-            message = "namespaces, writable and forget_after_s are only for edges; also set edge"
-            raise RequestError("bad_request", message)
+    if wanted.site is None:
+        if wanted.forget_after_s:
+            raise RequestError("bad_request", "forget_after_s is only for edges; also set site")
         _require_range("uses of a token for members", wanted.uses, 1, MEMBERS_MAX)
         longest = MEMBER_JOIN_TOKEN_SECONDS_MAX
         _require_range("expires_in of a token for members", wanted.expires_in, 1, longest)
@@ -174,14 +171,6 @@ def _require_valid_terms(wanted: JoinTokenRequest) -> None:
     if seconds := wanted.forget_after_s:
         longest = EDGE_JOIN_TOKEN_SECONDS_MAX
         _require_range("forget_after_s", seconds, EDGE_FORGET_SECONDS_MIN, longest)
-    _require_range("the number of namespaces", len(wanted.namespaces), 1, EDGE_PATTERNS_MAX)
-    for pattern in wanted.namespaces:
-        if not (1 <= len(pattern) <= NAMESPACE_TITLE_CHARS_MAX and pattern.isprintable()):
-            raise RequestError(
-                "bad_request",
-                f"invalid pattern {pattern[:80]!r}; use the id of a namespace, or a title of 1 to "
-                f"{NAMESPACE_TITLE_CHARS_MAX} printable characters in which * matches any text",
-            )
 
 
 def _require_range(name: str, value: int, least: int, greatest: int) -> None:

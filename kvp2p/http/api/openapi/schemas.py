@@ -71,7 +71,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     **dict.fromkeys(("account_id", "namespace_id", "node_id"), (ID, "")),
     "at_node": (ID, "The id of the member that shall answer."),
     "token_id": (_TOKEN_ID, ""),
-    "edge": (_with(str, min_length=1), "Its name."),
+    **dict.fromkeys(("edge", "site.path"), (_with(str, min_length=1), "Its name.")),
     **dict.fromkeys(
         ("history", "watch", "deleted", "url_token", "batch"), (bool, "Selects this form.")
     ),

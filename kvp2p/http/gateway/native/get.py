@@ -173,8 +173,9 @@ class GetHandler:
         checker = self.view.token_checker
         name = parse_query(exchange.query, frozenset({b"name"})).get(b"name")
         if name is not None:
-            permission = READ if token.has(READ) else Permission.WRITE
             segment = quote(name, safe="").encode("ascii")
+            can_read = token.has(READ) and not checker.is_write_only(view, token.account, segment)
+            permission = READ if can_read else Permission.WRITE
             seen = [checker.namespace(view, token, segment, permission, keys=())]
         elif token.has(READ):
             seen = checker.namespaces(view, token)

@@ -127,7 +127,9 @@ async def _measure_fan_out(
     mesh_url = f"wss://127.0.0.1:{read_state(running.directory).node(member.name).mesh_port}"
     async with node_client(member) as node:
         for at in range(0, edges, 100):
-            admissions = [admission(name, [NAMESPACE]) for name in names[at : at + 100]]
+            admissions = [
+                put for name in names[at : at + 100] for put in admission(name, [NAMESPACE])
+            ]
             outcome = await node.submit(admissions, WRITE_DEADLINE_MS)
             if outcome.ending is not Ending.ACKED:
                 raise CannotMeasure(f"the edges were not admitted: {outcome.message}")

@@ -2,7 +2,8 @@
 
 Decides: which edge gets which write, with which token.
 Keeps true: it raises an alarm unless all of this holds.
-* E6. A write is acknowledged only if its token and its edge permitted it.
+* E6. A write is acknowledged only if its token and the site of its edge permitted it.
+* E3. The condition of a write is judged only in a namespace that the site holds.
 * I10. It ends once and in time. An acknowledged write is committed, and a refused one never is.
 * I3. A write that is reported as visible can be read at the edge. So can an awaited version, and
   after a linearizable read, all that was acknowledged before it.
@@ -18,9 +19,17 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put
+from kvp2p.core.data.operations import Condition, Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.data.row import ChunkId, is_value, row_version
-from kvp2p.core.data.system_rows import Permission, Token, encode_token, hash_token, token_key
+from kvp2p.core.data.sites import NO_RIGHTS
+from kvp2p.core.data.system_rows import (
+    Permission,
+    Token,
+    encode_token,
+    hash_token,
+    namespace_of_key,
+    token_key,
+)
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import WRITE_DEADLINE_MS
@@ -28,8 +37,9 @@ from kvp2p.core.member.events import Await, EndUpload, StageChunk
 from kvp2p.core.state.chunk_rows import shown_row
 from tests.simulator.clients.chunked_uploads import split_in_chunks
 from tests.simulator.clients.title_clients import titles_in
+from tests.simulator.features.edges.committed_log import grant_of
 from tests.simulator.features.edges.hosts import EdgeHost
-from tests.simulator.features.edges.inspector import Inspector, visible_namespaces
+from tests.simulator.features.edges.inspector import Inspector, as_at_members, visible_namespaces
 from tests.simulator.history import Ended, Invoked
 from tests.simulator.observers.commit_ledger import Problem
 from tests.simulator.observers.recorder import operation_versions, to_requested
@@ -142,9 +152,10 @@ class EdgeClients:
     def _write(self, edge: EdgeHost) -> None:
         random, cluster = self._random, self._cluster
         with edge.store.read() as txn:
-            held = sorted(visible_namespaces(txn))
             titles = {namespace: title for title, namespace in titles_in(txn).items()}
-        namespace = random.choice(held if held and random.random() < 0.9 else self._namespaces)
+            written = (as_at_members((SYSTEM_NAMESPACE, *x)) for x in txn.rows(SYSTEM_NAMESPACE))
+            known = sorted(filter(None, {namespace_of_key(key) for _, key, _ in written}))
+        namespace = random.choice(known if known and random.random() < 0.9 else self._namespaces)
         self._writes += 1
         value = b"%d through an edge " % self._writes
         chance = random.random()
@@ -160,6 +171,9 @@ class EdgeClients:
             operations = (
                 structs.replace(put, value=value + random.randbytes(2_000), is_chunked=True),
             )
+        elif chance < 0.65:
+            condition = random.choice((Condition.ABSENT, Condition.PRESENT))
+            operations = (structs.replace(put, condition=condition),)
         text = random.choice(list(self._tokens)[-_TOKENS_MAX:])
         if random.random() < 0.1:  # what a thief finds on the disk of an edge, or no token
             text = random.choice((hash_token(text).hex(), ""))
@@ -221,6 +235,10 @@ class EdgeClients:
             self.acked += 1
             self._last_acked = max(self._last_acked, outcome.version)
             self._inspector.alarm(edge.name, self._check_rights(write, outcome.version))
+        elif outcome.code == "precondition_failed":
+            self._inspector.alarm(
+                edge.name, self._check_rights(write, max(self._inspector.log.states))
+            )
         is_shown = bool(versions) and self._is_shown(write, versions[-1])
         history.append(
             Ended(
@@ -256,9 +274,11 @@ class EdgeClients:
             states = list(log.states.values())
         if token is not None and token.allows(Permission.WRITE, namespace, None):
             for state in states:
-                edge = state.edges.get(write.edge.name)
+                rights = state.rights_of(write.edge.name, write.edge.public_key) or NO_RIGHTS
+                writable = state.matching(rights.write + rights.write_only)
+                if write.operations[0].condition != Condition.ALWAYS:
+                    writable &= state.held(grant_of(rights))
                 row = state.rows.get((SYSTEM_NAMESPACE, token_key(token.token_hash)))
-                is_open = edge and edge.is_writable and namespace in state.matching(edge.namespaces)
-                if is_open and row is not None and is_value(row):
+                if namespace in writable and row is not None and is_value(row):
                     return
         yield Problem("E6", f"has passed on write {write.number}, which nothing permits")

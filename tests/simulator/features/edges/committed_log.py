@@ -9,16 +9,30 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_expires_at
+from kvp2p.core.data.sites import SITE_PREFIX, Rights, SiteRow
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, with_stamp
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
 from tests.simulator.world.host import Host
 
 Patterns = tuple[str, ...]
+
+
+class Grant(NamedTuple):
+    """The patterns that decide what an edge may get."""
+
+    held: Patterns
+    write_only: Patterns = ()
+
+
+def grant_of(rights: Rights) -> Grant:
+    """Return what some rights let an edge get."""
+    return Grant(tuple(sorted(rights.read + rights.write)), rights.write_only)
 
 
 @dataclass(slots=True)
@@ -30,6 +44,7 @@ class State:
     rows: dict[RowKey, bytes] = field(default_factory=dict)
     titles: dict[NamespaceId, str] = field(default_factory=dict)
     edges: dict[str, EdgeRow] = field(default_factory=dict)
+    sites: dict[str, Rights] = field(default_factory=dict)
     purged_s: int = 0
     committed_ns: int = 0
 
@@ -44,17 +59,27 @@ class State:
             if namespace.hex() in patterns or titles.fullmatch(title)
         }
 
+    def held(self, grant: Grant) -> set[NamespaceId]:
+        """Return the namespaces whose keys an edge with a grant has."""
+        return self.matching(grant.held) - self.matching(grant.write_only)
+
+    def rights_of(self, name: str, public_key: bytes) -> Rights | None:
+        """Return the rights of the edge with a name and a key, or None if it is not admitted."""
+        edge = self.edges.get(name)
+        return self.sites.get(edge.site) if edge and edge.public_key == public_key else None
+
 
 class CommittedLog:
     """`states` has all committed positions of all epochs, in the order of their commits."""
 
-    def __init__(self, first: Host, all_patterns: list[Patterns]) -> None:
+    def __init__(self, first: Host, all_grants: list[Grant]) -> None:
         self.states: dict[Version, State] = {VERSION_ZERO: State()}
         self.rows: set[KeyedRow] = set()
-        # the last position at which an edge had some patterns, and at which they named a namespace
-        self.granted: dict[str, dict[Patterns, Version]] = {}
-        self.matched: dict[tuple[Patterns, NamespaceId], Version] = {}
-        self.all_patterns = all_patterns
+        # The last position at which the key of an edge had a grant, and at which a grant named a
+        # namespace. With True, only the positions count at which it let edges hold the namespace.
+        self.granted: dict[bytes, dict[Grant, Version]] = {}
+        self.matched: dict[tuple[Grant, NamespaceId, bool], Version] = {}
+        self.all_grants = all_grants
         self._proposed: dict[Version, tuple[Version, KeyedRow | None, int]] = {}
         self.on_applied(first, None)
 
@@ -103,6 +128,7 @@ class CommittedLog:
             rows=dict(old.rows),
             titles=dict(old.titles),
             edges=dict(old.edges),
+            sites=dict(old.sites),
             purged_s=max(old.purged_s, purged_s),
             committed_ns=now_ns,
         )
@@ -112,23 +138,29 @@ class CommittedLog:
             state.rows[namespace, key] = row
             if namespace == SYSTEM_NAMESPACE:
                 _read_system_row(state, key, row)
-        for name, edge in state.edges.items():
-            granted = self.granted.setdefault(name, {})
-            granted[edge.namespaces] = max(position, granted.get(edge.namespaces, position))
-        for patterns in self.all_patterns:
-            for matched in state.matching(patterns):
-                self.matched[patterns, matched] = max(
-                    position, self.matched.get((patterns, matched), position)
-                )
+        for edge in state.edges.values():
+            granted = self.granted.setdefault(edge.public_key, {})
+            grant = grant_of(state.sites[edge.site])
+            granted[grant] = max(position, granted.get(grant, position))
+        for grant in self.all_grants:
+            held = state.held(grant)
+            named = [(grant, namespace, True) for namespace in held]
+            known = held | state.matching(grant.write_only)
+            for match in (*named, *((grant, namespace, False) for namespace in known)):
+                self.matched[match] = max(position, self.matched.get(match, position))
 
-    def allowed_upto(self, name: str, namespace: NamespaceId) -> Version:
-        """Return the last position at which an edge was allowed to get a namespace."""
-        return max(
-            min(last, self.matched.get((patterns, namespace), VERSION_ZERO))
+    def allowed_upto(self, public_key: bytes, namespace: NamespaceId, *, keys: bool) -> Version:
+        """Return the last position at which an edge was allowed to know of a namespace.
+
+        With `keys`, it must also have been allowed to get the keys of the namespace.
+        """
+        limits = (
+            min(last, self.matched.get((grant, namespace, keys), VERSION_ZERO))
             if namespace != SYSTEM_NAMESPACE
             else last
-            for patterns, last in self.granted[name].items()
+            for grant, last in self.granted.get(public_key, {}).items()
         )
+        return max(limits, default=VERSION_ZERO)
 
     def between(self, after: Version, upto: Version) -> list[tuple[Version, State]]:
         """Return the positions in (after, upto] of the branch that leads to `upto`, in order."""
@@ -150,3 +182,5 @@ def _read_system_row(state: State, key: bytes, row: bytes) -> None:
         state.edges.pop(name, None)
         if (edge := decode_row_value(row, EdgeRow)) is not None:
             state.edges[name] = edge
+    elif key.startswith(SITE_PREFIX) and (site := decode_row_value(row, SiteRow)) is not None:
+        state.sites[key.removeprefix(SITE_PREFIX).decode()] = site.rights

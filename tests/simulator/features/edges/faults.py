@@ -23,12 +23,14 @@ from kvp2p.core.data.edges import (
 )
 from kvp2p.core.data.operations import Condition, Operation, Put
 from kvp2p.core.data.row import row_version
+from kvp2p.core.data.sites import Rights, SiteRow, site_change, site_key
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import NEVER
 from kvp2p.core.edges.events import MemberClock, PublisherEffect, PublisherEvent
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
+from tests.simulator.features.edges.committed_log import Grant, grant_of
 from tests.simulator.features.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
 from tests.simulator.features.edges.inspector import Inspector
 from tests.simulator.features.edges.lies import LIES, Liar, Loot
@@ -188,7 +190,7 @@ def _has_subscriber(edge: EdgeHost) -> bool:
 
 
 def _has_twin(nemesis: EdgeNemesis, edge: EdgeHost) -> bool:
-    return sum(other.name == edge.name for other in nemesis.mesh.edges) > 1
+    return sum(other.secret == edge.secret for other in nemesis.mesh.edges) > 1
 
 
 def crash_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
@@ -325,13 +327,47 @@ def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     nemesis.repair_later(remove)
 
 
+def draw_rights(grant: Grant, random: Random) -> Rights:
+    """Return rights that let edges get this, and write most of it."""
+    share = random.choice((0.0, 0.5, 1.0, 1.0, 1.0))
+    write = tuple(pattern for pattern in grant.held if random.random() < share)
+    read = tuple(pattern for pattern in grant.held if pattern not in write)
+    return Rights(read, write, grant.write_only)
+
+
+def sites_in(lan: str) -> tuple[str, str]:
+    """Return the sites of a LAN. Its edges begin in the first one."""
+    return lan, f"{lan}-b"
+
+
+def change_site(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Give a site other namespaces, or only other rights to write."""
+    random = nemesis.random
+    name = random.choices(sites_in(edge.lan), (3, 1))[0]
+    row = nemesis.mesh.system_row(site_key(name))
+    present = decode_row_value(row, SiteRow)
+    if row is not None and present is not None:
+        other = random.choice(nemesis.inspector.log.all_grants)
+        changed = SiteRow(draw_rights(random.choice((grant_of(present.rights), other)), random))
+        nemesis.write(*site_change(name, changed, row_version(row)))
+
+
 def change_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
-    """Give an edge other namespaces, or another right to write."""
-    patterns = nemesis.random.choice(nemesis.inspector.log.all_patterns)
-    is_writable = nemesis.random.random() < 0.7
+    """Move an edge to the other site of its LAN."""
+    first, second = sites_in(edge.lan)
     nemesis.change(
-        edge, lambda row: structs.replace(row, namespaces=patterns, is_writable=is_writable)
+        edge, lambda row: structs.replace(row, site=second if row.site == first else first)
     )
+
+
+def replace_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Let a new machine take the name of an edge. The old one goes on, like a stolen one."""
+    if (count := nemesis.fired["replace_edge"]) <= 2:
+        new = nemesis.mesh.add_host(edge.name, edge.lan, Random(nemesis.random.random()))
+        new.url = f"wss://new-{count}.{edge.name}:8789"
+        new.tls_key = new.public_key
+        nemesis.change(edge, lambda row: EdgeRow(new.public_key, row.site))
+        new.start()
 
 
 def remove_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
@@ -383,7 +419,9 @@ EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
         damage_edge_store,
         flip_edge_bits,
         copy_edge,
+        change_site,
         change_edge,
+        replace_edge,
         remove_edge,
         replace_signing_key,
         change_caching,

@@ -5,7 +5,7 @@ Keeps true: it reports a violation of L unless, in this order,
 1. the edges of a site that is cut off become equal, after all of them have restarted,
 2. all honest edges become current while the liars go on lying, and can read the values that
    their caches miss,
-3. each site ends with one uplink for each stream, and each edge with the rows of the members.
+3. each site ends with one uplink, and each edge with the rows of the members.
 """
 
 from __future__ import annotations
@@ -23,13 +23,21 @@ from kvp2p.core.data.row import (
     ROW_VERSION,
     is_value,
 )
+from kvp2p.core.data.sites import WRITE_ONLY_PREFIX, SiteRow, site_creation
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import CACHE_WAIT_SECONDS
 from kvp2p.core.state.store_port import ReadTransaction
 from tests.simulator.features.edges.clients import EdgeClients
-from tests.simulator.features.edges.committed_log import CommittedLog, Patterns, State
-from tests.simulator.features.edges.faults import CACHED, EDGE_FAULTS, YEAR_MS, EdgeNemesis
+from tests.simulator.features.edges.committed_log import CommittedLog, Grant, State, grant_of
+from tests.simulator.features.edges.faults import (
+    CACHED,
+    EDGE_FAULTS,
+    YEAR_MS,
+    EdgeNemesis,
+    draw_rights,
+    sites_in,
+)
 from tests.simulator.features.edges.hosts import EdgeHost, PublisherHost
 from tests.simulator.features.edges.inspector import Inspector
 from tests.simulator.features.edges.lies import LIES
@@ -45,12 +53,14 @@ CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag coun
 ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
 CUT_OFF_S_MAX: Final = 60.0
 _KEPT: Final = NamespaceId(b"never is deleted")
-_PATTERNS: Final[list[Patterns]] = [
-    ("kept", "title *", "is moved *"),
-    (_KEPT.hex(), "title 0", "title 1", "title 2"),
-    ("k*t", "bank", "passing 1"),
+_GRANTS: Final = [
+    Grant(("is moved *", "kept", "title *")),
+    Grant(("is moved *", "kept", "title *"), ("title 1",)),
+    Grant(tuple(sorted((_KEPT.hex(), "title 0", "title 1", "title 2")))),
+    Grant(("bank", "k*t", "passing 1")),
+    Grant(("kept",), ("title *",)),
 ]
-# How many edges each site has. 1 is an edge without a site.
+# How many edges each site has.
 _SITES: Final = ((4,), (5,), (7,), (4, 1), (3, 3), (5, 2))
 
 
@@ -68,7 +78,7 @@ class Edges(Feature):
             self.cluster, seeds, stage.class_of(EdgeHost), stage.class_of(PublisherHost)
         )
         self.mesh.around.bucket = stage.uploaded
-        self.log = CommittedLog(self.cluster.hosts[0], _PATTERNS)
+        self.log = CommittedLog(self.cluster.hosts[0], _GRANTS)
         self.mesh.on_applied = self.log.on_applied
         self.inspector = Inspector(self.mesh, self.log)
         # The lag is a difference of two readings of the cluster's clock, so that must not jump.
@@ -86,11 +96,12 @@ class Edges(Feature):
         mesh.create_signing_key()
         cluster.commit(CreateNamespace(_KEPT, cluster.account, "kept"))
         for number, size in enumerate(random.choice(_SITES)):
-            site = f"site{number}" if size > 1 else None
-            patterns = random.choice(_PATTERNS[:2])
+            lan = f"site{number}"
+            for site, grants in zip(sites_in(lan), (_GRANTS[:3], _GRANTS), strict=True):
+                rights = draw_rights(random.choice(grants), random)
+                cluster.commit(site_creation(site, SiteRow(rights)))
             for _ in range(size):
-                name = f"e{len(mesh.edges) + 1}"
-                cluster.commit(mesh.join(name, site, patterns, is_writable=random.random() < 0.8))
+                cluster.commit(mesh.join(f"e{len(mesh.edges) + 1}", lan))
             if size > 2 and random.random() < 0.3:
                 self._take_uplink(mesh.edges[-1], mesh.edges[-size:-1])
         cluster.reach("boot", 30.0, lambda: cluster.are_equal(cluster.alive()))
@@ -171,10 +182,11 @@ class Edges(Feature):
         An edge whose signing key was lost with an abandoned epoch must join again. An edge without
         an uplink needs a relay that does not lie.
         """
-        admitted = self._last_state().edges
+        state = self._last_state()
         signing = self.mesh.signing_row()
         assert signing is not None, "it was written before all faults"
-        edges = [edge for edge in self.mesh.edges if edge.name in admitted and edge.lie is None]
+        edges = [edge for edge in self.mesh.edges if state.rights_of(edge.name, edge.public_key)]
+        edges = [edge for edge in edges if edge.lie is None]
         edges = [edge for edge in edges if edge.machine.state.enrolment.key in signing.keys]
         gates = {edge.lan for edge in edges if edge.has_uplink}
         return [edge for edge in edges if edge.lan in gates]
@@ -183,9 +195,13 @@ class Edges(Feature):
         state = self._last_state()
         with (self.cluster.leader() or self.cluster.hosts[0]).disk.store.read() as member:
             for edge in self._served():
-                held = state.matching(state.edges[edge.name].namespaces)
+                rights = state.sites[state.edges[edge.name].site]
+                held, write_only = state.held(grant_of(rights)), state.matching(rights.write_only)
+                certificate = edge.machine.state.certificate
+                if certificate is None or certificate.rights != rights:
+                    yield f"{edge.name} does not know the rights of its site"
                 with edge.store.read() as txn:
-                    own, true = _live_rows(txn, None), _live_rows(member, held)
+                    own, true = _live_rows(txn), _rows_for(member, held, write_only)
                     is_whole = txn.edge_progress.is_complete and not any(txn.pending_rows())
                     caching = txn.edge_progress.caching
                 cached = held & state.matching(edge.cached)
@@ -197,11 +213,10 @@ class Edges(Feature):
                     yield f"{edge.name} lags by {edge.lag_ms()} ms and differs in {keys} ({why})"
 
     def _groups(self) -> list[list[EdgeHost]]:
-        """Return the edges of each site and stream."""
-        groups: dict[tuple[str, Patterns], list[EdgeHost]] = {}
+        """Return the edges of each site."""
+        groups: dict[str, list[EdgeHost]] = {}
         for edge in self._served():
-            patterns = self._last_state().edges[edge.name].namespaces
-            groups.setdefault((edge.lan, patterns), []).append(edge)
+            groups.setdefault(self._last_state().edges[edge.name].site, []).append(edge)
         return list(groups.values())
 
     def _extra_uplinks(self) -> Iterator[str]:
@@ -258,23 +273,35 @@ class Edges(Feature):
         network.heal(uplink_of(late.lan))
 
 
-def _live_rows(txn: ReadTransaction, held: set[NamespaceId] | None) -> dict[RowKey, bytes]:
-    """Return the values of a store. With `held`, only those that an edge with these should have.
+def _live_rows(txn: ReadTransaction) -> dict[RowKey, bytes]:
+    """Return the values of a store, without the revocations of sites, which only some edges get.
 
     Of a token it returns the version, because an edge has a shorter list of its namespaces.
     """
     found = {}
     for namespace, key, row in txn.all_rows():
-        is_token = namespace == SYSTEM_NAMESPACE and key.startswith(TOKEN_PREFIX)
-        if is_value(row) and (held is None or _is_held(held, namespace, key, row)):
-            found[namespace, key] = row[ROW_VERSION] if is_token else row
+        system_key = key if namespace == SYSTEM_NAMESPACE else b""
+        if is_value(row) and not (system_key.startswith(REVOKED_PREFIX) and key.count(b"/") > 1):
+            found[namespace, key] = row[ROW_VERSION] if system_key.startswith(TOKEN_PREFIX) else row
     return found
 
 
-def _is_held(held: set[NamespaceId], namespace: NamespaceId, key: bytes, row: bytes) -> bool:
-    if namespace != SYSTEM_NAMESPACE:
-        return namespace in held
-    if key.startswith(TOKEN_PREFIX):
-        named = decode_token(key, row[ROW_HEAD_BYTES:]).namespaces
-        return bool(held if named is None else held & named)
-    return key.startswith(REVOKED_PREFIX) or namespace_of_key(key) in held
+def _rows_for(
+    member: ReadTransaction, held: set[NamespaceId], write_only: set[NamespaceId]
+) -> dict[RowKey, bytes]:
+    """Return the `_live_rows` that an edge with these namespaces should have."""
+    found = {}
+    for (namespace, key), row in _live_rows(member).items():
+        if namespace != SYSTEM_NAMESPACE:
+            is_wanted = namespace in held
+        elif key.startswith(TOKEN_PREFIX):
+            token = decode_token(key, (member.row(namespace, key) or b"")[ROW_HEAD_BYTES:])
+            known = held | write_only
+            is_wanted = bool(known if token.namespaces is None else known & token.namespaces)
+        else:
+            is_wanted = key.startswith(REVOKED_PREFIX) or namespace_of_key(key) in held
+            if namespace_of_key(key) in write_only:
+                found[namespace, WRITE_ONLY_PREFIX + key.partition(b"/")[2]] = row
+        if is_wanted:
+            found[namespace, key] = row
+    return found

@@ -16,6 +16,7 @@ from msgspec import structs
 
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
+from kvp2p.core.data.sites import Rights, SiteRow, site_creation
 from kvp2p.core.edges.edge.store import (
     EdgeBatch,
     EdgeResult,
@@ -151,12 +152,11 @@ class Measurement:
         for number, namespace in enumerate(self._namespaces):
             self.cluster.commit(CreateNamespace(namespace, cluster.account, f"menu-{number}"))
             self.cluster.commit(self._put(namespace))
-        puts = [
-            mesh.join(
-                f"till-{number}", f"shop-{number // SITE_EDGES}", ("menu-*",), is_writable=False
-            )
-            for number in range(self._count)
-        ]
+        sites = [f"shop-{number // SITE_EDGES}" for number in range(self._count)]
+        row = SiteRow(Rights(("menu-*",)))
+        for site in dict.fromkeys(sites):
+            self.cluster.commit(site_creation(site, row))
+        puts = [mesh.join(f"till-{number}", site) for number, site in enumerate(sites)]
         for first in range(0, len(puts), _ADMITTED_AT_ONCE):
             self.cluster.commit(*puts[first : first + _ADMITTED_AT_ONCE])
         cluster.run_for(1.0)

@@ -30,6 +30,7 @@ from kvp2p.core.edges.edge.store import (
 from kvp2p.core.edges.events import EdgeEffect, EdgeEvent, MemberClock, PublisherEffect, Wake
 from kvp2p.core.edges.messages import EdgeMessage
 from kvp2p.core.edges.publisher.machine import PublisherMachine
+from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import Now
@@ -186,6 +187,7 @@ class EdgeHost(_Process):
         super().__init__(around, name, f"wss://{name}:8789", lan, place)
         self.store = store
         self.secret = secret
+        self.public_key = PrivateKey(secret).public_key
         self.random = random
         self.oscillator = Oscillator()
         self.clock_offset_ms = 0

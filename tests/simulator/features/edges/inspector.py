@@ -7,8 +7,9 @@ Keeps true: it raises an alarm unless all of this holds.
   have seen, or than the edge's position. At its position it has the rows that the members had.
   It has the chunks of each row that it shows, unless it reads this namespace through its cache.
 * E2. No row is newer than a revocation that the edge lacks.
-* E3. An edge gets only rows of its namespaces, and none from after its removal, unless a lying
-  relay passes those on.
+* E3. An edge gets only rows of the namespaces that its site holds, and none from after its removal
+  or replacement, unless a lying relay passes those on. Of a write-only namespace, it gets only the
+  title and the tokens.
 * E5. Its lag is not less than the age of the first write that it lacks.
 * C1. An edge finds no difference between its state hash and a member's.
 * I9. No node rejects an honest node as a liar, whatever liars have sent to the honest node.
@@ -20,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import Final
 
 from kvp2p.core.data.edges import REVOKED_PREFIX, REWIND_KEY, edge_key
@@ -32,7 +34,14 @@ from kvp2p.core.data.row import (
     row_expires_at,
     row_version,
 )
-from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_key, namespace_of_key
+from kvp2p.core.data.sites import WRITE_ONLY_PREFIX, site_key
+from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
+    TOKEN_PREFIX,
+    decode_token,
+    namespace_key,
+    namespace_of_key,
+)
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.edge.store import EdgeBatch, EnrolmentBatch, RewindBatch
 from kvp2p.core.errors import RemoteProtocolError
@@ -69,6 +78,14 @@ class _Seen:
 
 def _name(row_key: RowKey) -> str:
     return f"{row_key[1][:32]!r} of {row_key[0].hex()[:8]}"
+
+
+def as_at_members(keyed_row: KeyedRow) -> KeyedRow:
+    """Return a row of an edge with the key that it has at members."""
+    namespace, key, row = keyed_row
+    if namespace == SYSTEM_NAMESPACE and key.startswith(WRITE_ONLY_PREFIX):
+        key = NAMESPACE_PREFIX + key.removeprefix(WRITE_ONLY_PREFIX)
+    return namespace, key, row
 
 
 def visible_namespaces(txn: ReadTransaction) -> set[NamespaceId]:
@@ -128,7 +145,7 @@ class Inspector:
 
     def _check_store(self, edge: EdgeHost, txn: ReadTransaction) -> Iterator[Problem]:
         stored = list(txn.all_rows())
-        yield from self._check_rights(edge.name, stored, self._leaked)
+        yield from self._check_rights(edge, stored, self._leaked)
         head = max(txn.position, txn.uncovered)
         if txn.position not in self.log.states or head not in self.log.states:
             yield Problem("E1", f"is at {show_version(head)}, which is not committed")
@@ -136,7 +153,9 @@ class Inspector:
         if not self.mesh.cluster.recorder.ledger.is_exact:
             return  # an epoch began with rows of which its log knows nothing
         for keyed_row in stored:
-            if keyed_row not in self.log.rows and not keyed_row[1].startswith(TOKEN_PREFIX):
+            if as_at_members(keyed_row) not in self.log.rows and not keyed_row[1].startswith(
+                TOKEN_PREFIX
+            ):
                 yield Problem(
                     "E1", f"stores a row at {_name(keyed_row[:2])} that was never committed"
                 )
@@ -218,13 +237,13 @@ class Inspector:
     def _on_sent(self, end: End, message: messages.EdgeMessage) -> None:
         assert end.peer is not None, "the link is open"
         sender, receiver = end.node, end.peer.node
-        if not receiver.lan:
+        if not isinstance(receiver, EdgeHost):
             return
         if isinstance(sender, EdgeHost) and sender.lie is not None:
             with suppress(RemoteProtocolError):
                 self._leaked.update((receiver.name, row) for row in _rows_in(message))
             return
-        problems = self._check_rights(receiver.name, _rows_in(message))
+        problems = self._check_rights(receiver, _rows_in(message))
         self.alarm(
             sender.name, (Problem(x, f"sends to {receiver.name}, which {y}") for x, y in problems)
         )
@@ -240,21 +259,19 @@ class Inspector:
             self.alarm(node.name, [Problem("I9", f"rejects {peer}, which is honest: {reason}")])
 
     def _check_rights(
-        self, name: str, rows: Iterable[KeyedRow], leaked: Container[tuple[str, KeyedRow]] = ()
+        self, edge: EdgeHost, rows: Iterable[KeyedRow], leaked: Container[tuple[str, KeyedRow]] = ()
     ) -> Iterator[Problem]:
-        limits: dict[NamespaceId, Version] = {}
+        allowed_upto = cache(partial(self.log.allowed_upto, edge.public_key))
         for namespace, key, row in rows:
             concerned = [namespace] if namespace != SYSTEM_NAMESPACE else _concerned(key, row)
             if not concerned:
                 yield Problem("E3", f"gets the system row {key[:32]!r}")
+            # An edge answers reads of each namespace whose own system row it has.
+            needs_keys = namespace != SYSTEM_NAMESPACE or key.startswith(NAMESPACE_PREFIX)
             for concerned_namespace in concerned:
-                if concerned_namespace not in limits:
-                    limits[concerned_namespace] = self.log.allowed_upto(name, concerned_namespace)
-                is_leaked = (
-                    limits[concerned_namespace] > VERSION_ZERO
-                    and (name, (namespace, key, row)) in leaked
-                )
-                if row_version(row) > limits[concerned_namespace] and not is_leaked:
+                limit = allowed_upto(concerned_namespace, keys=needs_keys)
+                is_leaked = limit > VERSION_ZERO and (edge.name, (namespace, key, row)) in leaked
+                if row_version(row) > limit and not is_leaked:
                     yield Problem("E3", f"gets {_name((namespace, key))}, but may not have it")
 
     # --- lag
@@ -290,13 +307,17 @@ class Inspector:
             return
         with edge.store.read() as txn:
             visible = visible_namespaces(txn)
-            rows = self.log.states.get(max(txn.position, txn.uncovered), State()).rows
-            # An old row may have entered the stream later, by a change of its title or of the edge.
+            at_head = self.log.states.get(max(txn.position, txn.uncovered), State())
+            rows, own = at_head.rows, at_head.edges.get(edge.name)
+            # An old row may have entered the stream later, by a change of title, edge or site.
             pending = [
                 max(
                     queued.version,
                     row_version(rows.get((SYSTEM_NAMESPACE, namespace_key(queued.namespace)), b"")),
                     row_version(rows.get((SYSTEM_NAMESPACE, edge_key(edge.name)), b"")),
+                    row_version(
+                        rows.get((SYSTEM_NAMESPACE, site_key(own.site if own else "")), b"")
+                    ),
                 )
                 for queued in txn.pending_rows()
                 if not is_lost(
@@ -349,7 +370,7 @@ def _is_as_in(state: State, row_key: RowKey, row: bytes | None) -> bool:
 
 def _concerned(key: bytes, row: bytes) -> list[NamespaceId]:
     """Return the namespaces that an edge needs for a system row. Empty: no edge may have it."""
-    if (namespace := namespace_of_key(key)) is not None:
+    if (namespace := namespace_of_key(as_at_members((SYSTEM_NAMESPACE, key, row))[1])) is not None:
         return [namespace]
     if key.startswith(TOKEN_PREFIX) and is_value(row):
         namespaces = decode_token(key, row[ROW_HEAD_BYTES:]).namespaces

@@ -19,6 +19,7 @@ from kvp2p.core.data.row import (
     encode_row,
     row_version,
 )
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.messages import (
     Announce,
@@ -233,7 +234,7 @@ def pose(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeMessag
     if not isinstance(message, messages.EdgeProof | messages.Challenge):
         return _honest(message)
     own = decode_signed(message.certificate, messages.EdgeCertificate)
-    changed = encode(structs.replace(own, name="e1", site="elsewhere", namespaces=("*",)))
+    changed = encode(structs.replace(own, name="e1", site="elsewhere", rights=Rights(("*",))))
     others = [x.certificate for x in liar.loot.messages if isinstance(x, messages.EdgeProof)]
     signed = (message.certificate, message.certificate[:SIGNATURE_BYTES] + changed, *others[-2:])
     return [structs.replace(message, name="e1", certificate=liar.random.choice(signed))]

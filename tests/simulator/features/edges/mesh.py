@@ -6,7 +6,8 @@ Keeps true: a publisher learns at once that the store of its member has changed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from random import Random
 from typing import Final
 
 from kvp2p.core.data.edges import (
@@ -20,7 +21,7 @@ from kvp2p.core.data.edges import (
 )
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import encode_value
-from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
+from kvp2p.core.edges.signatures import next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.state.batches import AppendBatch, Batch
 from kvp2p.core.state.store_port import Identity
@@ -97,27 +98,18 @@ class Mesh:
         """Return the signing key that the leader has."""
         return decode_row_value(self.system_row(SIGNING_KEY), SigningRow)
 
-    def join(
-        self, name: str, site: str | None, patterns: Sequence[str], *, is_writable: bool
-    ) -> Put:
+    def join(self, name: str, site: str) -> Put:
         """Add an edge that has joined, but not started. Return the write that admits it."""
-        random = self.seeds.random(f"edge {name}")
-        lan = site or name
+        edge = self.add_host(name, site, self.seeds.random(f"edge {name}"))
+        return edge_put(name, EdgeRow(edge.public_key, site, edge.url), None)
+
+    def add_host(self, name: str, lan: str, random: Random) -> EdgeHost:
+        """Add a machine with a new key and an empty store."""
         secret = random.randbytes(32)
         store = self.new_store(name)
         edge = self._edge_type(self.around, name, lan, self.place_of(lan), store, secret, random)
         self.edges.append(edge)
-        return edge_put(
-            name,
-            EdgeRow(
-                public_key=PrivateKey(secret).public_key,
-                namespaces=tuple(patterns),
-                site=site,
-                url=edge.url if site else "",
-                is_writable=is_writable,
-            ),
-            None,
-        )
+        return edge
 
     def new_store(self, name: str) -> MemoryStore:
         """Return the store that an edge has after its join."""

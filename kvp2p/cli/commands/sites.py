@@ -1,0 +1,322 @@
+"""`kvp2p site`: set, list, remove and import sites.
+
+Keeps true: `import` checks its whole file before it changes anything. It writes only the sites that
+differ, so it can be repeated. If it stops early, it says which of them it has written.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+
+import msgspec
+
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
+from kvp2p.cli.file_arguments import file_or_dash, open_input
+from kvp2p.cli.output import confirm, print_table, say
+from kvp2p.cli.parameters import Argument, Option
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.client.admin_documents import EdgeList, SiteSettings
+from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
+from kvp2p.client.status.edges import shown_rights, some_of
+from kvp2p.client.status.wording import counted
+from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, matches_title
+from kvp2p.core.data.sites import NO_RIGHTS, Rights
+from kvp2p.core.ids import LOOKS_LIKE_ID
+from kvp2p.core.limits import API_BODY_BYTES_MAX, SITES_MAX, SITES_PER_WRITE_MAX
+
+if TYPE_CHECKING:
+    from kvp2p.client.client import Client
+
+_FILE_BYTES_MAX: Final = 1_024 * SITES_MAX  # guess
+_BATCH_BYTES_MAX: Final = API_BODY_BYTES_MAX // 2  # the rows also have their provenance
+_Name = Annotated[str, Argument(metavar="SITE", help="Name of the site.")]
+
+
+class _Change(NamedTuple):
+    """The rights of a site before and after an import. None: the site does not exist."""
+
+    name: str
+    before: Rights | None
+    after: Rights | None
+
+    @property
+    def action(self) -> str:
+        return "create" if self.before is None else "remove" if self.after is None else "change"
+
+
+@with_session
+def change(
+    session: Session,
+    name: _Name,
+    read: Annotated[
+        list[str] | None, Option(metavar="PATTERN", help="Hold these namespaces. Repeatable.")
+    ] = None,
+    write: Annotated[
+        list[str] | None,
+        Option(metavar="PATTERN", help="Hold these, and pass on writes to them. Repeatable."),
+    ] = None,
+    write_only: Annotated[
+        list[str] | None,
+        Option(metavar="PATTERN", help="Pass on writes to these, but never hold them. Repeatable."),
+    ] = None,
+) -> None:
+    """Create a site, or replace all its rights. They apply to each of its edges.
+
+    A pattern is the id of a namespace, or a title in which * matches any text. Namespaces that are
+    created later match, too. One that matches --write-only is never held, whatever else it matches.
+
+    The edges fetch their new namespaces, and delete the others. An edge that is away does this when
+    it returns. A write through an edge also needs a token that permits it.
+
+    Examples:
+      kvp2p site set berlin --read common --read prices --write shop-berlin
+      kvp2p site set paris --read 'menu-*' --write-only sales
+    """
+    rights = Rights(tuple(read or ()), tuple(write or ()), tuple(write_only or ())).normalized()
+    _require_valid(name, rights)
+    with session.client() as client:
+        before = _rights_by_name(client.sites(linearizable=True)).get(name, NO_RIGHTS)
+        unmatched = _unmatched(client, [rights])
+        site = client.set_site(
+            name, read=rights.read, write=rights.write, write_only=rights.write_only
+        )
+    if session.as_json:
+        print_json({**msgspec.to_builtins(site), "unmatched": unmatched})
+        return
+    say(f"The site {name} has the rights {shown_rights(rights)}.")
+    if before not in (NO_RIGHTS, rights):
+        say(f"Before, it had {shown_rights(before)}.")
+    _warn_of_unmatched(unmatched)
+    if not site.edges:
+        say(f"To add edges: kvp2p join-token create --site {name}")
+
+
+@with_session
+def list_sites(session: Session) -> None:
+    """List the sites with their rights, and count their edges by state.
+
+    `kvp2p edge list --site SITE` shows the edges of one site.
+
+    Example:
+      kvp2p site list
+    """
+    with session.client() as client:
+        sites = client.sites()
+    if session.as_json:
+        print_json({"sites": sites})
+        return
+    states = {
+        site.name: ", ".join(f"{count} {state}" for state, count in site.states.items() if count)
+        for site in session.ask(EdgeList, "GET", "/edges?limit=0").sites
+    }
+    rows = (
+        (
+            site.name,
+            states.get(site.name, "none"),
+            *(", ".join(patterns) or "-" for patterns in (site.read, site.write, site.write_only)),
+        )
+        for site in sites
+    )
+    print_table(("SITE", "EDGES", "READ", "WRITE", "WRITE-ONLY"), rows, folds="READ")
+    if not sites:
+        say("The cluster has no sites. To create one: kvp2p site set --help")
+
+
+@with_session
+def remove(
+    session: Session,
+    name: _Name,
+    with_edges: Annotated[
+        bool, Option("--with-edges", help="First remove its edges, as `kvp2p edge remove` does.")
+    ] = False,
+    yes: Yes = False,
+) -> None:
+    """Remove a site, and revoke its join tokens.
+
+    Without --with-edges, the site must have no edges. `kvp2p edge set --site` moves an edge.
+
+    Example:
+      kvp2p site remove berlin --with-edges
+    """
+    with session.client() as client:
+        edges = [edge.name for edge in client.edges(site=name).edges] if with_edges else []
+    if not yes:
+        also = f" and its edges {some_of(edges, len(edges))}" if edges else ""
+        confirm(f"Remove the site {name}{also} for good?", "nothing was removed")
+    with session.client() as client:
+        for edge in edges:
+            client.remove_edge(edge)
+            if not session.as_json:
+                say(f"Removed {edge}.")
+        client.remove_site(name)
+    report(session, {"removed": name, "edges": edges}, f"Removed the site {name}.")
+
+
+@with_session
+def import_sites(
+    session: Session,
+    file: Annotated[Path, Argument(help="A TOML file; - is stdin.", parser=file_or_dash)],
+    dry_run: Annotated[
+        bool, Option("--dry-run", help="Only show what differs, and change nothing.")
+    ] = False,
+    prune: Annotated[
+        bool, Option("--prune", help="Also remove the sites that the file does not have.")
+    ] = False,
+) -> None:
+    """Create and change sites so that they have the rights in a file, and show what differed.
+
+    The file has a table for each site, with the lists of `kvp2p site set`:
+      [sites.berlin]
+      read = ["common", "prices"]
+      write = ["shop-berlin"]
+      write_only = ["sales"]
+
+    An invalid file changes nothing. Up to 128 sites change in one atomic write. If a later write
+    fails, the command says how far it got; run it again. --prune removes only sites without edges.
+
+    Examples:
+      kvp2p site import sites.toml --dry-run
+      kvp2p site import sites.toml
+    """
+    wanted = _read_file(file)
+    with session.client() as client:
+        sites = client.sites(linearizable=True)
+        unmatched = _unmatched(client, wanted.values())
+    present = _rights_by_name(sites)
+    absent = [site for site in sites if site.name not in wanted]
+    if prune and (used := [site.name for site in absent if site.edges]):
+        message = f"the file lacks {some_of(used, len(used))}, where edges are; nothing was changed"
+        advice = "Add these sites to the file, or first remove or move their edges."
+        raise Failure(REFUSED, "bad_request", message, advice)
+    names = [*sorted(wanted), *(site.name for site in absent if prune)]
+    compared = (_Change(name, present.get(name), wanted.get(name)) for name in names)
+    changes = [step for step in compared if step.before != step.after]
+    if not session.as_json and changes:
+        rows = ((step.action, step.name, _difference(step)) for step in changes)
+        print_table(("ACTION", "SITE", "RIGHTS"), rows, folds="RIGHTS")
+    if not dry_run:
+        _apply(session, changes)
+    kept = [] if prune else [site.name for site in absent]
+    if session.as_json:
+        listed = [{"action": step.action, **step._asdict()} for step in changes]
+        document = {"dry_run": dry_run, "changes": listed, "kept": kept, "unmatched": unmatched}
+        print_json(msgspec.to_builtins(document))
+        return
+    _warn_of_unmatched(unmatched)
+    if kept:
+        say(f"Not in the file: {some_of(kept, len(kept))}. To remove such sites, add --prune.")
+    same = len(names) - len(changes)
+    verb = "Would write" if dry_run else "Wrote"
+    say(f"{verb} {counted(len(changes), 'site')}; {same} without a difference.")
+
+
+def _read_file(file: Path) -> dict[str, Rights]:
+    with open_input(file) as stream:
+        text = stream.read(_FILE_BYTES_MAX + 1)
+    if len(text) > _FILE_BYTES_MAX:
+        usage(f"{stream.name} is too large; the limit is {_FILE_BYTES_MAX} bytes")
+    try:
+        document = tomllib.loads(text.decode("utf-8-sig"))
+    except (ValueError, RecursionError) as error:
+        usage(f"{stream.name} is not valid TOML: {error}")
+    tables = document.get("sites")
+    if len(document) != 1 or not isinstance(tables, dict):
+        usage(f"{stream.name} must have one table for each site, such as [sites.berlin]")
+    wanted = {}
+    for name, table in tables.items():
+        try:
+            wanted[name] = msgspec.convert(table, SiteRequest).rights()
+        except msgspec.ValidationError as error:
+            usage(
+                f"the site {name[:80]!r} is invalid: {str(error)[:200]}. A site has the lists "
+                'read, write and write_only. Quote a name with a dot: [sites."a.b"]'
+            )
+        _require_valid(name, wanted[name])
+    return wanted
+
+
+def _require_valid(name: str, rights: Rights) -> None:
+    if not re.match(NAME_PATTERN, name):
+        usage(f"invalid site name {name[:80]!r}; use {NAME_RULE}")
+    if reason := rights.why_invalid():
+        usage(f"the site {name} is invalid: {reason}")
+
+
+def _apply(session: Session, changes: list[_Change]) -> None:
+    """Write the changes in their order. A Failure says how many of them are written."""
+    done = 0
+    try:
+        with session.client() as client:
+            for batch in _batches(changes):
+                client.admin("POST", "/sites", SitesRequest(batch))
+                done += len(batch)
+            for removal in changes[done:]:
+                client.remove_site(removal.name)
+                done += 1
+    except Failure as failure:
+        rest = "the next ones may be" if failure.status == UNKNOWN else "the others are not"
+        failure.message += f". The first {done} of {len(changes)} changes are written, and {rest}"
+        failure.advice = "Run the command again: it writes only what still differs."
+        failure.document["written"] = [step.name for step in changes[:done]]
+        raise
+
+
+def _batches(changes: Iterable[_Change]) -> Iterator[list[NamedSiteRequest]]:
+    """Yield the sites that are created or changed, as many at a time as a request can have."""
+    batch: list[NamedSiteRequest] = []
+    batch_bytes = 0
+    for name, _, rights in changes:
+        if rights is None:
+            continue
+        site = NamedSiteRequest(rights.read, rights.write, rights.write_only, name=name)
+        size = len(msgspec.json.encode(site))
+        if batch and (len(batch) == SITES_PER_WRITE_MAX or batch_bytes + size > _BATCH_BYTES_MAX):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(site)
+        batch_bytes += size
+    if batch:
+        yield batch
+
+
+def _difference(step: _Change) -> str:
+    """Return the rights that a site gains and loses, such as "+read prices, -write menu"."""
+    before, after = _each_right(step.before or NO_RIGHTS), _each_right(step.after or NO_RIGHTS)
+    gained = [f"+{right}" for right in after if right not in before]
+    return ", ".join([*gained, *(f"-{right}" for right in before if right not in after)])
+
+
+def _each_right(rights: Rights) -> list[str]:
+    lists = {"read": rights.read, "write": rights.write, "write-only": rights.write_only}
+    return [f"{right} {pattern}" for right, patterns in lists.items() for pattern in patterns]
+
+
+def _rights_by_name(sites: Iterable[SiteSettings]) -> dict[str, Rights]:
+    return {
+        site.name: Rights(tuple(site.read), tuple(site.write), tuple(site.write_only))
+        for site in sites
+    }
+
+
+def _unmatched(client: Client, all_rights: Iterable[Rights]) -> list[str]:
+    """Return the patterns that match no title now. An id may be of another account."""
+    titles = {namespace.title for namespace in client.namespaces()}
+    patterns = {pattern for rights in all_rights for pattern in rights.patterns}
+
+    def is_matched(pattern: str) -> bool:
+        if "*" not in pattern:
+            return pattern in titles or bool(LOOKS_LIKE_ID.fullmatch(pattern))
+        literal = max(pattern.split("*"), key=len)  # this search is much faster than a match
+        return any(matches_title(pattern, title) for title in titles if literal in title)
+
+    return sorted(pattern for pattern in patterns if not is_matched(pattern))
+
+
+def _warn_of_unmatched(patterns: list[str]) -> None:
+    if patterns:
+        some = some_of([repr(pattern) for pattern in patterns], len(patterns))
+        say(f"No namespace matches {some} now. Those that are created later will.")

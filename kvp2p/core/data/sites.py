@@ -1,0 +1,166 @@
+"""Sites, and their rights: what the edges of a site hold, and what they may write.
+
+Decides: the rows of sites, and which right a site has to a namespace.
+Keeps true
+* E3: a change of a site voids the certificates of all its edges, with one row in the same write.
+* A namespace that matches a write-only pattern is never held, whatever else it matches.
+In and out: typed values in, writes out. An invalid row counts as missing, and gives no right.
+
+    site/{name}               a `SiteRow`. Only members have it.
+    revoked/{stream}/{name}   no value. It voids all older certificates of this site, and expires
+                              after them. Only the site's new stream, whose id is in hex, has it.
+                              No member sends the old stream to the site after the change.
+    write-only/{32 hex}       only at an edge: the row of a namespace that it may write, but does
+                              not hold. Readers do not look here, so they find no such namespace.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from msgspec import field
+
+from kvp2p.core.data.edges import (
+    REVOKED_PREFIX,
+    Patterns,
+    StreamId,
+    matches,
+    revocation,
+    stream_of,
+)
+from kvp2p.core.data.operations import Condition, Delete, Put
+from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
+from kvp2p.core.data.row import row_body
+from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
+    StoredNamespace,
+    decode_value,
+    encode_value,
+    namespace_of_key,
+    shows_namespace,
+)
+from kvp2p.core.formats import MapStruct
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, Version
+from kvp2p.core.limits import EDGE_PATTERNS_MAX
+
+SITE_PREFIX: Final = b"site/"
+WRITE_ONLY_PREFIX: Final = b"write-only/"
+_OF_SITE: Final = re.compile("([0-9a-f]{32})(/.*)")
+
+
+class Rights(MapStruct, frozen=True, omit_defaults=True):
+    """The patterns of a site: ids, or titles in the first account, where `*` matches any text.
+
+    read         its edges hold these namespaces
+    write        they hold them, and pass on writes to them
+    write_only   they pass on writes to them, and never hold them
+    """
+
+    read: Patterns = field(name="read", default=())
+    write: Patterns = field(name="write", default=())
+    write_only: Patterns = field(name="write_only", default=())
+
+    @property
+    def held(self) -> tuple[str, ...]:
+        """The patterns of the namespaces that the edges hold, unless those are write-only."""
+        return (*self.read, *self.write)
+
+    @property
+    def patterns(self) -> tuple[str, ...]:
+        """The patterns of all rights."""
+        return (*self.held, *self.write_only)
+
+    @property
+    def stream(self) -> StreamId:
+        """The stream of the edges. It is the same for `read` and `write`."""
+        return stream_of(self.held, self.write_only)
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether the edges pass on any writes."""
+        return bool(self.write or self.write_only)
+
+    def holds(self, namespace: StoredNamespace, first: AccountId) -> bool:
+        """Return whether the edges hold a namespace. `first` is the first account."""
+        is_named = matches(self.held, namespace, first)
+        return is_named and not matches(self.write_only, namespace, first)
+
+    def may_write(self, namespace: StoredNamespace, first: AccountId) -> bool:
+        """Return whether the edges may pass on writes to a namespace."""
+        return matches((*self.write, *self.write_only), namespace, first)
+
+    def normalized(self) -> Rights:
+        """Return the same rights in sorted lists, each pattern only with its greatest right."""
+        return Rights(
+            read=tuple(sorted({*self.read} - {*self.write})),
+            write=tuple(sorted({*self.write})),
+            write_only=tuple(sorted({*self.write_only})),
+        )
+
+    def why_invalid(self) -> str:
+        """Return why an administrator may not give these rights to a site, or ""."""
+        patterns = {*self.patterns}
+        if not patterns:
+            return "it has no pattern; name a namespace to read, to write, or only to write"
+        if len(patterns) > EDGE_PATTERNS_MAX:
+            return f"it has {len(patterns)} patterns; the limit is {EDGE_PATTERNS_MAX}. Use *"
+        if not all(map(str.isprintable, patterns)):
+            return "a pattern has unprintable characters; remove them"
+        if both := sorted({*self.held} & {*self.write_only}):
+            return f"{both[0][:80]!r} is both held and write-only; choose one"
+        return ""
+
+
+NO_RIGHTS: Final = Rights()
+
+
+class SiteRow(MapStruct, frozen=True, omit_defaults=True):
+    """A site. All its edges have its rights, and link to each other."""
+
+    rights: Rights = field(name="rights")
+    provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
+
+
+def site_key(name: str) -> bytes:
+    """Return the key of a site's row."""
+    return SITE_PREFIX + name.encode()
+
+
+def site_creation(name: str, site: SiteRow) -> Put:
+    """Return the write of a new site. It may be part of an atomic write."""
+    value = encode_value(site)
+    return Put(SYSTEM_NAMESPACE, site_key(name), value, condition=Condition.ABSENT, is_atomic=True)
+
+
+def site_change(name: str, site: SiteRow, replaces: Version) -> tuple[Put, Put]:
+    """Return the atomic write that changes a site, if its row has this version."""
+    value, condition = encode_value(site), Condition.VERSION_IS
+    put = Put(SYSTEM_NAMESPACE, site_key(name), value, None, 0, condition, replaces, is_atomic=True)
+    return revocation(f"{site.rights.stream.hex()}/{name}"), put
+
+
+def site_removal(name: str, replaces: Version) -> Delete:
+    """Return the write that removes a site without edges. It may be part of an atomic write."""
+    return Delete(SYSTEM_NAMESPACE, site_key(name), Condition.VERSION_IS, replaces, is_atomic=True)
+
+
+def write_only_key(namespace_key: bytes) -> bytes:
+    """Return the key under which an edge has the row of a write-only namespace."""
+    return WRITE_ONLY_PREFIX + namespace_key.removeprefix(NAMESPACE_PREFIX)
+
+
+def decode_write_only(key: bytes, row: bytes) -> StoredNamespace | None:
+    """Return the namespace in a row under `write-only/`, or None if it is hidden or invalid."""
+    namespace = namespace_of_key(NAMESPACE_PREFIX + key.removeprefix(WRITE_ONLY_PREFIX))
+    return decode_value(row_body(row), StoredNamespace, namespace) if shows_namespace(row) else None
+
+
+def decode_revocation(key: bytes) -> tuple[StreamId | None, str]:
+    """Return the only stream that has a revocation, if any, and the name that it revokes.
+
+    That is the name of an edge, or a slash and the name of a site.
+    """
+    name = key.removeprefix(REVOKED_PREFIX).decode("ascii", "replace")
+    of_site = _OF_SITE.fullmatch(name)
+    return (StreamId(bytes.fromhex(of_site[1])), of_site[2]) if of_site else (None, name)

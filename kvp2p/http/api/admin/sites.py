@@ -1,0 +1,163 @@
+"""The sites: list, set and remove them.
+
+Decides: which rights a site may get, and when it may be removed.
+Keeps true:
+* A request changes all its sites in one atomic write, or none. It fails if one of their rows has
+  changed since it was read. A site that has the wanted rights already is not written.
+* A site with edges is not removed. Its join tokens end with it, so they admit no edge to a later
+  site of the same name.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import SiteList, SiteSettings
+from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
+from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms
+from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, decode_row_value
+from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Outcome, Put, write_bytes
+from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.row import row_expires_at, row_version
+from kvp2p.core.data.sites import Rights, SiteRow, site_change, site_creation, site_removal
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.edges.publisher.directory import Directory, KnownSite
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, SITES_MAX
+from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.http.api.admin.bodies import read_request
+from kvp2p.http.api.admin.cluster import empty_response
+from kvp2p.http.api.admin.edges import EdgeSurvey
+from kvp2p.http.api.admin.join_tokens import site_not_found
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.runtime.ipc.node_client import NodeClient
+
+
+class AdminSites:
+    """The routes under /admin/v1/sites."""
+
+    def __init__(
+        self, permissions: ClusterPermissions, node: NodeClient, survey: EdgeSurvey
+    ) -> None:
+        self._permissions = permissions
+        self._node = node
+        self._survey = survey
+
+    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return all sites, ordered by name."""
+        self._permissions.require(request, Permission.ADMIN)
+        directory = self._survey.directory()
+        sites = [
+            _describe(name, directory.sites[name].row.rights, directory)
+            for name in sorted(directory.sites)
+        ]
+        body = msgspec.json.encode(SiteList(sites=sites))  # `json_response` is slow for many
+        return Response(body, 200, {"Cache-Control": "no-store"}, "application/json")
+
+    async def set_one(self, request: Request) -> Response:
+        """Create the site whose name is in the path, or replace its rights."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        name = request.path_params["site"]
+        if not re.match(NAME_PATTERN, name):
+            raise RequestError("bad_request", f"invalid site name {name[:80]!r}; use {NAME_RULE}")
+        asked = await read_request(request, SiteRequest)
+        (site,) = await self._set(request, {name: asked.rights()})
+        return json_response(site)
+
+    async def set_many(self, request: Request) -> Response:
+        """Create several sites, or replace their rights. Other sites stay."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        asked: Sequence[NamedSiteRequest] = (await read_request(request, SitesRequest)).sites
+        wanted = {site.name: site.rights() for site in asked}
+        if len(wanted) < len(asked):
+            raise RequestError("bad_request", "two sites have the same name; nothing was changed")
+        return json_response(SiteList(sites=[*await self._set(request, wanted)]))
+
+    async def _set(self, request: Request, wanted: dict[str, Rights]) -> Sequence[SiteSettings]:
+        guarded(request).subject = json.dumps(msgspec.to_builtins(wanted))
+        for name, rights in wanted.items():
+            if reason := rights.why_invalid():
+                raise RequestError("bad_request", f"the site {name} is invalid: {reason}")
+        require_acked(await self._node.read_index())  # this node may lack the latest rows
+        lineage = self._permissions.require(request, Permission.ADMIN).lineage
+        directory = self._survey.directory()
+        if len(directory.sites) + sum(name not in directory.sites for name in wanted) > SITES_MAX:
+            message = f"the cluster has {len(directory.sites)} sites; the limit is {SITES_MAX}"
+            raise RequestError("bad_request", f"{message}. First remove some", SITES_MAX)
+        writes = tuple(
+            operation
+            for name, rights in wanted.items()
+            for operation in _setting(name, rights, directory.sites.get(name), lineage)
+        )
+        if (size := write_bytes(writes)) > ATOMIC_BYTES_MAX:
+            message = f"the sites take {size} bytes; the limit is {ATOMIC_BYTES_MAX}. Send fewer"
+            raise RequestError("bad_request", message, ATOMIC_BYTES_MAX)
+        if writes:
+            require_acked(await self._write(request, writes))
+        return [_describe(name, rights, directory) for name, rights in wanted.items()]
+
+    async def remove(self, request: Request) -> Response:
+        """Remove a site that has no edges, and revoke its join tokens."""
+        self._permissions.require(request, Permission.ADMIN)
+        name = request.path_params["site"]
+        require_acked(await self._node.read_index())  # this node may lack an edge or a join token
+        # Read the join tokens first. An edge that joins later changes one, so the write fails.
+        revocations = self._join_token_deletes(request, name)
+        directory = self._survey.directory()
+        known = directory.sites.get(name)
+        if known is None:
+            raise site_not_found(name)
+        if edges := directory.edges_of(name):
+            raise RequestError(
+                "bad_request",
+                f"the site {name} has edges, such as {min(edges)}; nothing was removed. First move "
+                f"or remove them, or run `kvp2p site remove {name} --with-edges`",
+            )
+        writes = [*revocations, site_removal(name, known.version)]
+        while len(writes) > ATOMIC_OPERATIONS_MAX:
+            require_acked(await self._write(request, writes[: ATOMIC_OPERATIONS_MAX // 2]))
+            del writes[: ATOMIC_OPERATIONS_MAX // 2]
+        return empty_response(await self._write(request, writes))
+
+    def _join_token_deletes(self, request: Request, site: str) -> Sequence[Delete]:
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            return [
+                Delete(SYSTEM_NAMESPACE, key, Condition.VERSION_IS, row_version(row), True)
+                for key, row in system_rows_under(view.transaction, JOIN_PREFIX)
+                if (terms := decode_row_value(row, JoinTerms)) and terms.edge
+                if terms.edge.site == site and row_expires_at(row) > self._permissions.replica.now()
+            ]
+
+    async def _write(self, request: Request, operations: Sequence[Put | Delete]) -> Outcome:
+        return await submit_write(request, self._node, operations, acknowledge=Acknowledge.MAJORITY)
+
+
+def _setting(
+    name: str, rights: Rights, known: KnownSite | None, lineage: tuple[str, ...]
+) -> tuple[Put | Delete, ...]:
+    """Return the operations after which a site has these rights."""
+    if known is None:
+        return (site_creation(name, SiteRow(rights, Provenance(lineage))),)
+    if known.row.rights == rights:
+        return ()
+    changed = SiteRow(rights, known.row.provenance.changed(lineage))
+    return site_change(name, changed, known.version)
+
+
+def _describe(name: str, rights: Rights, directory: Directory) -> SiteSettings:
+    return SiteSettings(
+        name=name,
+        read=list(rights.read),
+        write=list(rights.write),
+        write_only=list(rights.write_only),
+        edges=len(directory.edges_of(name)),
+    )
