@@ -33,6 +33,7 @@ from kvp2p.core.errors import ValueUnavailable
 from kvp2p.core.ids import EpochId, NamespaceId, Stamp, make_version
 from kvp2p.http.gateway.connection import connection, repeated_get
 from kvp2p.http.gateway.connection.slow_requests import SlowQueue
+from kvp2p.http.gateway.native.get import GetHandler
 from kvp2p.http.gateway.request.exchange import Exchange, Route
 from kvp2p.http.gateway.request.routes import resolve, resolve_without_token
 from kvp2p.http.gateway.response import values
@@ -448,7 +449,10 @@ async def test_repeated_get_waits_for_a_version_that_readers_do_not_see(
         assert await status_for(make_version(1, Stamp(1), EpochId(b"else")).hex()) != 200
         third = r.writer.put(b"k", b"3")
         pending = [Mock(since=bytes.fromhex(second))]  # the third write lacks a chunk
-        with patch.object(StoreReadTransaction, "pending_rows", lambda _: iter(pending)):
+        with (
+            patch.object(StoreReadTransaction, "pending_rows", lambda _: iter(pending)),
+            patch.object(GetHandler, "why_incomplete", return_value="it is receiving this key"),
+        ):
             assert [await status_for(version) for version in (second, third)] == [200, 503]
 
 

@@ -459,8 +459,16 @@ async def test_version_is_not_covered_while_its_value_lacks_chunks(short_tmp_pat
             txn.put_pending(
                 PendingRow(version_of(version), NAMESPACE, b"k", b"", version_of(small))
             )
-        for wanted, is_here in ((small, True), (version, False), (later, False)):
-            await wire.ask(request("GET", "/v1/words/s", headers={"KV-Min-Version": wanted}))
+        for path, wanted, is_here in (
+            ("/s", small, True),
+            ("/s", later, True),  # the value of another key does not concern it
+            ("?prefix=s", later, True),
+            ("/k", version, False),
+            ("?prefix=k", later, False),
+            ("/s?history", later, False),
+        ):
+            r.node.awaited.clear()
+            await wire.ask(request("GET", f"/v1/words{path}", headers={"KV-Min-Version": wanted}))
             assert bool(r.node.awaited) is not is_here
         with r.writer.store.write() as txn:
             txn.delete_pending(version_of(version))

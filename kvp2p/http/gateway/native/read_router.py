@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
@@ -41,6 +42,7 @@ from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import is_left_behind
 
 _ASK_AGAIN_SECONDS: Final = 0.02  # guess: time for the node to store some chunks or rows
+_ROUTES_OF_KEYS: Final = (Route.KEY, Route.KEYS, Route.NAMESPACE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +63,7 @@ class ReadRouter:
         """Return what `answer` returns, or None if the read must wait first."""
         fields = exchange.fields
         if fields.has_options and (
-            fields.wait() or fields.is_linearizable() or not self._has_version(fields.min_version())
+            fields.wait() or fields.is_linearizable() or not self._has_version(exchange)
         ):
 
             async def answer_later() -> Response | None:  # async is required by `_wait`
@@ -96,9 +98,20 @@ class ReadRouter:
 
         self._wait(exchange, partial(self.history.keys_at, exchange), answer)
 
-    def _has_version(self, version: Version | None) -> bool:
-        """Return whether readers see the write with this version, and all earlier writes [I3]."""
-        return version is None or self.view.has_version(version)
+    def _has_version(self, exchange: Exchange) -> bool:
+        """Return whether a read sees all writes up to its KV-Min-Version [I3].
+
+        The large value of another key may take minutes on a thin line, and does not concern it.
+        """
+        version = exchange.fields.min_version()
+        if version is None or self.view.has_version(version):
+            return True
+        view = self.view.open()
+        is_reached = version <= view.position and not view.transaction.epoch.excludes(version)
+        with suppress(RequestError):  # the answer reports it
+            if is_reached and exchange.route in _ROUTES_OF_KEYS:
+                return not self.get_handler.why_incomplete(exchange)
+        return False
 
     def _wait(
         self,
@@ -115,7 +128,7 @@ class ReadRouter:
         if wait is not None:
             fields.require_local("a read with KV-Wait")
         is_linearizable = fields.is_linearizable() or exchange.route is Route.PAST
-        has_version = self._has_version(version)
+        has_version = self._has_version(exchange)
         try:
             if is_linearizable:
                 self.view.token(exchange.authorization)
@@ -132,7 +145,7 @@ class ReadRouter:
 
         async def read_later() -> Response | None:
             if version is not None and not has_version:
-                await self._wait_for_version(version)
+                await self._wait_for_version(exchange, version)
             if wait is not None:
                 seconds, known = wait
                 await self._wait_for_change(exchange, seconds, known, done)
@@ -142,13 +155,13 @@ class ReadRouter:
 
         self.delayed.wait_for(exchange, read_later)
 
-    async def _wait_for_version(self, version: Version) -> None:
+    async def _wait_for_version(self, exchange: Exchange, version: Version) -> None:
         if self.view.open().transaction.epoch.has_dropped(version):
             raise _version_lost(version)
         self.view.close()
         outcome = await self.node.await_version(version, self.min_version_wait_ms)
         # The node and this process use the same store, so a new view covers the version.
-        if outcome.ending != Ending.ACKED and not self._has_version(version):
+        if outcome.ending != Ending.ACKED and not self._has_version(exchange):
             if await self._is_lost(version):
                 raise _version_lost(version)
             raise RequestError(
