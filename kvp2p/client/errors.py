@@ -20,7 +20,12 @@ from typing import ClassVar
 
 from kvp2p.client.steps import ConnectionLost, NotSent, Response
 from kvp2p.core.errors import Blame, KvError
-from kvp2p.core.limits import WRITE_DEADLINE_MS, WRITE_LARGE_MS_PER_MIB
+from kvp2p.core.limits import (
+    EDGE_WRITE_BYTES_PER_SECOND,
+    EDGE_WRITE_SECONDS_MAX,
+    WRITE_DEADLINE_MS,
+    WRITE_LARGE_MS_PER_MIB,
+)
 
 
 class RequestFailed(KvError):
@@ -118,6 +123,7 @@ def failure_of(
     """Return the error for a lost connection to `url`, or for a response that is no success."""
     # Twice the deadline, because the request may not have reached the node yet. Guess.
     wait_s = (2 * WRITE_DEADLINE_MS + WRITE_LARGE_MS_PER_MIB * (body_bytes >> 20)) / 1_000
+    wait_s += min(body_bytes // EDGE_WRITE_BYTES_PER_SECOND, EDGE_WRITE_SECONDS_MAX)
     if isinstance(result, NotSent):
         return Unavailable("not_sent", result.reason)
     if isinstance(result, ConnectionLost):

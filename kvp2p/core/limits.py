@@ -648,6 +648,10 @@ EDGE_LINKS_MAX: Final = 16  # that an edge accepts, and again as many that are n
 EDGE_HOPS_MAX: Final = 64  # the depth of a tree
 EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certificates for void
 EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; guess
+# The time of a chunk from a gateway to a member, while bytes flow: eight chunks at 32 kbit/s
+EDGE_CHUNK_TIMEOUT_MS: Final = 600_000
+EDGE_WRITE_BYTES_PER_SECOND: Final = 3_000  # a write gets a second more for so many; 32 kbit/s
+EDGE_WRITE_SECONDS_MAX: Final = (WRITE_TIMEOUT_MS_MAX - WRITE_DEADLINE_MS) // 1_000  # but no more
 EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at a member
 EDGE_UPLOADS_MAX: Final = UPLOADS_MAX // 8  # large values that one edge is uploading to a member
 PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess

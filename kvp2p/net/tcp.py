@@ -63,7 +63,8 @@ class CountingStream(trio.abc.Stream):
 class TcpStream(CountingStream):
     """Takes the socket of a connected `trio.SocketStream`, which cannot be used afterwards.
 
-    `socket` is non-blocking, and encrypted after `start_tls`.
+    `socket` is non-blocking, and encrypted after `start_tls`. `on_partial_record` is called when
+    bytes have arrived that do not complete a TLS record.
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -76,6 +77,7 @@ class TcpStream(CountingStream):
         # True when the last read filled its buffer, so that more bytes are probably waiting
         self._is_more_likely = False
         self._peeked = b""
+        self.on_partial_record: Callable[[], None] = lambda: None
 
     async def start_tls(
         self, context: ssl.SSLContext, *, server_side: bool, host: str | None = None
@@ -114,10 +116,12 @@ class TcpStream(CountingStream):
                 await trio.lowlevel.checkpoint()
             else:
                 await trio.lowlevel.wait_readable(self._open_socket())
-            self._is_more_likely = False
+            was_readable, self._is_more_likely = not self._is_more_likely, False
             try:
                 data = self.socket.recv(wanted)
             except BlockingIOError:
+                if was_readable:
+                    self.on_partial_record()
                 continue
             except OSError as error:
                 raise self._broken("read", error) from error

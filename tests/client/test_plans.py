@@ -9,6 +9,7 @@ import pytest
 
 from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.documents import Change
+from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import Nodes
 from kvp2p.client.steps import Deliver, Pause, Receive, Response, SendRequest
 from kvp2p.client.watching import EVENT_BYTES_MAX, EventStream, ValueFetcher, watch_events
@@ -61,6 +62,13 @@ def test_write_is_not_repeated_without_proof(answer: Response, wait_s: int) -> N
     with pytest.raises(OutcomeUnknown) as raised:
         steps_of_a_write([answer, STORED])
     assert raised.value.wait_s == wait_s
+
+
+@pytest.mark.parametrize(("body_bytes", "wait_s"), [(30_000, 20), (25 << 20, 90)])
+def test_large_write_may_be_on_its_way_for_longer(body_bytes: int, wait_s: int) -> None:
+    failure = failure_of(error(502, None), "a", is_write=True, body_bytes=body_bytes)
+    assert isinstance(failure, OutcomeUnknown)
+    assert failure.wait_s == wait_s
 
 
 def test_events_are_the_same_wherever_the_stream_is_split() -> None:

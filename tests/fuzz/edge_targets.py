@@ -36,6 +36,7 @@ from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import MS, dialler_context
 from kvp2p.core.edges.edge.machine import EdgeMachine
 from kvp2p.core.edges.edge.store import apply_edge_batch, summarize_edge
+from kvp2p.core.edges.link_flow import LinkFlow
 from kvp2p.core.edges.messages import EdgeMessage, decode_message, decode_signed, encode
 from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
@@ -98,10 +99,15 @@ class Step(IntEnum):
 
 
 def feed_delta(data: bytes) -> None:
-    """Decode a message, and a signed document of each kind."""
+    """Decode a message, a frame, and a signed document of each kind."""
     with suppress(RemoteProtocolError):
         message = decode_message(data)
         assert decode_message(encode(message)) == message, "a message has changed"
+    with suppress(RemoteProtocolError):
+        flow = LinkFlow()
+        for _ in range(2):  # the second fragment may end a message
+            flow.receive(data, len(data), 0)
+            flow.take(0)
     for kind in _SIGNED:
         with suppress(RemoteProtocolError):
             document = decode_signed(data, kind)
@@ -348,6 +354,7 @@ def _examples() -> list[EdgeMessage]:
         messages.Prune(),
         messages.More(),
         messages.Lacks(),
+        messages.Busy(1_000),
         messages.Graft(VERSION_ZERO),
         messages.Goodbye(messages.NOT_ADMITTED, "go"),
         messages.Announce(VERSION_ZERO, "thief", 0),
@@ -368,7 +375,8 @@ def delta_seeds() -> list[bytes]:
     writes = ((_MENU, b"tea", bytes(600), None),)
     delta = messages.Delta(FIRST_EPOCH, bytes(8), None, VERSION_ZERO, 0, 0, writes)
     packed = bytes(64) + messages.encode_packed(delta)
-    return [*map(encode, _examples()), *filter(None, inner), packed]
+    frames = [messages.Confirm(), messages.Fragment(0, encode(messages.Prune()), is_last=True)]
+    return [*map(encode, [*_examples(), *frames]), *filter(None, inner), packed]
 
 
 def edges_seeds() -> list[bytes]:

@@ -10,6 +10,7 @@ const SILENCE_MS_MAX = 25_000; // nodes send a heartbeat every 10 s
 const PAUSE_MS_MIN = 100;
 const PAUSE_MS_MAX = 2_000;
 const SETTLE_SECONDS = 10; // twice the deadline of a write; a node adds 1 s for each MiB
+const LINE_SECONDS_MAX = 55; // an edge adds 1 s for each 3 000 bytes, up to this
 const GET_MANY_ATTEMPTS = 5; // guess: large values seldom change
 const TITLE_WAIT_MS = 10_000; // as long as a node lets a watch wait for its title
 const INCOMPLETE = "0"; // the position of a watch until all existing keys are sent
@@ -524,7 +525,8 @@ export class Client {
       isLocalRead && !headers["KV-Min-Version"] && earlier > (request.minVersion ?? "");
     headers["KV-Min-Version"] ??= awaitsOwnWrite ? earlier : request.minVersion || null;
     const bodyBytes = body?.size ?? body?.length ?? 0;
-    const settleSeconds = SETTLE_SECONDS + Math.floor(bodyBytes / 2 ** 20);
+    const lineSeconds = Math.min(Math.floor(bodyBytes / 3_000), LINE_SECONDS_MAX);
+    const settleSeconds = SETTLE_SECONDS + lineSeconds + Math.floor(bodyBytes / 2 ** 20);
     const target = await this.#target(node, { ...request, headers });
     const timer = new Timer(signal);
     let response, bytes;
@@ -990,7 +992,7 @@ function batchOutcomes({ status, headers, bytes }, batch) {
   }
   if (results?.length !== batch.length) {
     const message = `the answer (${status}) is not from a kvp2p node; the keys may be stored`;
-    const details = { status, applied: "unknown", waitSeconds: SETTLE_SECONDS };
+    const details = { status, applied: "unknown", waitSeconds: SETTLE_SECONDS + LINE_SECONDS_MAX };
     throw new KvError("outcome_unknown", message, details);
   }
   const errorOf = (result) =>

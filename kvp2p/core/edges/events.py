@@ -14,11 +14,13 @@ What the host promises
   positive ones to those that it accepts. No number is used twice.
 * Each link ends with one `LinkEnded`, unless the machine has closed it. So does a failed dial, and
   a link with a message that cannot be decoded. The machine ignores events of closed links.
-* The messages of a link arrive in order. The host may drop a `Push` if the link is congested. For
-  any other message it closes the link.
+* Each link has a `LinkFlow`. So the messages of one lane arrive in order, and pass those of later
+  lanes. The host may drop a `Push` if the link is congested. For any other message it closes it.
+* While bytes arrive that complete no message, it sends `Progress`, also for a part of a TLS record.
 * It applies `StoreBatch`es in order with `apply_edge_batch`. Each ends in one `Stored`
   or `PersistFailed`, in the same order.
-* It limits the number of fetches, and sends `EndFetch` for one that makes no progress.
+* It limits the number of fetches, and sends `EndFetch` for one without a chunk or `StillFetching`
+  for some time.
 """
 
 from __future__ import annotations
@@ -68,6 +70,14 @@ class Arrived:
 
     link: LinkId
     message: EdgeMessage
+
+
+@fast_dataclass
+class Progress:
+    """Bytes have arrived on a link. A message has been incomplete for `arriving_ms`."""
+
+    link: LinkId
+    arriving_ms: int = 0
 
 
 @fast_dataclass
@@ -147,7 +157,7 @@ class Transmit:
 
 @fast_dataclass
 class CloseLink:
-    """Close a link after the messages that wait, or give up a dial."""
+    """Close a link after the urgent messages that wait, or give up a dial."""
 
     link: LinkId
 
@@ -188,6 +198,13 @@ class Fetched:
 
 
 @fast_dataclass
+class StillFetching:
+    """Bytes are arriving from the source of a fetch, but its next chunk is not complete."""
+
+    fetch: int
+
+
+@fast_dataclass
 class Submit:
     """Pass a write to the member's replica. The host answers with one `Reply` event.
 
@@ -204,11 +221,11 @@ class Submit:
     address: str = ""
 
 
-_LinkEvent = Wake | LinkOpened | LinkEnded | Arrived
+_LinkEvent = Wake | LinkOpened | LinkEnded | Arrived | Progress
 _LinkEffect = Transmit | CloseLink | Notice
 _CallerEvent = CallerWrite | StageChunk | EndUpload | Await | Resync | FetchValue | EndFetch
 EdgeEvent = _LinkEvent | Stored | PersistFailed | _CallerEvent
-EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched
+EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched | StillFetching
 # The publisher is a client of the replica. So some events of an edge are effects of the publisher,
 # and the reverse.
 PublisherEvent = _LinkEvent | MemberClock | Reply

@@ -1,9 +1,9 @@
 """The messages on the links of edges, and the documents that members and edges sign.
 
-Decides: their fields and limits. One websocket message is one message in MessagePack: an array of
-its tag and its fields.
+Decides: their fields and limits. One websocket message is one *frame* in MessagePack: an array of
+its tag and its fields. A frame is a message, a fragment of one, or the confirmation of a fragment.
 Keeps true: a message is decoded completely or rejected completely.
-In and out: `decode_message` and `decode_signed` raise RemoteProtocolError.
+In and out: `decode_frame`, `decode_message` and `decode_signed` raise RemoteProtocolError.
 
 A signed document travels as bytes, so that a relay passes on exactly what was signed.
 """
@@ -44,7 +44,7 @@ from kvp2p.core.formats import (
     exact_length,
     length,
 )
-from kvp2p.core.ids import ID_BYTES, Version
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     EDGE_HOPS_MAX,
@@ -242,7 +242,9 @@ class Push(ArrayStruct, frozen=True, tag=8):
 
 
 class More(ArrayStruct, frozen=True, tag=9):
-    """The answer to a Graft was cut off. The receiver grafts again when it has room."""
+    """The answer to the Graft at `after` was cut off. The receiver grafts again when it can."""
+
+    after: VersionField | None = None
 
 
 class Lacks(ArrayStruct, frozen=True, tag=10):
@@ -278,11 +280,19 @@ class PartRequest(ArrayStruct, frozen=True, tag=13):
     least: VersionField
     runs: Annotated[tuple[tuple[_RowKey, _Digest], ...], length(0, RUNS_MAX)] = ()
 
+    def answer(self, signed: bytes) -> Part:
+        """Return the message with the part for this request."""
+        return Part(signed, self.after is None or self.after[0] == SYSTEM_NAMESPACE)
+
 
 class Part(ArrayStruct, frozen=True, tag=14):
-    """A signed RangeDelta. It is empty if the sender cannot serve the request now."""
+    """A signed RangeDelta. It is empty if the sender cannot serve the request now.
+
+    `has_system_rows` is set if its range begins among the system rows. It only chooses the lane.
+    """
 
     signed: bytes
+    has_system_rows: bool = False
 
 
 class SliceRequest(ArrayStruct, frozen=True, tag=15):
@@ -359,6 +369,27 @@ class WriteResponse(ArrayStruct, frozen=True, tag=20):
     is_write_only: bool = False
 
 
+# --- thin lines
+
+
+class Busy(ArrayStruct, frozen=True, tag=30):
+    """From a relay: a message has been arriving at its site for this long. It is only a hint."""
+
+    arriving_ms: _Milliseconds
+
+
+class Fragment(ArrayStruct, frozen=True, tag=31):
+    """The next bytes of a message in a lane. An empty last fragment withdraws the message."""
+
+    lane: Annotated[int, between(0, 3)]
+    data: bytes
+    is_last: bool
+
+
+class Confirm(ArrayStruct, frozen=True, tag=32):
+    """The next Fragment has arrived."""
+
+
 EdgeMessage = (
     Challenge
     | EdgeProof
@@ -380,7 +411,9 @@ EdgeMessage = (
     | UploadChunk
     | UploadEnd
     | WriteResponse
+    | Busy
 )
+EdgeFrame = EdgeMessage | Fragment | Confirm
 
 encode: Final = msgspec.msgpack.Encoder().encode  # a message, or the body of a signed document
 _decoder: Final = cache(msgspec.msgpack.Decoder)
@@ -395,6 +428,11 @@ def _decode(data: bytes, kind: object) -> object:
         return _decoder(kind).decode(data)
     except (ValueError, OverflowError, RecursionError) as error:
         raise RemoteProtocolError(f"a message is invalid: {str(error)[:200]!a}") from error
+
+
+def decode_frame(data: bytes) -> EdgeFrame:
+    """Decode one websocket message."""
+    return cast("EdgeFrame", _decode(data, EdgeFrame))
 
 
 def decode_message(data: bytes) -> EdgeMessage:

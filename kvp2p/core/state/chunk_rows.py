@@ -15,12 +15,13 @@ In and out: changed rows and contents of chunks in; missing chunks out.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
 
 from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Delete, Operation, Put
 from kvp2p.core.data.row import (
     ChunkId,
     chunk_id,
@@ -62,6 +63,14 @@ class PendingSummary(NamedTuple):
         if not self.since:
             return position
         return VERSION_ZERO if self.has_more else min(position, *(at for _, at in self.since))
+
+    def hides(self, version: Version, operations: Sequence[Operation]) -> bool:
+        """Return whether readers may miss a write, because one of its keys is pending."""
+        hidden = {key for key, since in self.since if since < version}
+        return self.has_more or any(
+            isinstance(operation, Put | Delete) and operation.row_key in hidden
+            for operation in operations
+        )
 
 
 def pending_of(txn: ReadTransaction) -> PendingSummary:

@@ -18,10 +18,12 @@ from __future__ import annotations
 import hashlib
 import socket
 import ssl
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from typing import Final
 
@@ -38,9 +40,11 @@ from kvp2p.core.edges.events import (
     LinkEnded,
     LinkId,
     LinkOpened,
+    Progress,
     Transmit,
 )
-from kvp2p.core.edges.messages import Push, decode_message, encode
+from kvp2p.core.edges.link_flow import MESSAGE_COST_BYTES, LinkFlow
+from kvp2p.core.edges.messages import Push, encode
 from kvp2p.core.errors import LinkClosed, RemoteProtocolError, TlsFailed
 from kvp2p.core.limits import (
     EDGE_FIRST_BYTES_MAX,
@@ -65,7 +69,6 @@ from kvp2p.net.tls.contexts import (
 OPENING_SECONDS: Final = 10.0  # as long as the machines wait for a proof
 _CLOSING_SECONDS: Final = 5.0  # for the messages that wait; guess
 _PATIENCE_SECONDS: Final = 2.0  # a handshake keeps its place for this long; guess
-_FRAME_COST_BYTES: Final = 100  # or else a million tiny messages would fit into a queue
 _FAILURES: Final = (
     LinkClosed,
     TlsFailed,
@@ -83,7 +86,8 @@ _FRAMERS: Final = {
     True: Connection(ConnectionType.CLIENT),
 }
 
-LinkEvent = LinkOpened | Arrived | LinkEnded
+_Frames = dict[tuple[bool, bytes], bytes]  # by that key, and by the payload
+LinkEvent = LinkOpened | Arrived | Progress | LinkEnded
 
 
 @dataclass(slots=True)
@@ -98,7 +102,7 @@ class LinkCounters:
 
 
 class _EdgeConnection:
-    """One link. `queue` has its unsent frames, and `flushed` is set when they are sent."""
+    """One link. `queue` has the frames that the kernel has no room for. Then `flushed` is unset."""
 
     stream: TcpStream
     websocket: WSConnection
@@ -107,6 +111,7 @@ class _EdgeConnection:
     def __init__(self, number: LinkId) -> None:
         self.number = number
         self.is_open = False
+        self.flow = LinkFlow()
         self.queue: deque[bytes] = deque()
         self.queued_bytes = 0
         self.reading = trio.CancelScope()
@@ -162,6 +167,8 @@ class EdgeLinks:
             link = self._links[effect.link] = _EdgeConnection(effect.link)
             self._nursery.start_soon(self._dial, link, effect)
         elif (closed := self._links.pop(effect.link, None)) is not None:
+            if closed.is_open and not closed.reason:
+                self._flush(closed, {}, is_closing=True)
             closed.reading.cancel()
 
     # --- sending
@@ -169,22 +176,37 @@ class EdgeLinks:
     def _transmit(self, effect: Transmit) -> None:
         payload = encode(effect.message)
         is_delta = isinstance(effect.message, Push)
-        frames: dict[bool, bytes] = {}
+        frames: _Frames = {}
+        now_ns = time.monotonic_ns()
         for number in effect.links:
             link = self._links.get(number)
             if link is None or not link.is_open or link.reason:
                 continue
-            if is_delta and link.queued_bytes > EDGE_PUSH_BYTES_MAX:
+            queued_bytes = link.flow.queued_bytes + link.queued_bytes
+            if is_delta and (queued_bytes > EDGE_PUSH_BYTES_MAX or link.flow.is_congested(now_ns)):
                 self.counters.dropped_deltas += 1  # safe: the receiver sees the gap [E1]
-            elif link.queued_bytes + len(payload) > EDGE_QUEUE_BYTES_MAX:
-                self.counters.congested_links += 1
-                _fail(link, f"over {EDGE_QUEUE_BYTES_MAX} bytes wait for the peer to read them")
-            else:
-                self.counters.sent_bytes += len(payload)
-                is_dialled = number < 0
-                if is_dialled not in frames:
-                    frames[is_dialled] = _FRAMERS[is_dialled].send(BytesMessage(payload))
-                self._send(link, frames[is_dialled])
+            elif self._has_room(link, len(payload)):
+                link.flow.push(effect.message, payload, now_ns)
+                self._flush(link, frames)
+
+    def _has_room(self, link: _EdgeConnection, size: int) -> bool:
+        """Return whether the queues of a link can take more bytes. If not, end the link."""
+        if link.flow.queued_bytes + link.queued_bytes + size <= EDGE_QUEUE_BYTES_MAX:
+            return True
+        self.counters.congested_links += 1
+        _fail(link, f"over {EDGE_QUEUE_BYTES_MAX} bytes wait for the peer to read them")
+        return False
+
+    def _flush(self, link: _EdgeConnection, frames: _Frames, *, is_closing: bool = False) -> None:
+        """Send what the flow permits. `frames` has those that other links have just sent."""
+        is_dialled = link.number < 0
+        for payload in link.flow.take(time.monotonic_ns(), is_closing=is_closing):
+            self.counters.sent_bytes += len(payload)
+            frame = frames.get((is_dialled, payload))
+            if frame is None:
+                frame = _FRAMERS[is_dialled].send(BytesMessage(payload))
+                frames[is_dialled, payload] = frame
+            self._send(link, frame)
 
     def _send(self, link: _EdgeConnection, frame: bytes) -> None:
         if not link.queue:
@@ -195,7 +217,7 @@ class EdgeLinks:
             link.flushed = trio.Event()
             self._nursery.start_soon(_write, link)
         link.queue.append(frame)
-        link.queued_bytes += len(frame) + _FRAME_COST_BYTES
+        link.queued_bytes += len(frame) + MESSAGE_COST_BYTES
 
     # --- opening
 
@@ -279,19 +301,31 @@ class EdgeLinks:
     async def _read(self, link: _EdgeConnection) -> None:
         # The machine closes a link whose first message is no valid proof.
         bytes_max = self._first_bytes_max
+        link.stream.on_partial_record = partial(self._on_progress, link)
         while True:
             try:
-                message = decode_message(await self._receive(link, bytes_max))
+                payload = await self._receive(link, bytes_max)
+                message = link.flow.receive(payload, bytes_max, time.monotonic_ns())
             except _FAILURES as error:
                 _fail(link, _reason_of(error))
                 return
-            if link.reading.cancel_called:
+            # The peer may send fragments without reading their confirmations.
+            if link.reading.cancel_called or not self._has_room(link, 0):
                 return
-            self._on_event(Arrived(link.number, message))
-            bytes_max = EDGE_MESSAGE_BYTES_MAX
+            self._flush(link, {})
+            if message is None:
+                self._on_progress(link)
+            else:
+                self._on_event(Arrived(link.number, message))
+                bytes_max = EDGE_MESSAGE_BYTES_MAX
+
+    def _on_progress(self, link: _EdgeConnection) -> None:
+        arriving_ms = link.flow.progress(time.monotonic_ns())
+        if arriving_ms is not None and not link.reading.cancel_called:
+            self._on_event(Progress(link.number, arriving_ms))
 
     async def _receive(self, link: _EdgeConnection, bytes_max: int) -> bytes:
-        """Return the next message. Other tasks run once for each frame."""
+        """Return the next websocket message. Other tasks run once for each frame."""
         message = bytearray()
         while True:
             event = await _next_event(link)
@@ -303,6 +337,7 @@ class EdgeLinks:
                 raise RemoteProtocolError(f"a message has over {bytes_max} bytes")
             if event.message_finished:
                 return bytes(message)
+            self._on_progress(link)
 
     async def _linger(self, link: _EdgeConnection, address: str) -> None:
         """Send the queued frames.
@@ -332,7 +367,7 @@ async def _write(link: _EdgeConnection) -> None:
         while link.queue:
             await trio.lowlevel.checkpoint()
             await link.stream.send_all(link.queue[0])
-            link.queued_bytes -= len(link.queue.popleft()) + _FRAME_COST_BYTES
+            link.queued_bytes -= len(link.queue.popleft()) + MESSAGE_COST_BYTES
     except _FAILURES as error:
         _fail(link, _reason_of(error))
     link.flushed.set()

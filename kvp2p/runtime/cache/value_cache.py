@@ -4,8 +4,8 @@ Decides: when a value is fetched, and whether it passes through a file or throug
 Keeps true
 * B6: a chunk is written only if it matches the hash in its row.
 * All readers of a value share one fetch. Each reads from the file at its own speed.
-* I9: the readers, the fetches and the bytes in memory, are limited. A fetch ends if a chunk takes
-  too long.
+* I9: the readers, the fetches and the bytes in memory, are limited. A fetch ends if nothing
+  arrives for too long.
 In and out: the requests of `store/reads/cached_values.py` in, file descriptors out. A `ValueSource`
 brings the chunks: the bucket on a member, and other nodes on an edge.
 """
@@ -61,6 +61,8 @@ _STEP_ITEMS: Final = 256  # positions or files, after which other tasks run
 _REFRESHES_MAX: Final = 4  # at a time
 _REFRESH_ATTEMPTS_MAX: Final = 30
 _REFRESH_PAUSE_SECONDS: Final = 2.0
+_SLOW_READ_SECONDS: Final = HTTP_STREAM_SECONDS_MAX - CACHE_WAIT_SECONDS  # the fetch goes on
+_STILL_ARRIVING: Final = "it is still arriving over a slow line"
 _NO_SLOT: Final = "other fetches, which are slow, have taken all the time"
 _NO_MEMORY: Final = "too many values pass through its memory, because the cache has no room"
 _Followed = tuple[EpochId, Version]
@@ -108,6 +110,7 @@ class Fetch:
         self.obstacle = ""  # why it waits, unless it waits for its source
         self.added = 0  # the number of chunks in the file
         self.ready = 0  # the number of chunks that readers may read
+        self.extensions = 0
         self.file = -1
         self.failure = ""
         self.readers = self.readers_total = 0
@@ -145,6 +148,12 @@ class Fetch:
             self.scope.deadline = trio.current_time() + CACHE_WAIT_SECONDS
         changed, self.changed = self.changed, trio.Event()
         changed.set()
+
+    def extend(self) -> None:
+        """Give the source more time, and let the readers wait: a chunk is arriving slowly."""
+        self.scope.deadline = trio.current_time() + CACHE_WAIT_SECONDS
+        self.extensions += 1
+        self.announce()
 
     def fail(self, reason: str) -> None:
         """Accept no more chunks."""
@@ -273,14 +282,18 @@ class ValueCache:
                 os.close(file)
             return
         with self._reading(at, row) as fetch:
-            sent = 0
+            sent, extensions = 0, fetch.extensions
+            late = trio.current_time() + _SLOW_READ_SECONDS
             while sent < chunks:
                 if fetch.ready > sent:
                     file, sent = None if sent else fetch.file, fetch.ready
                     await _send_ready(connection, sent, file)
-                elif fetch.failure:
-                    await connection.send(FAILED + fetch.failure.encode())
+                elif fetch.failure or trio.current_time() > late:
+                    await connection.send(FAILED + (fetch.failure or _STILL_ARRIVING).encode())
                     return
+                elif fetch.extensions > extensions:
+                    extensions = fetch.extensions
+                    await _send_ready(connection, sent, None)  # so the reader goes on waiting
                 else:
                     await fetch.changed.wait()
             if self._fetches.get(name) is fetch:  # it takes memory until the reader has finished

@@ -9,22 +9,56 @@ In and out: as for `NodeClient`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from kvp2p.core.data.operations import goes_to_bucket
+from kvp2p.core.data.operations import (
+    Acknowledge,
+    Operation,
+    Put,
+    Tokens,
+    goes_to_bucket,
+)
+from kvp2p.core.limits import (
+    EDGE_CHUNK_TIMEOUT_MS,
+    EDGE_WRITE_BYTES_PER_SECOND,
+    EDGE_WRITE_SECONDS_MAX,
+)
 from kvp2p.runtime.config import BUCKET_SOCKET_FILE
 from kvp2p.runtime.ipc.messages import SubmitWrite
-from kvp2p.runtime.ipc.node_client import NodeClient, PendingRequest
+from kvp2p.runtime.ipc.node_client import MS, NodeClient, OutcomeCallback, PendingRequest
 
 _START_MS_MAX: Final = 15_000  # guess: for a machine that is very busy
 
 
 def client_for_writes(path: str, role: str, *, is_edge: bool) -> NodeClient:
     """Return the client for the node process at `path`."""
-    return NodeClient(path, role) if is_edge else MemberClient(path, role)
+    return EdgeClient(path, role) if is_edge else MemberClient(path, role)
+
+
+class EdgeClient(NodeClient):
+    """Gives chunks and large writes the time to cross a thin line."""
+
+    chunk_timeout_ms = EDGE_CHUNK_TIMEOUT_MS
+
+    def _write(
+        self,
+        operations: Sequence[Operation],
+        deadline_ns: int,
+        callback: OutcomeCallback,
+        acknowledge: Acknowledge,
+        tokens: Tokens,
+    ) -> PendingRequest:
+        size = sum(
+            len(operation.key) + len(operation.value)
+            for operation in operations
+            if isinstance(operation, Put)
+        )
+        deadline_ns += min(size // EDGE_WRITE_BYTES_PER_SECOND, EDGE_WRITE_SECONDS_MAX) * 1_000 * MS
+        return super()._write(operations, deadline_ns, callback, acknowledge, tokens)
 
 
 class _BucketClient(NodeClient):

@@ -133,6 +133,8 @@ class NodeClient:
     107 bytes. `role` says what the local process is, such as `gateway` or `api`.
     """
 
+    chunk_timeout_ms = CHUNK_STORE_TIMEOUT_MS
+
     def __init__(self, path: str, role: str) -> None:
         self._path = path
         self._role = role
@@ -258,7 +260,7 @@ class NodeClient:
         cases.
         """
         message = LocalStageChunk(self._number(), upload, chunk, content)
-        deadline_ns = time.monotonic_ns() + CHUNK_STORE_TIMEOUT_MS * MS
+        deadline_ns = time.monotonic_ns() + self.chunk_timeout_ms * MS
         request = PendingRequest(message, deadline_ns, WAIT_GRACE_MS, len(content), callback)
         if self._chunks.push(request, upload) and self._stream is not None:
             self._schedule_timeout(request)

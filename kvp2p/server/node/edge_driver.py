@@ -34,6 +34,7 @@ from kvp2p.core.edges.events import (
     FetchValue,
     ServeFromCache,
     ServeSlice,
+    StillFetching,
     StoreBatch,
     Stored,
     Wake,
@@ -77,7 +78,7 @@ class EdgeDriver:
         self._slept_ns = 0
         self._inbox: deque[EdgeEvent] = deque()
         self._callbacks: dict[int, OutcomeCallback] = {}
-        self._fetches: dict[int, trio.MemorySendChannel[Fetched]] = {}
+        self._fetches: dict[int, tuple[Fetch, trio.MemorySendChannel[Fetched]]] = {}
         self._numbers = count(1)  # of requests, uploads and fetches
         self._alarm = trio.CancelScope()  # its deadline wakes `run`
         self._failure: Exception | None = None
@@ -138,7 +139,8 @@ class EdgeDriver:
         """Bring a value from other nodes into the cache. This is a `ValueSource`."""
         number = next(self._numbers)
         # The channel holds one value at most, and only one chunk unless `begin` has to wait.
-        self._fetches[number], chunks = trio.open_memory_channel[Fetched](math.inf)
+        sender, chunks = trio.open_memory_channel[Fetched](math.inf)
+        self._fetches[number] = fetch, sender
         try:
             self.handle(FetchValue(number, fetch.at, fetch.row))
             while not fetch.is_whole:
@@ -235,7 +237,9 @@ class EdgeDriver:
             case ServeFromCache():
                 self.slices.serve(effect)
             case Fetched():
-                self._fetches[effect.fetch].send_nowait(effect)
+                self._fetches[effect.fetch][1].send_nowait(effect)
+            case StillFetching():
+                self._fetches[effect.fetch][0].extend()
             case Notice():
                 advice = {"check": _ADVICE[effect.kind]} if effect.kind in _ADVICE else {}
                 getattr(log, effect.level)(effect.kind, **effect.fields, **advice)

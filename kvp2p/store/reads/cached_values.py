@@ -11,7 +11,8 @@ except `read_cached_value`.
     object   for each chunk: AES-256-GCM with the row's key, and the chunk's number as the nonce
     file     the object ‖ namespace (16) ‖ key ‖ length of the key (2)
     request  inode of a damaged file, or 0 (8) ‖ namespace (16) ‖ length of the key (2) ‖ key ‖ row
-    replies  READY ‖ number of chunks that can be read (1). The first one brings a file descriptor
+    replies  READY ‖ number of chunks that can be read (1). The first one above 0 brings a file
+             descriptor. A repeated number says that bytes are still arriving
              FAILED ‖ the reason in UTF-8
 
 A reader opens one connection for each value, and closes it when it has read the value.

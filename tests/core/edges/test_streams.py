@@ -255,7 +255,7 @@ def test_lost_row_of_a_member_is_not_skipped() -> None:
     lose_row(world.store, MENU, b"00005")
     edge = world.add_edge("till")
     world.run(5)
-    assert Part(b"") in edge.got(Part)
+    assert b"" in [part.signed for part in edge.got(Part)]
     assert edge.machine.unready_reason()
     assert live.value(b"00005") == Random(5).randbytes(200)
     world.put(b"00005", b"again")
@@ -309,7 +309,7 @@ def test_member_with_uncovered_rows_serves_no_log_and_no_parts() -> None:
     raw.send(-1, EdgeProof("till", PrivateKey(edge.secret).sign(covered), ""))
     edge.send(edge.link_to(world.member), PartRequest(None, old))
     world.run(0.05)
-    assert edge.got(Part)[-1] == Part(b"")
+    assert edge.got(Part)[-1].signed == b""
     edge.send(edge.link_to(world.member), Graft(old))
     world.run(0.05)
     assert raw.got(Goodbye) == edge.got(Goodbye)[:1] == [Goodbye("", "this member is catching up")]

@@ -57,7 +57,7 @@ FORMATS = {
         JOIN_CODEC.encode,
         partial(JOIN_CODEC.decode, bytes_max=HANDSHAKE_BYTES_MAX),
     ),
-    "edge": Format(get_args(edges.EdgeMessage), edges.encode, edges.decode_message),
+    "edge": Format(get_args(edges.EdgeFrame), edges.encode, edges.decode_frame),
     "delta": signed(edges.Delta),
     "range": signed(edges.RangeDelta),
     "certificate": signed(edges.EdgeCertificate),

@@ -76,7 +76,7 @@ SECTIONS: Final = {
         "HTTP_HEAD_TIMEOUT_SECONDS": "the time to send the URL and the headers (a setting)",
         "HTTP_BODY_TIMEOUT_SECONDS": "a pause in the body (a setting)",
         "HTTP_IDLE_TIMEOUT_SECONDS": "the time between two requests on a connection (a setting)",
-        "CACHE_WAIT_SECONDS": "the wait for each chunk of a value that is not cached",
+        "CACHE_WAIT_SECONDS": "a pause in the fetch of a value that is not cached",
         "HTTP_STREAM_SECONDS_MAX": "the time to download a large value",
     },
     "At the same time, in one gateway": {

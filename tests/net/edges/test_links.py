@@ -12,8 +12,26 @@ import trio
 import trio.testing
 from wsproto.events import BytesMessage, Event, Ping, TextMessage
 
-from kvp2p.core.edges.events import Arrived, CloseLink, Dial, LinkEnded, LinkOpened, Transmit
-from kvp2p.core.edges.messages import EdgeMessage, Goodbye, More, Part, Prune, Push, encode
+from kvp2p.core.edges.events import (
+    Arrived,
+    CloseLink,
+    Dial,
+    LinkEnded,
+    LinkOpened,
+    Progress,
+    Transmit,
+)
+from kvp2p.core.edges.messages import (
+    EdgeMessage,
+    Fragment,
+    Goodbye,
+    More,
+    Part,
+    Prune,
+    Push,
+    WriteResponse,
+    encode,
+)
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import ClusterId, NodeId
 from kvp2p.core.limits import (
@@ -120,10 +138,14 @@ async def test_both_ends_get_the_key_of_the_listener_and_messages_in_order() -> 
     assert (here.address, there.address) == ("127.0.0.1", "127.0.0.7")
 
 
-async def test_closed_link_delivers_the_messages_that_wait_and_ends_only_at_the_peer() -> None:
+async def test_closed_link_delivers_the_urgent_messages_and_ends_only_at_the_peer() -> None:
     async with ends() as (edge, member):
         link = await edge.dial(member)
-        sent: list[EdgeMessage] = [Prune(), *[Part(bytes(LARGE))] * 8, Goodbye("", "bye")]
+        sent: list[EdgeMessage] = [
+            Prune(),
+            *[WriteResponse(1, bytes(LARGE))] * 8,
+            Goodbye("", "bye"),
+        ]
         edge.send(More(), -1)  # stays unread
         for message in sent:
             member.send(message, link)
@@ -153,7 +175,7 @@ async def test_congested_link_loses_deltas_and_ends_with_other_messages() -> Non
         for _ in range(100):  # the peer cannot read meanwhile
             member.send(Push(bytes(LARGE)), link)
         assert member.links.counters.dropped_deltas > 0
-        assert member.links._links[link].queued_bytes < EDGE_PUSH_BYTES_MAX + 2 * LARGE
+        assert member.links._links[link].flow.queued_bytes < EDGE_PUSH_BYTES_MAX + 2 * LARGE
         assert member.links.counters.congested_links == 0
         for _ in range(100):
             member.send(Part(bytes(LARGE)), link)
@@ -175,6 +197,28 @@ async def test_invalid_frame_ends_the_link(frame: Event, reason: str) -> None:
         await edge.dial(member)
         await edge.send_frames(-1, frame)
         assert reason in await member.ending()
+
+
+async def test_part_of_a_tls_record_is_progress() -> None:
+    async with ends() as (edge, member):
+        link = await edge.dial(member)
+        member.events.clear()
+        head = bytes([23, 3, 3, 16, 0])  # of a record of 4 096 bytes (RFC 8446, section 5.2)
+        os.write(edge.links._links[-1].stream.socket.fileno(), head + bytes(1_000))
+        await until(lambda: member.events)
+    assert member.events == [Progress(link, 0)]
+
+
+async def test_peer_that_reads_no_confirmations_loses_its_link(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(edge_links, "EDGE_QUEUE_BYTES_MAX", 1_000)
+    async with ends() as (edge, member):
+        link = member.links._links[await edge.dial(member)]
+        monkeypatch.setattr(link.stream, "send_nowait", lambda _: 0)
+        monkeypatch.setattr(link.stream, "send_all", lambda _: trio.Event().wait())
+        await edge.send_frames(-1, *[BytesMessage(encode(Fragment(0, b"", is_last=True)))] * 20)
+        assert "wait for the peer to read them" in await member.ending()
 
 
 async def test_first_message_of_a_link_must_be_small() -> None:
@@ -223,11 +267,11 @@ async def test_link_through_two_relays_has_the_key_of_the_member() -> None:
         near.ways, far.ways = [(far.url, True)], [("wss://127.0.0.1:1", False), (member.url, False)]
         link = await edge.dial(member, via=near)
         member.send(Prune(), link)
-        member.send(Part(bytes(LARGE)), link)
+        member.send(WriteResponse(1, bytes(LARGE)), link)
         member.links.perform(CloseLink(link))
         await edge.ending()
         await until(lambda: near.tunnels == far.tunnels == 0)
-    assert edge.messages() == [Prune(), Part(bytes(LARGE))]
+    assert edge.messages() == [Prune(), WriteResponse(1, bytes(LARGE))]
     assert edge.all(LinkOpened)[0].tls_key == member.all(LinkOpened)[0].tls_key
     assert near.events == far.events == []
 

@@ -149,6 +149,28 @@ async def test_fetch_that_makes_no_progress_ends(
             await node.read(b"a")
 
 
+async def test_fetch_goes_on_while_bytes_arrive_also_after_its_reader_has_given_up(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    value, node.chunks_allowed = node.put(b"a"), 0
+    monkeypatch.setattr("kvp2p.runtime.cache.value_cache._SLOW_READ_SECONDS", 0.1)
+
+    async def trickle() -> None:
+        while not node.chunks_allowed:
+            for fetch in node.cache._fetches.values():
+                fetch.extend()
+            await trio.sleep(0.01)
+
+    async with node.running(), trio.open_nursery() as nursery:
+        nursery.start_soon(trickle)
+        with pytest.raises(ValueUnavailable, match="still arriving over a slow line"):
+            await node.read(b"a")
+        monkeypatch.undo()
+        node.chunks_allowed = 1
+        assert await node.read(b"a") == value
+    assert node.fetched == [b"a"]
+
+
 def flip_a_bit(file: Path) -> None:
     content = bytearray(file.read_bytes())
     content[CHUNK_BYTES + 100] ^= 1

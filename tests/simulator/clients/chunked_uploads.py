@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from msgspec import structs
 
+from kvp2p.core import limits
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put, refused
 from kvp2p.core.data.row import ChunkId, ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.member.events import EndUpload, StageChunk
@@ -39,11 +40,11 @@ def split_in_chunks(operation: Operation) -> tuple[Operation, list[tuple[ChunkId
     if not isinstance(operation, Put) or not operation.is_chunked:
         return operation, []
     value = operation.value
-    contents = [value[at : at + CHUNK_BYTES] for at in range(0, len(value), CHUNK_BYTES)]
+    is_huge = len(value) > limits.CHUNKS_PER_VALUE_MAX * CHUNK_BYTES
+    size = limits.CHUNK_BYTES if is_huge else CHUNK_BYTES
+    contents = [value[at : at + size] for at in range(0, len(value), size)]
     chunks = [(chunk_id(content), content) for content in contents]
-    body = encode_chunk_list(
-        ChunkList(len(value), CHUNK_BYTES, tuple(chunk for chunk, _ in chunks))
-    )
+    body = encode_chunk_list(ChunkList(len(value), size, tuple(chunk for chunk, _ in chunks)))
     return structs.replace(operation, value=body), chunks
 
 

@@ -122,6 +122,7 @@ PLANTED_EDGE_BUGS: dict[str, type] = {
     "lag counts from the restart": edge_bugs.LagFromStart,
     "write judged by another token": edge_bugs.TokenOfEarlierWrite,
     "edge trusts a slice": edge_bugs.SliceIsTrusted,
+    "edge ignores arriving bytes": edge_bugs.ProgressIsIgnored,
     "cached rows stay without chunks": edge_bugs.CachedRowsStayEmpty,
 }
 

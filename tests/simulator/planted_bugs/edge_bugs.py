@@ -8,7 +8,14 @@ from msgspec import structs
 
 from kvp2p.core.data.row import chunk_id, is_tombstone
 from kvp2p.core.edges.edge.store import DeltaBatch, EdgeBatch, EdgeResult, EdgeSummary, PartBatch
-from kvp2p.core.edges.events import Arrived, EdgeEffect, EdgeEvent, PublisherEffect, PublisherEvent
+from kvp2p.core.edges.events import (
+    Arrived,
+    EdgeEffect,
+    EdgeEvent,
+    Progress,
+    PublisherEffect,
+    PublisherEvent,
+)
 from kvp2p.core.edges.messages import Delta, Push, Slice, WriteRequest, decode_signed, encode
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.errors import RemoteProtocolError
@@ -98,6 +105,13 @@ class SliceIsTrusted(EdgeHost):
                 ids = (chunk_id(piece.data) if x == piece.chunk else x for x in fetch.chunks.ids)
                 fetch.chunks = fetch.chunks._replace(ids=tuple(ids))
         return super()._handle(event)
+
+
+class ProgressIsIgnored(EdgeHost):
+    """An edge takes a link for silent until a message is complete [L]."""
+
+    def _handle(self, event: EdgeEvent) -> list[EdgeEffect]:
+        return [] if isinstance(event, Progress) else super()._handle(event)
 
 
 class CachedRowsStayEmpty(EdgeHost):

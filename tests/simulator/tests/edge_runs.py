@@ -30,6 +30,7 @@ BUG_RUNS: dict[str, tuple[tuple[str, ...], str]] = {
     "lag counts from the restart": (("cut_site", "crash_edge", "cut_power"), "E5"),
     "write judged by another token": ((), "E6"),
     "edge trusts a slice": (("forge_slices",), "B6"),
+    "edge ignores arriving bytes": (("thin_uplink",), "L"),
     "cached rows stay without chunks": (("change_caching",), "E1"),
 }
 

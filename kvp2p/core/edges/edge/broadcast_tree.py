@@ -3,7 +3,7 @@
 Decides
 1. An edge has one *upstream*: the last link that was the first to bring a new delta after a Graft.
    It prunes all others.
-2. Without news for STALE_NS, it grafts all neighbours, and soon also a member.
+2. Without news or arriving bytes for STALE_NS, it grafts all neighbours, and soon also a member.
 3. It tries another neighbour that has announced a position which the upstream does not bring, or a
    better route: a root with a smaller name, or fewer hops. So the trees of a site merge into one.
 Keeps true
@@ -25,7 +25,7 @@ from kvp2p.core.data.row import check_row
 from kvp2p.core.edges.connection import HEARTBEAT_NS, MS
 from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
 from kvp2p.core.edges.edge.links import Links
-from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState, Route
+from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS, EdgeLink, EdgeState, Route
 from kvp2p.core.edges.edge.store import DeltaBatch
 from kvp2p.core.edges.events import Transmit
 from kvp2p.core.edges.messages import (
@@ -103,7 +103,9 @@ class Tree:
             self._clock_ms = self._trial_clock_ms = self.head_current_ms = 0
             self._heartbeat = b""
         upstream = state.upstream
-        if upstream is not None and state.is_due(self._heard_ns + STALE_NS):
+        if upstream is not None and state.is_due(
+            state.patience_ends(upstream, self._heard_ns, STALE_NS)
+        ):
             state.notice("upstream_silent", upstream=upstream.name)
             state.upstream, self._former = None, "" if upstream.is_member else upstream.name
             upstream.needs_graft = not upstream.is_member  # its answer shows that the link lives
@@ -228,6 +230,9 @@ class Tree:
         is_to_blame = self.is_member_behind if upstream.is_member else self._is_late
         if is_to_blame and not self._has_compared:
             self._compare_at_ns = min(self._compare_at_ns, state.now_ns + _IDLE_LAGGING_NS)
+        if upstream.is_member and state.is_slow(upstream) and not is_to_blame:
+            # A new link would begin the slow delta again. But a tunnel may be slow on purpose.
+            return upstream.is_tunnel and state.is_due(self._compare_at_ns + SLOW_RELAY_NS)
         # To leave a member interrupts the whole site. A short queue at the uplink is no reason.
         is_queued = upstream.is_member and not (upstream.is_tunnel or is_to_blame)
         return state.is_due(self._compare_at_ns) and not (is_queued and lag_ns <= _LAGGING_NS)
@@ -270,9 +275,11 @@ class Tree:
             link.shown_ns = state.now_ns
         link.shown = min(link.shown, announce.position)
 
-    def on_more(self, link: EdgeLink) -> None:
+    def on_more(self, link: EdgeLink, after: Version | None) -> None:
         link.allowance.spend(1, self.state.now_ns)
-        link.needs_graft = link.is_grafted
+        # Otherwise a later Graft is still open, and each delta would come twice from now on.
+        if after == link.grafted_at:
+            link.needs_graft = link.is_grafted
 
     def on_lacks(self, link: EdgeLink) -> None:
         """Handle a Lacks. From a member it starts a snapshot, but from a relay it does not."""
@@ -401,7 +408,9 @@ class Tree:
         """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
         # An old time in a delta with writes proves nothing: the edge may be catching up.
         expected_ms = self._clock_ms if delta.writes else self.state.clock_ms()
-        was_late, self._is_late = self._is_late, delta.clock_ms < expected_ms - STALE_NS // MS
+        is_old = delta.clock_ms < expected_ms - STALE_NS // MS
+        is_queued = self.state.is_slow(self.state.upstream)
+        was_late, self._is_late = self._is_late, is_old and not is_queued
         if self._is_late and not was_late:
             self.links.renew_early()
 
@@ -438,7 +447,7 @@ class Tree:
             size = 0
             for kept in self.kept.after(after):
                 if size >= _ANSWER_BYTES:
-                    state.send(link, More())
+                    state.send(link, More(after))
                     return
                 last = kept.signed
                 size = size + decoded_bytes(kept.signed)

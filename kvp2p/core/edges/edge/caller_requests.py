@@ -4,6 +4,7 @@ Decides: when a write is sent to a member, and when its caller gets the outcome.
 Keeps true
 * I10. A write is sent once, on this edge's own link to a member, and in the order of arrival. Its
   deadline on the member's clock is never later than the caller's. It is *unknown* only after that.
+* A write does not wait for the chunks of others. A chunk has no deadline while its link moves.
 * The reply to an acknowledged write waits until readers of this edge see it, for a limited time.
   They never see a write to a write-only namespace, so its reply does not wait.
 * E6. The edge adds no right of its own: the member judges the caller's token.
@@ -18,6 +19,7 @@ from msgspec import structs
 
 from kvp2p.core.data.operations import (
     Ending,
+    Operation,
     Outcome,
     chunked_value_bytes,
     not_applied,
@@ -46,9 +48,10 @@ from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
 
 _CONNECT_NS: Final = 3_000 * MS  # how long a write waits for a link; guess
+_OPENING_ROUND_TRIPS: Final = 3  # of TCP, TLS and the websocket
 _PULL_NS: Final = 250 * MS  # a caller waits this long for the tree, and then between pulls; guess
 _LEADERLESS_NS: Final = 5_000 * MS  # for a missing leader, an edge changes its member this often
-_SENT_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX // 2
+_SENT_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX * 3 // 8  # of writes, and again of chunks
 _NOT_CAUGHT_UP: Final = refused(
     "not_caught_up", "this edge does not show all writes up to the requested version yet"
 )
@@ -74,6 +77,7 @@ class _HeldAnswer:
     pull_at_ns: int
     outcome: Outcome
     late: Outcome
+    operations: tuple[Operation, ...] = ()  # a write waits only for the values of its own keys
 
 
 class CallerRequests:
@@ -164,7 +168,8 @@ class CallerRequests:
                 structs.replace(outcome, visible=True),
                 structs.replace(outcome, visible=False),
             )
-            waiting = _HeldAnswer(version, until_ns, state.now_ns + _PULL_NS, seen, late)
+            pull_at_ns = state.now_ns + _PULL_NS
+            waiting = _HeldAnswer(version, until_ns, pull_at_ns, seen, late, event.operations)
         self._waiting[event.request] = waiting
 
     # --- what is due
@@ -188,19 +193,33 @@ class CallerRequests:
             self._link = member
         link = self._link
         is_open = link is not None and self._is_alive(link) and self.links.has_fresh_clock(link)
-        sent_bytes = 0
+        sent_bytes = {CallerWrite: 0, StageChunk: 0}
         for request, passed in list(self._passed.items()):
+            kind = type(passed.event)
+            if kind is StageChunk:
+                passed.deadline_ns = state.patience_ends(
+                    passed.link or link, passed.arrived_ns, CHUNK_STORE_TIMEOUT_MS * MS
+                )
             if passed.link is not None:
-                sent_bytes += passed.size
+                sent_bytes[kind] += passed.size
                 self._await_response(request, passed, passed.link)
             elif state.is_due(passed.deadline_ns):
                 self._end(request, not_applied("deadline_passed", "the write waited at this edge"))
             elif link is not None and is_open:
-                if sent_bytes < _SENT_BYTES_MAX:
-                    sent_bytes += self._send(passed, link)
-            elif state.is_due(passed.arrived_ns + _CONNECT_NS):
+                if sent_bytes[kind] < _SENT_BYTES_MAX:
+                    sent_bytes[kind] += self._send(passed, link)
+            elif state.is_due(self._connected_by(passed)):
                 why = state.enrolment.refusal or self.links.failure or "no answer"
                 self._end(request, not_applied("no_leader", f"this edge reaches no member ({why})"))
+
+    def _connected_by(self, passed: _Passed) -> int:
+        """Return until when a write waits for a link: longer if a slow handshake is under way."""
+        answering = [
+            passed.deadline_ns - link.opening_ns // _OPENING_ROUND_TRIPS
+            for link in self.state.links.values()
+            if link.is_member and link.tls_key and not link.is_open
+        ]
+        return max([passed.arrived_ns + _CONNECT_NS, *answering])
 
     def _is_alive(self, link: EdgeLink | None) -> bool:
         """Return whether a link can take a write. Without heartbeats, it would end as unknown."""
@@ -250,7 +269,10 @@ class CallerRequests:
         visible = store.pending.visible(store.position)
         needs_pull = False
         for request, waiting in list(self._waiting.items()):
-            if waiting.version <= visible and not store.epoch.excludes(waiting.version):
+            is_shown = waiting.version <= visible
+            if waiting.operations and visible < waiting.version <= store.position:
+                is_shown = not store.pending.hides(waiting.version, waiting.operations)
+            if is_shown and not store.epoch.excludes(waiting.version):
                 self._reply(request, self._waiting.pop(request).outcome)
             elif state.is_due(waiting.deadline_ns):
                 self._reply(request, self._waiting.pop(request).late)
@@ -259,7 +281,9 @@ class CallerRequests:
             elif store.position < waiting.version <= state.head and state.is_following:
                 self._kept.store_waiting()  # readers see only the stored position
         # Ask a member: for a version of another stream, the head only moves with a heartbeat.
-        if needs_pull and state.is_following and (link := state.member_link()) is not None:
+        # On a slow line, its answer would be a copy of a delta that is on its way.
+        may_pull = state.is_following and not state.is_slow(state.upstream)
+        if needs_pull and may_pull and (link := state.member_link()) is not None:
             self.links.keep_member()
             if state.is_due(self._pulled_ns + _PULL_NS):
                 self._pulled_ns = state.now_ns

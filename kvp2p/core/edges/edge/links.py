@@ -68,7 +68,7 @@ _NEIGHBOUR_BACKOFF_NS_MAX: Final = 30_000 * MS
 _NEIGHBOUR_DIAL_NS: Final = 3_000 * MS
 _REFUSED_NS: Final = 30_000 * MS
 _MEMBER_IDLE_NS: Final = 60_000 * MS
-MEMBER_SILENCE_NS: Final = 20_000 * MS  # enough for the largest delta at 128 kbit/s
+MEMBER_SILENCE_NS: Final = 20_000 * MS
 _SILENCE_NS: Final = 150_000 * MS
 _RACE_AFTER_NS: Final = 5_000 * MS  # by then the trees of a site have merged
 _NEAR_NS: Final = 30 * MS  # a member whose link opens in this time is near enough
@@ -195,6 +195,13 @@ class Links:
         """Keep the link to a member open for a while, because a client has used it."""
         self._member_used_ns = self.state.now_ns
 
+    def keep_member_alive(self) -> None:
+        """Have a link to a member, and use it often enough for the member and for a NAT."""
+        self.keep_member()
+        link = self.state.member_link()
+        if link is not None and self.state.is_due(link.heard_ns + _MEMBER_IDLE_NS):
+            self._ask_renewal(link)
+
     def _ask_renewal(self, link: EdgeLink) -> None:
         if not link.renew_sent_ns:
             link.renew_sent_ns = self.state.now_ns
@@ -230,7 +237,8 @@ class Links:
         if state.upstream is not None or not all(link.is_grafted for link in opened):
             return False
         newest = max(opened, key=lambda link: link.began_ns)
-        if not state.is_due(newest.clocks_ns[1] + 2_000 * MS):
+        ends = [state.patience_ends(link, newest.clocks_ns[1], 2_000 * MS) for link in opened]
+        if not state.is_due(max(ends)):
             return False
         if len(opened) > 1 and state.is_due(newest.began_ns + MEMBER_SILENCE_NS):
             self.close(opened[0], "it brings nothing new")
@@ -404,7 +412,8 @@ class Links:
             if (link := state.links.get(event.link)) is not None:
                 link.tls_key = event.tls_key
                 link.opening_ns = state.now_ns - link.began_ns
-                link.answer_due_ns += HANDSHAKE_NS * link.is_race
+                if link.is_member:  # on a full line, each of its round trips takes seconds
+                    link.answer_due_ns = state.now_ns + HANDSHAKE_NS
             return
         if (loser := self._unproven.take(event.link, event.address)) is not None:
             self.close(state.links[loser], "too many connections are not authenticated yet")

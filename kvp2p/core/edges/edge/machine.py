@@ -21,6 +21,7 @@ from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.repair import EdgeRepair
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.edge.slow_uplink import SlowUplink
 from kvp2p.core.edges.edge.store import CachingBatch, EdgeResult, EdgeSummary, RewindBatch
 from kvp2p.core.edges.edge.transfers import ChunkFetcher, Snapshots
 from kvp2p.core.edges.edge.values import MissFetcher
@@ -33,6 +34,7 @@ from kvp2p.core.edges.events import (
     FetchValue,
     LinkEnded,
     LinkOpened,
+    Progress,
     Resync,
     ServeSlice,
     Stored,
@@ -83,6 +85,7 @@ class EdgeMachine:
         self.values = MissFetcher(state, self.links)
         self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
         self.callers = CallerRequests(state, self.links, self.tree.kept)
+        self.uplink = SlowUplink(state, self.links)
         self._settings = settings
         self._log_ages = StampAges(settings.log_age_ms)
         self._cached = cached
@@ -111,6 +114,9 @@ class EdgeMachine:
         match event:
             case Arrived():
                 self._on_message(event)
+            case Progress():
+                if (link := state.links.get(event.link)) is not None and link.is_open:
+                    self._on_progress(link, event.arriving_ms)
             case Wake():
                 pass
             case Stored():
@@ -168,6 +174,7 @@ class EdgeMachine:
         self.chunks.advance()
         self.values.advance()
         self.callers.advance()
+        self.uplink.advance(may_write=not self.callers.write_refusal())
         self._report()
         self.links.advance()
         if len(state.links) < links:
@@ -261,6 +268,10 @@ class EdgeMachine:
         except RemoteProtocolError as error:
             self.links.reject(link, str(error))
 
+    def _on_progress(self, link: EdgeLink, arriving_ms: int) -> None:
+        self.uplink.on_progress(link, arriving_ms)
+        self.values.on_progress(link)
+
     def _on_handshake(self, link: EdgeLink, message: EdgeMessage) -> None:
         match message:
             case messages.Challenge() if link.number < 0 and not link.nonce:
@@ -282,7 +293,7 @@ class EdgeMachine:
                     self.repair.on_delta(delta)
                     self.snapshots.on_delta()
             case messages.More():
-                self.tree.on_more(link)
+                self.tree.on_more(link, message.after)
             case messages.Lacks():
                 self.tree.on_lacks(link)
             case messages.Part():
@@ -309,6 +320,9 @@ class EdgeMachine:
         match message:
             case messages.Announce():
                 self.tree.on_announce(link, message)
+            case messages.Busy():
+                link.allowance.spend(1, state.now_ns)
+                self._on_progress(link, message.arriving_ms)
             case messages.Graft():
                 self.tree.on_graft(link, message)
             case messages.Prune():

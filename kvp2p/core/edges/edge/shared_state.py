@@ -1,6 +1,6 @@
 """The state that the parts of the edge machine share: links, clock, and the way to the store.
 
-Decides: when the machine wakes up, and for how long it avoids a neighbour.
+Decides: when the machine wakes up, for how long it waits for a link, and avoids a neighbour.
 
 The parts have no timers. After each event, each part does what is due, and calls `is_due` for each
 time that it waits for.
@@ -29,6 +29,8 @@ from kvp2p.core.member.events import Notice
 from kvp2p.core.member.shared_state import Random
 
 _PENALTY_NS_MAX: Final = 240_000 * MS  # for this long, a site may have a second uplink; guess
+# For this long, a relay may claim that it is receiving. A chunk takes 70 s at 32 kbit/s.
+SLOW_RELAY_NS: Final = 120_000 * MS
 
 Route = tuple[str, int]  # the root of a tree, and the number of links to it
 
@@ -49,6 +51,8 @@ class EdgeLink:
     nonce: bytes = b""
     certificate: EdgeCertificate | None = None  # of a neighbour
     heard_ns: int = 0
+    progress_ns: int = -NEVER  # when bytes of an incomplete message have last arrived
+    slow_until_ns: int = 0
     opening_ns: int = 0  # how long the dial has taken
     is_race: bool = False  # it was dialled only to find a member that is nearer than the upstream
     answer_due_ns: int = NEVER  # the link is closed unless a message arrives before
@@ -235,6 +239,22 @@ class EdgeState:
         return name not in self._penalties or self.is_due(self._penalties[name].until_ns)
 
     # --- links
+
+    def patience_ends(self, link: EdgeLink | None, since_ns: int, patience_ns: int) -> int:
+        """Return when to stop waiting for a link. The time runs only while no bytes arrive.
+
+        A relay can fake progress, also in a tunnel. So it gets only a limited time more.
+        """
+        if link is None:
+            return since_ns + patience_ns
+        moved_ns = max(since_ns, link.progress_ns)
+        if link.is_tunnel or not link.is_member:
+            moved_ns = min(moved_ns, since_ns + SLOW_RELAY_NS)
+        return moved_ns + patience_ns
+
+    def is_slow(self, link: EdgeLink | None) -> bool:
+        """Return whether a message has lately taken long on a link, or on the way to it."""
+        return link is not None and self.now_ns < link.slow_until_ns
 
     def open_links(self, *, to_members: bool) -> list[EdgeLink]:
         return [

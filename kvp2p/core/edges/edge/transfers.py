@@ -5,7 +5,9 @@ Decides: whom the edge asks, and which parts it can use for itself and for its n
   further part waits until the head has reached its position. So no row is ahead of a revocation.
 * A relay asks its upstream for one part at a time, and keeps the parts for a minute. So edges that
   start together fetch each part over the uplink once.
-* If the upstream brings no full part for PATIENCE_NS, the edge asks a member itself.
+* If the upstream brings no full part or chunk for PATIENCE_NS, and is not receiving either, the
+  edge asks a member itself.
+* The slices of a chunk are kept when a link ends.
 Keeps true: E1. A part counts only with a valid signature, and only if each run that it leaves out
 is one of this edge's own. A chunk counts only if its hash is the id in a signed row.
 """
@@ -24,7 +26,6 @@ from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.edge.store import EdgeResult, PartBatch, SnapshotEnd
 from kvp2p.core.edges.messages import (
-    Part,
     PartRequest,
     RangeDelta,
     Slice,
@@ -67,7 +68,7 @@ class _Asker:
     def source(self) -> EdgeLink | None:
         """Return the link for a request of this edge itself."""
         state = self.state
-        if state.is_due(self.waiting_since_ns + PATIENCE_NS):
+        if state.is_due(state.patience_ends(state.upstream, self.waiting_since_ns, PATIENCE_NS)):
             return state.member_link() or state.upstream
         return state.upstream
 
@@ -75,7 +76,9 @@ class _Asker:
         """Return whether a request may go to this link now."""
         state, asked = self.state, self.asked
         is_open = asked is not None and asked is source and asked.number in state.links
-        is_waiting = is_open and not state.is_due(self._asked_ns + PATIENCE_NS)
+        is_waiting = is_open and not state.is_due(
+            state.patience_ends(asked, self._asked_ns, PATIENCE_NS)
+        )
         return source is not None and not is_waiting and state.is_due(self.ask_at_ns)
 
     def ask(self, source: EdgeLink, request: PartRequest | SliceRequest) -> None:
@@ -86,8 +89,8 @@ class _Asker:
         self.state.is_due(self._asked_ns + PATIENCE_NS)
 
     def on_progress(self, link: EdgeLink | None) -> None:
-        """Go on with the upstream if it has helped. Otherwise stay with the member."""
-        if link is self.state.upstream:
+        """Go on with the upstream if it has helped, or if the member is slow, too."""
+        if link is self.state.upstream or self.state.is_slow(link):
             self.waiting_since_ns = self.state.now_ns
 
 
@@ -257,7 +260,7 @@ class Snapshots:
             reached = [kept for kept in usable if kept.position <= state.head]
             if reached:
                 link.wanted_part = None
-                state.send(link, Part(reached[0].signed))
+                state.send(link, request.answer(reached[0].signed))
             elif not usable and link is not state.upstream and request.least <= state.head:
                 unanswered.append(request)
         return unanswered
@@ -320,15 +323,24 @@ def _is_full(part: RangeDelta, runs: tuple[Run, ...]) -> bool:
     return is_past_runs or sum(sent_bytes(*keyed_row[1:]) for keyed_row in part.rows) >= DELTA_BYTES
 
 
+class _Begun(NamedTuple):
+    """The first slices of a chunk, and the names of the nodes that have sent them."""
+
+    chunk: ChunkId | None = None
+    content: bytes = b""
+    sources: frozenset[str] = frozenset()
+
+
 class ChunkFetcher:
-    """Fetches the missing and the damaged chunks of large values, one slice at a time."""
+    """Fetches the missing and the damaged chunks of large values, one chunk at a time."""
 
     def __init__(self, state: EdgeState, links: Links) -> None:
         self.state = state
         self._asker = _Asker(state, links)
         self._is_idle = True
         self._wanted: tuple[RowKey, ChunkId] | None = None
-        self._content = b""
+        self._begun = _Begun()
+        self._has_asked_all = False  # for all slices of the wanted chunk
         self._skips = 0  # the first chunks may be gone, because their value was replaced
         self._is_storing = False
 
@@ -348,10 +360,14 @@ class ChunkFetcher:
             return
         source = asker.source() or self._any_neighbour()
         if source is not None and asker.may_ask(source):
-            # All slices of a chunk come from one link, so that a wrong hash shows who has lied.
-            self._wanted = wanted[self._skips % len(wanted)]
-            self._content = b""
-            asker.ask(source, SliceRequest(*self._wanted, 0))
+            order = sorted(wanted, key=lambda listed: listed[1] != self._begun.chunk)
+            self._wanted = order[self._skips % len(order)]
+            self._has_asked_all = False
+            offset = len(self._begun_of(self._wanted[1]).content)
+            asker.ask(source, SliceRequest(*self._wanted, offset))
+
+    def _begun_of(self, chunk: ChunkId) -> _Begun:
+        return self._begun if chunk == self._begun.chunk else _Begun(chunk)
 
     def _any_neighbour(self) -> EdgeLink | None:
         """A site that is cut off has no upstream. But a neighbour may have the chunk."""
@@ -364,31 +380,41 @@ class ChunkFetcher:
         state = self.state
         wanted = self._wanted
         asker = self._asker
-        expected = wanted and (wanted[1], len(self._content))
-        if not wanted or link is not asker.asked or (piece.chunk, piece.offset) != expected:
+        begun = self._begun_of(piece.chunk)
+        is_expected = wanted and (piece.chunk, piece.offset) == (wanted[1], len(begun.content))
+        if not (wanted and is_expected and link is asker.asked):
             link.allowance.spend(10, state.now_ns)
             return
-        asker.asked = None
         if not piece.data:
+            asker.asked = None
             self._skips += 1
             if link.is_member:
                 state.damaged_chunks.pop(piece.chunk, None)  # its value was replaced
             asker.ask_at_ns = state.now_ns + _SLICE_RETRY_NS
             return
-        content = self._content = self._content + piece.data
-        if len(content) < piece.total_bytes and len(piece.data) == CHUNK_PART_BYTES:
-            asker.ask(link, SliceRequest(*wanted, len(content)))
-            return
-        if chunk_id(content) != piece.chunk:
-            raise RemoteProtocolError("a chunk does not match its hash")
-        self._is_storing = True
         self._skips = 0
-        self._content = b""
-        asker.on_progress(link)
-        batch = ChunkBatch(contents=((piece.chunk, content),))
+        content, sources = begun.content + piece.data, begun.sources | {link.name}
+        if len(content) < piece.total_bytes and len(piece.data) == CHUNK_PART_BYTES:
+            self._begun = _Begun(piece.chunk, content, sources)
+            if not self._has_asked_all:  # otherwise the line would be idle after each slice
+                self._has_asked_all = True
+                for offset in range(len(content), piece.total_bytes, CHUNK_PART_BYTES):
+                    asker.ask(link, SliceRequest(*wanted, offset))
+            return
+        asker.asked = None
+        self._begun = _Begun()
+        if chunk_id(content) == piece.chunk:
+            asker.on_progress(link)
+            self._store(piece.chunk, content)
+        elif len(sources) == 1:  # otherwise the next attempt shows who has lied
+            raise RemoteProtocolError("a chunk does not match its hash")
+
+    def _store(self, chunk: ChunkId, content: bytes) -> None:
+        state = self.state
+        self._is_storing = True
 
         def on_stored(_: EdgeResult) -> None:
-            state.damaged_chunks.pop(piece.chunk, None)
+            state.damaged_chunks.pop(chunk, None)
             self.reset()
 
-        state.persist(batch, on_stored, len(content))
+        state.persist(ChunkBatch(contents=((chunk, content),)), on_stored, len(content))

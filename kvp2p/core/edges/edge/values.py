@@ -11,7 +11,7 @@ Keeps true
   so a wrong hash shows who has lied.
 * B7: a fetch fails only if no source is left. If a member no longer has the row, the failure waits
   until the readers of this edge see the newer one.
-* I9: the requested slices fill a link for about a second, so deltas wait at most that long.
+* I9: the requested slices fill a link for about a second, so another fetch soon gets its turn.
 In and out: `FetchValue` in; `Fetched` out. The host limits the number of fetches and their time.
 """
 
@@ -27,13 +27,13 @@ from kvp2p.core.data.row import ChunkList, chunk_id, listed_chunks, row_version
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.links import MEMBER_SILENCE_NS, Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
-from kvp2p.core.edges.events import Fetched, FetchValue
+from kvp2p.core.edges.events import Fetched, FetchValue, StillFetching
 from kvp2p.core.edges.messages import Slice, SliceRequest
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, Version
 from kvp2p.core.limits import CHUNK_PART_BYTES, EDGE_SLICE_BYTES_MAX, EDGE_SLICES_MAX
 
-# All of these are guesses. A reader waits 10 s for each chunk.
+# All of these are guesses. They count only while no bytes arrive, as the 10 s of a reader do.
 _FETCHING_NS: Final = 4_000 * MS  # for a source that may have to fetch the chunk itself
 _ANSWER_NS: Final = 1_000 * MS  # for any other neighbour
 _NEIGHBOURS_NS: Final = 5_000 * MS  # after this time without a chunk, a member comes first
@@ -123,6 +123,12 @@ class MissFetcher:
         """Forget a fetch. Its requests count until they are answered."""
         self._fetches.pop(number, None)
 
+    def on_progress(self, link: EdgeLink) -> None:
+        """Let the readers wait whose values come from a link on which bytes are arriving."""
+        for fetch in self._fetches.values():
+            if fetch.attempt is not None and fetch.attempt.link is link:
+                self.state.effects.append(StillFetching(fetch.number))
+
     def advance(self) -> None:
         if not self._fetches:
             return
@@ -143,7 +149,8 @@ class MissFetcher:
         """Change the source if it is gone or has taken too long. Fail if none is left."""
         state, attempt = self.state, fetch.attempt
         if attempt is not None and attempt.link.number in state.links:
-            if not state.is_due(attempt.heard_ns + attempt.patience_ns):
+            ends_ns = state.patience_ends(attempt.link, attempt.heard_ns, attempt.patience_ns)
+            if not state.is_due(ends_ns):
                 return
             fetch.timeouts[attempt.link.number] += 1
         fetch.attempt = None
@@ -172,7 +179,10 @@ class MissFetcher:
 
     def _is_silent(self, link: EdgeLink) -> bool:
         oldest = next(iter(self._window(link).asked.values()), None)
-        return oldest is not None and self.state.now_ns >= oldest.sent_ns + _ANSWER_NS
+        return oldest is not None and self._is_overdue(link, oldest, _ANSWER_NS)
+
+    def _is_overdue(self, link: EdgeLink, asked: _Asked, patience_ns: int) -> bool:
+        return self.state.now_ns >= self.state.patience_ends(link, asked.sent_ns, patience_ns)
 
     def _begin_attempt(self, fetch: _Miss, link: EdgeLink) -> None:
         state = self.state
@@ -212,8 +222,9 @@ class MissFetcher:
             self._windows = kept | {link.number: _Window()}
         window = self._windows[link.number]
         asked = window.asked
-        lost_ns = self.state.now_ns - MEMBER_SILENCE_NS
-        while asked and asked[oldest := next(iter(asked))].sent_ns < lost_ns:
+        while asked and self._is_overdue(
+            link, asked[oldest := next(iter(asked))], MEMBER_SILENCE_NS
+        ):
             del asked[oldest]
         return window
 

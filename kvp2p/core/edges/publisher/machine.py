@@ -37,6 +37,7 @@ from kvp2p.core.edges.events import (
     LinkId,
     LinkOpened,
     MemberClock,
+    Progress,
     PublisherEffect,
     PublisherEvent,
     Transmit,
@@ -137,6 +138,9 @@ class PublisherMachine:
                 self._on_message(event)
             case Wake() | MemberClock():
                 self._serve_next()
+            case Progress():
+                if (session := self.sessions.get(event.link)) and session.edge:
+                    session.heard_ns = self._now_ns
             case LinkOpened():
                 self._on_opened(event)
             case LinkEnded():
@@ -516,7 +520,7 @@ class PublisherMachine:
         if graft.is_once:
             return
         if changes.upto < stream.published:
-            self._send(session, messages.More())
+            self._send(session, messages.More(graft.after))
         else:
             stream.subscribers[session.number] = None
 
@@ -549,4 +553,4 @@ class PublisherMachine:
                 )
                 body = messages.encode_packed(part)
                 signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
-        self._send(session, messages.Part(signed))
+        self._send(session, request.answer(signed))

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put, refused
+from kvp2p.core.data.operations import Ending, Operation, Outcome, refused
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import HELD_REPLIES_MAX
 from kvp2p.core.member.events import Reply
@@ -83,13 +83,7 @@ class HeldReplies:
             return False
         if held.version <= shared.visible:
             return True
-        if pending.has_more or not held.operations:
-            return False
-        hidden = {key for key, since in pending.since if since < held.version}
-        return not any(
-            isinstance(operation, Put | Delete) and operation.row_key in hidden
-            for operation in held.operations
-        )
+        return bool(held.operations) and not pending.hides(held.version, held.operations)
 
     def on_store_changed(self) -> None:
         """Reply to the requests whose version has become visible."""

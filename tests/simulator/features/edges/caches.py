@@ -33,6 +33,7 @@ class _Fetch:
     row: bytes
     chunks: list[bytes] = field(default_factory=list)
     readers: list[OnValue] = field(default_factory=list)
+    extensions: int = 0
 
 
 class Cache:
@@ -58,11 +59,17 @@ class Cache:
         else:
             number = next(self._numbers)
             self._fetches[number] = _Fetch(row, readers=[reader])
-            self._later(CACHE_WAIT_SECONDS * SECOND, partial(self._give_up, number, 0))
+            self.extend(number)
             self._deliver(FetchValue(number, row_key, row))
 
-    def _give_up(self, number: int, chunks: int) -> None:
-        if number in self._fetches and len(self._fetches[number].chunks) == chunks:
+    def extend(self, number: int) -> None:
+        """Let the time of a fetch begin again."""
+        fetch = self._fetches[number]
+        fetch.extensions += 1
+        self._later(CACHE_WAIT_SECONDS * SECOND, partial(self._give_up, number, fetch.extensions))
+
+    def _give_up(self, number: int, extensions: int) -> None:
+        if number in self._fetches and self._fetches[number].extensions == extensions:
             self._deliver(EndFetch(number))
             self.on_fetched(Fetched(number, b"", "no answer"))
 
@@ -71,8 +78,7 @@ class Cache:
         if not fetched.failure:
             fetch.chunks.append(fetched.content)
             if len(fetch.chunks) < len(listed_chunks(fetch.row).ids):
-                give_up = partial(self._give_up, fetched.fetch, len(fetch.chunks))
-                self._later(CACHE_WAIT_SECONDS * SECOND, give_up)
+                self.extend(fetched.fetch)
                 return
             self.values = dict([*self.values.items(), (fetch.row, fetch.chunks)][-_VALUES_MAX:])
         del self._fetches[fetched.fetch]

@@ -35,6 +35,7 @@ from tests.simulator.features.edges.hosts import CLUSTER_KEY, EdgeHost, Publishe
 from tests.simulator.features.edges.inspector import Inspector
 from tests.simulator.features.edges.lies import LIES, Liar, Loot
 from tests.simulator.features.edges.network import End, uplink_of
+from tests.simulator.features.edges.thin_lines import RATES, ROUND_TRIP_MS
 from tests.simulator.observers.commit_ledger import Problem
 from tests.simulator.world.virtual_time import MS, SECOND
 
@@ -233,6 +234,13 @@ def congest(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
     nemesis.repair_later(lambda: setattr(nemesis.mesh.network, "drop_chance", 0.0))
 
 
+def thin_uplink(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Let the uplink of a site carry little, with a long round trip."""
+    uplink = nemesis.mesh.network.uplink(edge.lan)
+    uplink.throttle(nemesis.random.choice(RATES), nemesis.random.choice((0, ROUND_TRIP_MS)))
+    nemesis.repair_later(lambda: uplink.throttle(0, 0))
+
+
 def move_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Start an edge at another address. One that others need for their tunnels stays."""
     if all(neighbour.has_uplink for neighbour in nemesis.mesh.edges if neighbour.lan == edge.lan):
@@ -413,6 +421,7 @@ EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
         cut_site,
         cut_edge,
         congest,
+        thin_uplink,
         move_edge,
         fill_edge_disk,
         set_edge_clock,

@@ -5,7 +5,8 @@ Keeps true: it reports a violation of L unless, in this order,
 1. the edges of a site that is cut off become equal, after all of them have restarted,
 2. all honest edges become current while the liars go on lying, and can read the values that
    their caches miss,
-3. each site ends with one uplink, and each edge with the rows of the members.
+3. each site ends with one uplink, and each edge with the rows of the members,
+4. transfers over a thin uplink end (`thin_lines.py`).
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.data.sites import WRITE_ONLY_PREFIX, SiteRow, site_creation
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
+from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import CACHE_WAIT_SECONDS
 from kvp2p.core.state.store_port import ReadTransaction
@@ -43,11 +45,13 @@ from tests.simulator.features.edges.inspector import Inspector
 from tests.simulator.features.edges.lies import LIES
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import uplink_of
+from tests.simulator.features.edges.thin_lines import ThinTransfer
 from tests.simulator.features.edges.value_readers import ValueReaders
 from tests.simulator.features.feature import Feature, Stage
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.clocks import DRIFT_PPM_MAX, Oscillator
 from tests.simulator.world.cluster import NotReached
+from tests.simulator.world.virtual_time import SECOND
 
 CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag counts after 30 s; guess
 ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
@@ -140,6 +144,8 @@ class Edges(Feature):
         self.edge_nemesis.stop_lies()
         self.reach_current("without lies")
         self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
+        if "thin_uplink" in self.kinds:
+            self._transfer_over_thin_line()
         self._converge_without_uplink()
 
     def finish(self) -> None:
@@ -151,7 +157,12 @@ class Edges(Feature):
 
     def reach_current(self, when: str) -> None:
         """Wait until all honest edges have the rows of the members."""
-        self._reach_none(f"all edges are current {when}", CURRENT_S_MAX, self._behind)
+        self._reach_none(f"all edges are current {when}", self._current_s_max(), self._behind)
+
+    def _current_s_max(self) -> float:
+        """A relay that claims a slow line is believed for a time, as the documents say."""
+        is_stalled = "stall" in self.kinds and any(edge.lie for edge in self.mesh.edges)
+        return CURRENT_S_MAX + is_stalled * SLOW_RELAY_NS / SECOND
 
     def _read_values(self) -> None:
         self.cluster.run_for(CACHE_WAIT_SECONDS)  # the fetches that began during the faults end
@@ -160,7 +171,7 @@ class Edges(Feature):
         def find() -> Iterator[str]:
             return (f"{name}: {failure}" for name, failure in failures.items())
 
-        self._reach_none("all edges read values that they miss", CURRENT_S_MAX, find)
+        self._reach_none("all edges read values that they miss", self._current_s_max(), find)
 
     def _reach_none(self, what: str, seconds: float, find: Callable[[], Iterator[str]]) -> None:
         self.cluster.note(f"wait until {what}")
@@ -225,6 +236,15 @@ class Edges(Feature):
             roots = [name for name, link in upstreams if link is None or link.is_member]
             if len(roots) != 1:
                 yield f"the roots of {group[0].lan} are {roots}"
+
+    def _transfer_over_thin_line(self) -> None:
+        """Choose a site whose running edges all have the same stream."""
+        for group in self._groups():
+            others = {edge for edge in self.mesh.edges if edge.lan == group[0].lan} - {*group}
+            if not others:
+                ThinTransfer(self.mesh, group, _KEPT, self._random).run()
+                self.counts["thin transfers"] += 1
+                return
 
     def _converge_without_uplink(self, attempts: int = 5) -> None:
         """Let one edge of a site miss a write. Then cut the uplink, and restart the whole site."""

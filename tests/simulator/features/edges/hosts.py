@@ -278,6 +278,8 @@ class EdgeHost(_Process):
                 self.cache.serve(effect, partial(self.transmit, (link,)))
             case events.Fetched():
                 self.cache.on_fetched(effect)
+            case events.StillFetching(fetch=fetch):
+                self.cache.extend(fetch)
             case Reply(request=number, outcome=outcome):
                 self._waiting.pop(number)(outcome)
             case Notice():

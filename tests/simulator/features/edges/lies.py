@@ -190,6 +190,12 @@ def withhold(_liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeM
     return [] if isinstance(message, Part | messages.Slice) else _honest(message)
 
 
+def stall(liar: Liar, link: int, message: EdgeMessage | None) -> list[EdgeMessage]:
+    """Withhold all, and claim that a slow line is the cause."""
+    is_due = message is None and liar.random.random() < 0.3
+    return [messages.Busy(60_000)] if is_due else withhold(liar, link, message)
+
+
 def trickle(liar: Liar, link: int, message: EdgeMessage | None) -> list[EdgeMessage]:
     """Pass on all deltas in order, but ever later."""
     if message is None:
@@ -249,6 +255,7 @@ LIES: Final[dict[str, Lie]] = {
         reorder,
         drop_some,
         withhold,
+        stall,
         trickle,
         flood,
         graft_for_ever,

@@ -1,10 +1,11 @@
-"""The links of edges: connections on a map, with delays, cuts and silent deaths.
+"""The links of edges: connections on a map, with delays, thin lines, cuts and silent deaths.
 
 Decides: when a message arrives. The nodes of a LAN are close to each other. Between LANs, the delay
-grows with the distance on the map.
+grows with the distance on the map. The links of a LAN share its uplink, which may be thin.
 Keeps true: the host's promises about links in `kvp2p/core/edges/events.py`. Every message passes
-through the real codec. A cut holds messages back, as TCP does. A link can die silently.
-In and out: dials and messages in; `LinkOpened`, `Arrived` and `LinkEnded` out.
+through the real codec and a real `LinkFlow`. A cut holds messages back, as TCP does. A link can die
+silently.
+In and out: dials and messages in; `LinkOpened`, `Arrived`, `Progress` and `LinkEnded` out.
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ from hashlib import sha256
 from random import Random
 from typing import Final
 
-from kvp2p.core.edges.events import Arrived, Dial, LinkEnded, LinkOpened
-from kvp2p.core.edges.messages import EdgeMessage, Push, decode_message, encode
+from kvp2p.core.edges.events import Arrived, Dial, LinkEnded, LinkOpened, Progress
+from kvp2p.core.edges.link_flow import LinkFlow
+from kvp2p.core.edges.messages import EdgeMessage, Push, encode
 from kvp2p.core.errors import RemoteProtocolError
-from tests.simulator.world.virtual_time import MS, Schedule
+from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, EDGE_QUEUE_BYTES_MAX
+from tests.simulator.world.virtual_time import MS, SECOND, Schedule
 
 LAN_MS: Final = 0.25  # in one direction, as all delays
 ACCESS_MS: Final = 5.0  # from a LAN to the Internet
@@ -28,15 +31,54 @@ JITTER: Final = 0.1  # a message takes up to this share longer
 OPENING_TRIPS: Final = 3  # round trips of TCP, TLS 1.3 and the websocket's upgrade
 _TLS_RECORD_BYTES: Final = 16_384
 _TLS_OVERHEAD_BYTES: Final = 22  # of a record: head, type of content, and tag (RFC 8446)
+_PACKET_BYTES: Final = 1_448  # of a stream, in one packet of 1 500 bytes
+_PACKET_HEAD_BYTES: Final = 52  # of IP and TCP
+_HANDSHAKE_BYTES: Final = 1_500  # of TLS and the upgrade, towards the dialler
 
 Place = tuple[float, float]  # on a map whose unit is a millisecond
-LinkEvent = LinkOpened | Arrived | LinkEnded
+LinkEvent = LinkOpened | Arrived | Progress | LinkEnded
+_Carried = LinkOpened | LinkEnded | bytes
 
 
 def framed_bytes(size: int, *, is_masked: bool) -> int:
     """Return the size of a message as a websocket frame (RFC 6455) in TLS records."""
     frame = size + (2 if size < 126 else 4 if size < 65_536 else 10) + 4 * is_masked
     return frame + _TLS_OVERHEAD_BYTES * math.ceil(frame / _TLS_RECORD_BYTES)
+
+
+@dataclass(slots=True)
+class Line:
+    """One direction of an uplink. Its buffer has no limit. With the rate 0, it takes no time."""
+
+    bytes_per_s: int = 0
+    delay_ns: int = 0
+    free_at_ns: int = 0
+    carried_bytes: int = 0  # while it was thin, with the heads of packets
+
+    def carry(self, size: int, now_ns: int) -> list[int]:
+        """Queue some bytes of a stream. Return when each of their packets leaves the line."""
+        if not self.bytes_per_s:
+            return [now_ns]
+        times = []
+        for start in range(0, size or 1, _PACKET_BYTES):
+            packet = min(size - start, _PACKET_BYTES) + _PACKET_HEAD_BYTES
+            self.carried_bytes += packet
+            self.free_at_ns = max(self.free_at_ns, now_ns) + packet * SECOND // self.bytes_per_s
+            times.append(self.free_at_ns + self.delay_ns)
+        return times
+
+
+@dataclass(slots=True)
+class Uplink:
+    """The line between a LAN and the members."""
+
+    up: Line = field(default_factory=Line)
+    down: Line = field(default_factory=Line)
+
+    def throttle(self, bytes_per_s: int, round_trip_ms: int) -> None:
+        """Set the rate of each direction, and an additional round trip."""
+        for line in (self.up, self.down):
+            line.bytes_per_s, line.delay_ns = bytes_per_s, round_trip_ms * MS // 2
 
 
 class Endpoint:
@@ -63,8 +105,9 @@ class Link:
     delay_ns: int
     places: tuple[str, ...]
     relay: Endpoint | None = None
+    uplink: Uplink | None = None
     is_dead: bool = False
-    held: list[tuple[End, LinkEvent]] = field(default_factory=list)
+    held: list[tuple[End, _Carried]] = field(default_factory=list)
 
 
 @dataclass(slots=True, eq=False)
@@ -76,11 +119,17 @@ class End:
     link: Link | None = None
     peer: End | None = None
     arrival_ns: int = 0  # of the last event that is on its way to this end
+    flow: LinkFlow = field(default_factory=LinkFlow)
 
     @property
     def is_open(self) -> bool:
         """Whether its process still uses this end."""
         return self.node.ends.get(self.number) is self
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether its process gets what arrives here."""
+        return self.is_open and self.link is not None and not self.link.is_dead
 
 
 def uplink_of(lan: str) -> str:
@@ -107,6 +156,11 @@ class EdgeNetwork:
         self._random = random
         self._cuts: list[str] = []
         self._holding: dict[Link, None] = {}
+        self._uplinks: dict[str, Uplink] = {}
+
+    def uplink(self, lan: str) -> Uplink:
+        """Return the uplink of a LAN."""
+        return self._uplinks.setdefault(lan, Uplink())
 
     # --- what hosts do
 
@@ -123,9 +177,15 @@ class EdgeNetwork:
             return
         gate = relay or node
         places = (node.url, gate.url, target.url, *(() if target.lan else (uplink_of(node.lan),)))
-        link = Link(int(delay_ms(node, target) * MS), places, relay)
+        uplink = None if target.lan else self.uplink(node.lan)
+        link = Link(int(delay_ms(node, target) * MS), places, relay, uplink)
         if target.lan or gate.has_uplink:
             after_ns = (2 * OPENING_TRIPS - 1) * link.delay_ns
+            if uplink is not None:
+                now_ns = self._schedule.now_ns
+                there_ns = uplink.up.carry(_HANDSHAKE_BYTES // 3, now_ns)[-1] - now_ns
+                back_ns = uplink.down.carry(_HANDSHAKE_BYTES, now_ns)[-1] - now_ns
+                after_ns += OPENING_TRIPS * there_ns + (OPENING_TRIPS - 1) * back_ns
             self._schedule.after(after_ns, partial(self._accept, end, target, link))
 
     def _accept(self, end: End, target: Endpoint, link: Link) -> None:
@@ -141,48 +201,77 @@ class EdgeNetwork:
 
     def transmit(self, node: Endpoint, numbers: Iterable[int], message: EdgeMessage) -> None:
         """Send a message on some links of a node."""
-        data = encode(message)
-        try:
-            message = decode_message(data)
-        except RemoteProtocolError as error:
-            for number in numbers:
-                self.reset(node.ends[number], str(error))
-            return
+        payload, now_ns = encode(message), self._schedule.now_ns
         for number in numbers:
             end = node.ends.get(number)
             if end is None or end.peer is None:
                 continue
-            if type(message) is Push and self._random.random() < self.drop_chance:
+            if type(message) is Push and (
+                self._random.random() < self.drop_chance or end.flow.is_congested(now_ns)
+            ):
                 continue
-            size = framed_bytes(len(data), is_masked=number < 0)
-            node.traffic_bytes += size
-            end.peer.node.traffic_bytes += size
+            if end.flow.queued_bytes > EDGE_QUEUE_BYTES_MAX:
+                self.reset(end, "congested")
+                continue
             self.on_sent(end, message)
-            self._carry(end.peer, Arrived(end.peer.number, message))
+            end.flow.push(message, payload, now_ns)
+            self._flush(end)
+
+    def _flush(self, end: End, *, is_closing: bool = False) -> None:
+        assert end.peer is not None, "the link was accepted"
+        for payload in end.flow.take(self._schedule.now_ns, is_closing=is_closing):
+            size = framed_bytes(len(payload), is_masked=end.number < 0)
+            end.node.traffic_bytes += size
+            end.peer.node.traffic_bytes += size
+            self._carry(end.peer, payload)
 
     def close(self, node: Endpoint, number: int) -> None:
         """Close a link after the messages that are on their way."""
         end = node.ends.pop(number, None)
         if end is not None and end.peer is not None:
+            self._flush(end, is_closing=True)
             self._carry(end.peer, LinkEnded(end.peer.number, "closed"))
 
-    def _carry(self, end: End, event: LinkEvent) -> None:
-        link = end.link
+    def _carry(self, end: End, item: _Carried) -> None:
+        link, now_ns = end.link, self._schedule.now_ns
         assert link is not None, "the link was accepted"
         if link.held or (self._cuts and self._is_cut(link)):
-            link.held.append((end, event))
+            link.held.append((end, item))
             self._holding[link] = None
             return
         delay_ns = int(link.delay_ns * (1 + JITTER * self._random.random()))
-        end.arrival_ns = max(end.arrival_ns, self._schedule.now_ns + delay_ns)
-        self._schedule.at(end.arrival_ns, partial(self._arrive, end, link, event))
+        times = [now_ns]
+        if link.uplink is not None:
+            line = link.uplink.down if end.node.lan else link.uplink.up
+            size = framed_bytes(len(item), is_masked=end.number > 0) if type(item) is bytes else 0
+            times = line.carry(size, now_ns)
+        for at_ns in times[:-1]:
+            self._schedule.at(max(end.arrival_ns, at_ns + delay_ns), partial(self._progress, end))
+        end.arrival_ns = max(end.arrival_ns, times[-1] + delay_ns)
+        self._schedule.at(end.arrival_ns, partial(self._arrive, end, item))
 
-    @staticmethod
-    def _arrive(end: End, link: Link, event: LinkEvent) -> None:
-        if end.is_open and not link.is_dead:
-            if type(event) is LinkEnded:
+    def _arrive(self, end: End, item: _Carried) -> None:
+        if not end.is_reached:
+            return
+        if not isinstance(item, bytes):
+            if type(item) is LinkEnded:
                 del end.node.ends[end.number]
-            end.node.deliver(event)
+            end.node.deliver(item)
+            return
+        try:
+            message = end.flow.receive(item, EDGE_MESSAGE_BYTES_MAX, self._schedule.now_ns)
+        except RemoteProtocolError as error:
+            self.reset(end, str(error))
+            return
+        self._flush(end)
+        if message is None:
+            self._progress(end)
+        else:
+            end.node.deliver(Arrived(end.number, message))
+
+    def _progress(self, end: End) -> None:
+        if end.is_reached and (arriving_ms := end.flow.progress(self._schedule.now_ns)) is not None:
+            end.node.deliver(Progress(end.number, arriving_ms))
 
     # --- faults
 

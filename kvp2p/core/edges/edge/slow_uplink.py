@@ -1,0 +1,63 @@
+"""What an edge does while a large message takes long to reach its site.
+
+Decides
+* A relay tells its subscribers that it is receiving. So they wait for it, and do not fetch the same
+  bytes over the same line. `EdgeState.patience_ends` limits how long they believe it.
+* An edge that may write opens its link to a member meanwhile. On a full line, a handshake takes
+  longer than a write may.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvp2p.core.edges.connection import MS, NEVER
+from kvp2p.core.edges.edge.links import Links
+from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.events import Transmit
+from kvp2p.core.edges.messages import Busy
+
+# All of these are guesses.
+_SLOW_MS: Final = 250  # a slice takes longer below 2 Mbit/s
+_SLOW_FOR_NS: Final = 5_000 * MS  # a link counts as slow for this long
+_BUSY_NS: Final = 500 * MS  # between two `Busy`
+_HANDSHAKE_TURN_NS: Final = 1_000 * MS  # so the edges of a site do not dial at the same time
+
+
+class SlowUplink:
+    """Follows the progress of incomplete messages."""
+
+    def __init__(self, state: EdgeState, links: Links) -> None:
+        self.state = state
+        self.links = links
+        self._told_ns = -NEVER
+        self._dial_at_ns = NEVER
+
+    def on_progress(self, link: EdgeLink, arriving_ms: int) -> None:
+        """Note that a message has been arriving for a time: on a link, or at its other end."""
+        state = self.state
+        link.heard_ns = link.progress_ns = state.now_ns
+        link.answer_due_ns = NEVER
+        if arriving_ms >= _SLOW_MS:
+            link.slow_until_ns = state.now_ns + _SLOW_FOR_NS
+        if link is state.upstream and state.now_ns >= self._told_ns + _BUSY_NS:
+            neighbours = state.open_links(to_members=False)
+            subscribers = [
+                other.number
+                for other in neighbours
+                if other.subscribed_at is not None and other is not link
+            ]
+            if subscribers:
+                self._told_ns = state.now_ns
+                state.effects.append(Transmit(tuple(subscribers), Busy(arriving_ms)))
+
+    def advance(self, *, may_write: bool) -> None:
+        state = self.state
+        if not state.is_slow(state.upstream):
+            self._dial_at_ns = NEVER
+            return
+        if self._dial_at_ns == NEVER:
+            turn = 1 + len(state.enrolment.neighbours) * state.random.random()
+            self._dial_at_ns = state.now_ns + int(turn * _HANDSHAKE_TURN_NS)
+        if may_write and state.is_due(self._dial_at_ns):
+            self.links.keep_member_alive()

@@ -1,0 +1,197 @@
+"""Orders and paces the messages of one link of an edge, so that a thin line stays usable.
+
+Decides: the lane of each message, and when its bytes are handed to the connection.
+1. A lane is sent only while the lanes before it are empty. Large messages are cut into fragments,
+   so an urgent message need not wait for their end.
+2. The receiver confirms each fragment, and a `SendWindow` limits the unconfirmed bytes.
+3. A small message is sent whole, at once, and is not confirmed. So an idle link costs nothing more.
+Keeps true: the messages of one lane arrive in order. I9: an incomplete message has a limited size.
+In and out: messages in, payloads out, and the reverse. A payload is one websocket message.
+Source: the frames and priorities of HTTP/2 (RFC 7540, sections 5.2 and 5.3).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Final
+
+from kvp2p.core.edges import messages
+from kvp2p.core.edges.connection import MS, NEVER
+from kvp2p.core.edges.messages import Confirm, EdgeMessage, Fragment, decode_message, encode
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.wire.send_window import FLIGHT_NS, WINDOW_BYTES_MIN, SendWindow
+
+# Three packets. With smaller fragments, their heads would take over a tenth of the line.
+FRAGMENT_BYTES_MIN: Final = WINDOW_BYTES_MIN // 2
+_FRAGMENT_BYTES_MAX: Final = 64 * 1024
+MESSAGE_COST_BYTES: Final = 100  # or else a million tiny messages would fit into a queue
+_PROGRESS_NS: Final = 250 * MS  # between two reports of progress; guess
+# Then deltas are dropped. The edge asks for them again, and gets fewer, which compress better.
+_CONGESTED_NS: Final = 5_000 * MS
+_CONFIRM: Final = encode(Confirm())
+
+
+class EdgeLane(IntEnum):
+    """The lanes of a link, the most urgent one first."""
+
+    URGENT = 0  # handshakes, requests, writes and reports
+    DELTAS = 1
+    MISSES = 2  # slices for which a reader waits
+    BULK = 3  # other slices, parts of snapshots, and uploads
+
+
+def lane_of(message: EdgeMessage) -> EdgeLane:
+    """Return the lane of a message."""
+    match message:
+        case messages.Push() | messages.More() | messages.Lacks() | messages.Announce():
+            return EdgeLane.DELTAS
+        case messages.Part():
+            # System rows are useless if a newer delta has passed them [E2].
+            return EdgeLane.DELTAS if message.has_system_rows else EdgeLane.BULK
+        case messages.Slice():
+            return EdgeLane.MISSES if message.request else EdgeLane.BULK
+        case messages.PartRequest() | messages.UploadChunk() | messages.UploadEnd():
+            return EdgeLane.BULK
+        case _:
+            return EdgeLane.URGENT
+
+
+@dataclass(slots=True)
+class _Queued:
+    payload: bytes
+    queued_ns: int
+    is_delta: bool
+    sent_bytes: int = 0
+
+
+class LinkFlow:
+    """Both directions of one link. After `push` and `receive`, send the result of `take`.
+
+    `queued_bytes` is the memory of the messages that wait.
+    """
+
+    def __init__(self) -> None:
+        self.queued_bytes = 0
+        self._lanes: dict[EdgeLane, deque[_Queued]] = {}  # only those with messages
+        self._window = SendWindow()
+        self._unconfirmed: deque[int] = deque()  # the bytes that each Confirm will cover
+        self._whole_bytes = 0  # sent without a fragment after them
+        self._sent_ns = 0
+        self._confirms_due = 0
+        self._incomplete: dict[int, bytearray] = {}  # by lane
+        self._incomplete_since_ns = 0
+        self._progress_ns = -NEVER
+
+    # --- sending
+
+    def is_congested(self, now_ns: int) -> bool:
+        """Return whether deltas wait for so long that a further one should be dropped."""
+        queue = self._lanes.get(EdgeLane.DELTAS)
+        return queue is not None and now_ns > queue[0].queued_ns + _CONGESTED_NS
+
+    def push(self, message: EdgeMessage, payload: bytes, now_ns: int) -> None:
+        """Queue a message. `payload` is its encoding, which several links can share."""
+        queued = _Queued(payload, now_ns, isinstance(message, messages.Push))
+        self._lanes.setdefault(lane_of(message), deque()).append(queued)
+        self.queued_bytes += len(payload) + MESSAGE_COST_BYTES
+
+    def take(self, now_ns: int, *, is_closing: bool = False) -> list[bytes]:
+        """Return the payloads to send now. At the end of a link, these are all urgent messages."""
+        payloads = [_CONFIRM] * self._confirms_due
+        self._confirms_due = 0
+        if now_ns > self._sent_ns + FLIGHT_NS:
+            self._whole_bytes = 0  # they have arrived by now
+        while self._lanes:
+            lane = min(self._lanes)
+            queued = self._lanes[lane][0]
+            size = len(queued.payload)
+            if not queued.sent_bytes and self._whole_bytes + size <= FRAGMENT_BYTES_MIN:
+                self._whole_bytes += size
+                payloads.append(queued.payload)
+                self._remove_first(lane)
+            elif self._window.in_flight < self._window.size(now_ns) or (
+                is_closing and lane is EdgeLane.URGENT
+            ):
+                payloads.append(self._next_fragment(lane, queued, now_ns))
+            else:
+                break
+            self._sent_ns = now_ns
+        return payloads
+
+    def _next_fragment(self, lane: EdgeLane, queued: _Queued, now_ns: int) -> bytes:
+        # A quarter of the window keeps the line busy while the confirmations travel back.
+        size = min(max(self._window.size(now_ns) // 4, FRAGMENT_BYTES_MIN), _FRAGMENT_BYTES_MAX)
+        data = queued.payload[queued.sent_bytes : queued.sent_bytes + size]
+        queued.sent_bytes += len(data)
+        self._unconfirmed.append(self._whole_bytes + len(data))
+        self._window.on_sent(self._unconfirmed[-1])
+        self._whole_bytes = 0
+        is_last = queued.sent_bytes >= len(queued.payload)
+        if is_last:
+            self._remove_first(lane)
+        return encode(Fragment(lane, data, is_last))
+
+    def _remove_first(self, lane: EdgeLane) -> None:
+        queue = self._lanes[lane]
+        self.queued_bytes -= len(queue.popleft().payload) + MESSAGE_COST_BYTES
+        if not queue:
+            del self._lanes[lane]
+
+    def _drop_deltas(self, *, also_begun: bool) -> None:
+        """Drop the deltas that wait, because the receiver has asked for others, or for none."""
+        kept: deque[_Queued] = deque()
+        for queued in self._lanes.pop(EdgeLane.DELTAS, ()):
+            if queued.is_delta and not queued.sent_bytes:
+                self.queued_bytes -= len(queued.payload) + MESSAGE_COST_BYTES
+                continue
+            if queued.is_delta and also_begun:
+                queued.sent_bytes = len(queued.payload)  # so its last fragment is empty
+            kept.append(queued)
+        if kept:
+            self._lanes[EdgeLane.DELTAS] = kept
+
+    # --- receiving
+
+    def receive(self, payload: bytes, bytes_max: int, now_ns: int) -> EdgeMessage | None:
+        """Return the message that a payload completes, if any. Raises RemoteProtocolError."""
+        frame = messages.decode_frame(payload)
+        message = None
+        if isinstance(frame, Confirm):
+            if not self._unconfirmed:
+                raise RemoteProtocolError("it confirms a fragment that was not sent")
+            self._window.on_confirmed(self._unconfirmed.popleft(), now_ns)
+        elif isinstance(frame, Fragment):
+            if not self._incomplete:
+                self._incomplete_since_ns = now_ns
+            message = self._add_fragment(frame, bytes_max)
+        else:
+            message = frame
+        is_graft = isinstance(message, messages.Graft) and not message.is_once
+        if is_graft or isinstance(message, messages.Prune):
+            self._drop_deltas(also_begun=not is_graft)
+        return message
+
+    def _add_fragment(self, fragment: Fragment, bytes_max: int) -> EdgeMessage | None:
+        self._confirms_due += 1
+        content = self._incomplete.setdefault(fragment.lane, bytearray())
+        content += fragment.data
+        if len(content) > bytes_max:
+            raise RemoteProtocolError(f"a message has over {bytes_max} bytes")
+        if fragment.is_last:
+            del self._incomplete[fragment.lane]
+        elif len(fragment.data) < FRAGMENT_BYTES_MIN:
+            raise RemoteProtocolError(f"a fragment has under {FRAGMENT_BYTES_MIN} bytes")
+        return decode_message(bytes(content)) if fragment.is_last and fragment.data else None
+
+    def progress(self, now_ns: int) -> int | None:
+        """Note bytes that have completed no message.
+
+        Return for how many milliseconds a message has been arriving, or None if the machine was
+        told of progress a moment ago.
+        """
+        if now_ns < self._progress_ns + _PROGRESS_NS:
+            return None
+        self._progress_ns = now_ns
+        return (now_ns - self._incomplete_since_ns) // MS if self._incomplete else 0

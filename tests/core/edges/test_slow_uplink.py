@@ -1,0 +1,173 @@
+"""What edges do while bytes arrive slowly. The simulator has lines with a real rate."""
+
+from random import Random
+
+from msgspec import structs
+
+from kvp2p.core.data.operations import Ending, Put
+from kvp2p.core.edges import events
+from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
+from kvp2p.core.edges.messages import (
+    Busy,
+    EdgeMessage,
+    EdgeProof,
+    Graft,
+    More,
+    Renew,
+    Slice,
+    SliceRequest,
+    WriteResponse,
+)
+from kvp2p.core.edges.slices import slice_of
+from kvp2p.core.ids import VERSION_ZERO
+from kvp2p.core.limits import CHUNK_BYTES, CHUNK_PART_BYTES
+from tests.core.edges.test_writes import upload
+from tests.core.edges.world import MENU, EdgeNode, Filter, Node, World, withhold
+from tests.simulator.world.virtual_time import SECOND
+
+CHUNK = Random(0).randbytes(CHUNK_BYTES)
+
+
+def without(kind: type) -> Filter:
+    return lambda _, message: None if isinstance(message, kind) else message
+
+
+def trickle(sender: Node, edge: EdgeNode, seconds: int) -> None:
+    """Let a message be on its way for a time."""
+    for second in range(seconds):
+        edge.handle(events.Progress(edge.link_to(sender), 1_000 * second))
+        edge.world.run(1)
+
+
+def test_slow_delta_is_lag_and_no_edge_of_the_site_changes_its_upstream() -> None:
+    world = World()
+    edges = world.add_site(3)
+    world.member.filter = withhold
+    world.put(b"k")
+    changes = [edge.machine.state.counters.upstream_changes for edge in edges]
+    trickle(world.member, edges[0], 100)
+    assert all(edge.lag_ms() > 90_000 and not edge.noticed("upstream_silent") for edge in edges)
+    assert [edge.machine.state.counters.upstream_changes for edge in edges] == changes
+
+
+def test_neighbours_wait_for_a_relay_that_is_receiving_a_value() -> None:
+    world = World()
+    root, edge = world.add_site(2)
+    world.member.filter = without(Slice)
+    listed = world.put_large(b"k", CHUNK)
+    trickle(world.member, root, 70)
+    world.member.filter = lambda _, message: message
+    (request,) = world.member.got(SliceRequest)
+    world.member.send(world.member.link_to(root), slice_of(request, CHUNK))
+    world.run_until(lambda: edge.value(b"k") == listed, 1)
+    assert len(world.member.got(SliceRequest)) == CHUNK_BYTES // CHUNK_PART_BYTES
+
+
+def test_relay_that_only_claims_to_be_receiving_is_left() -> None:
+    world = World()
+    root, edge = world.add_site(2)
+    root.filter = without(Slice)
+    listed = world.put_large(b"k", CHUNK)
+    for _ in range(SLOW_RELAY_NS // SECOND + 15):
+        root.send(root.link_to(edge), Busy(5_000))
+        world.run(1)
+    assert edge.value(b"k") == listed
+
+
+def test_slices_are_kept_when_a_link_ends_and_a_wrong_one_blames_no_other_source() -> None:
+    world = World()
+    root, edge = world.add_site(2)
+
+    def forge_the_first(_: Node, message: EdgeMessage) -> EdgeMessage | None:
+        if not isinstance(message, Slice) or not message.data:
+            return message
+        return None if message.offset else structs.replace(message, data=bytes(len(message.data)))
+
+    root.filter = forge_the_first
+    listed = world.put_large(b"k", CHUNK)
+    world.run(1)
+    world.member.received.clear()
+    root.stop()
+    world.run_until(lambda: edge.value(b"k") == listed)
+    offsets = [request.offset // CHUNK_PART_BYTES for request in world.member.got(SliceRequest)]
+    assert offsets == [1, 2, 3, 0, 1, 2, 3]
+    assert not edge.noticed("edge_link_rejected")
+
+
+def test_edge_that_may_write_keeps_a_link_to_a_member_while_the_uplink_is_slow() -> None:
+    world = World()
+    root, edge = world.add_site(2, is_writable=True)
+    world.member.received.clear()
+    trickle(world.member, root, 130)
+    assert [proof.name for proof in world.member.got(EdgeProof)] == [edge.name]
+    assert len(world.member.got(Renew)) == 2
+    world.run(70)
+    assert len(world.member.machine.sessions) == 1
+
+
+def test_chunk_waits_while_its_link_moves_and_writes_pass_it() -> None:
+    world = World()
+    edge = world.add_edge("till", is_writable=True)
+    world.run(1)
+    world.member.filter = without(WriteResponse)
+    requests = upload(edge, [bytes([number]) * CHUNK_BYTES for number in range(5)])
+    for _ in range(100):
+        world.member.handle(events.Progress(world.member.link_to(edge)))
+        trickle(world.member, edge, 1)
+    world.member.filter = lambda _, message: message
+    assert edge.outcome(edge.write(Put(MENU, b"k", b"v"))).ending is Ending.ACKED
+    assert not edge.replies.keys() & requests
+    assert edge.outcome(requests[0]).code == "unavailable"
+
+
+def test_write_is_shown_before_the_large_value_of_another_key() -> None:
+    world = World()
+    edge = world.add_edge("till", is_writable=True)
+    world.run(1)
+    world.member.filter = without(Slice)
+    world.put_large(b"large", CHUNK)
+    assert edge.outcome(edge.write(Put(MENU, b"small", b"v"))).visible is True
+
+
+def test_write_waits_for_a_slow_handshake() -> None:
+    world = World()
+    _, edge = world.add_site(2, is_writable=True)
+    world.opening_ms[world.member.url], world.uplink_ms = 2_400, 300
+    assert edge.outcome(edge.write(Put(MENU, b"k", b"v"))).ending is Ending.ACKED
+
+
+def test_end_of_an_earlier_answer_causes_no_second_graft() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(3)
+    world.member.received.clear()
+    world.member.send(world.member.link_to(edge), More(VERSION_ZERO))
+    world.run(1)
+    assert not world.member.got(Graft)
+
+
+def test_miss_waits_while_bytes_arrive() -> None:
+    world = World()
+    root, edge = world.add_site(2)
+    world.put_large(b"k", CHUNK)
+    world.run(1)
+    root.filter = without(Slice)
+    fetch = edge.fetch(b"k")
+    world.run(0.1)
+    world.member.received.clear()
+    still = edge.machine.handle(events.Progress(edge.link_to(root)), world.now())
+    assert events.StillFetching(fetch.number) in still
+    trickle(root, edge, 30)
+    assert (fetch.failure, world.member.got(SliceRequest)) == ("", [])
+
+
+def test_progress_counts_only_on_open_links() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    for node in (edge, world.member):
+        stranger = world.raw(node)
+        for _ in range(12):
+            node.handle(events.Progress(next(reversed(node.links)) if stranger.links else 0))
+            world.run(1)
+        assert not stranger.links

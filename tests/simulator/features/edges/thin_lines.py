@@ -1,0 +1,112 @@
+"""The check that transfers over a thin uplink end, and do not block it.
+
+Decides: what is sent to a site while its line is thin.
+Keeps true: it reports a violation of L unless the promises of `docs/guides/run/edges.md` hold.
+1. A large delta and a large value reach all edges in about the time that the line needs.
+2. They cross the line once, and no edge takes its upstream for silent.
+3. While the value is on its way, a small write passes within 5 s, in both directions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Final
+
+from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.data.row import row_version
+from kvp2p.core.edges.events import CallerWrite
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.core.state.chunk_rows import shown_row
+from tests.simulator.features.edges.hosts import EdgeHost
+from tests.simulator.features.edges.mesh import Mesh
+from tests.simulator.world.cluster import NotReached
+from tests.simulator.world.virtual_time import MS, SECOND
+
+RATES: Final = (4_000, 16_000, 64_000)  # bytes a second: from 32 kbit/s up
+ROUND_TRIP_MS: Final = 600
+SMALL_WRITE_S_MAX: Final = 5.0
+_TIME_RATIO_MAX: Final = 1.3
+_BYTES_RATIO_MAX: Final = 1.15
+_EDGE_BYTES: Final = 8_000  # for the handshakes and renewals of one edge
+_SLACK_S: Final = 8.0  # for the first round trips, and the last heartbeat
+_INLINE_BYTES: Final = 30_000
+_LARGE_BYTES: Final = 300_000  # two chunks
+
+
+class ThinTransfer:
+    """Sends to `edges`, which are all edges of one LAN. They are current, and hold `namespace`."""
+
+    def __init__(
+        self, mesh: Mesh, edges: list[EdgeHost], namespace: NamespaceId, random: Random
+    ) -> None:
+        self._cluster = mesh.cluster
+        self._edges = edges
+        self._namespace = namespace
+        self._random = random
+        self._rate = random.choice(RATES)
+        self._uplink = mesh.network.uplink(edges[0].lan)
+
+    def run(self) -> None:
+        """Raises NotReached."""
+        random, cluster = self._random, self._cluster
+        self._uplink.throttle(self._rate, ROUND_TRIP_MS)
+        cluster.note(f"the uplink of {self._edges[0].lan} carries {self._rate} bytes a second")
+        cluster.run_for(_SLACK_S)  # the first late heartbeat looks like silence
+        changes = self._upstream_changes()
+        self._send(Put(self._namespace, b"a slow delta", random.randbytes(_INLINE_BYTES)))
+        large = Put(self._namespace, b"slow", random.randbytes(_LARGE_BYTES), is_chunked=True)
+        self._send(large, self._write_small)
+        if self._upstream_changes() != changes:
+            raise NotReached("an edge has changed its upstream, although bytes were arriving")
+        self._uplink.throttle(0, 0)
+
+    def _upstream_changes(self) -> int:
+        return sum(edge.machine.state.counters.upstream_changes for edge in self._edges)
+
+    def _send(self, put: Put, meanwhile: Callable[[], None] = lambda: None) -> None:
+        cluster, line = self._cluster, self._uplink.down
+        before = line.carried_bytes
+        has_arrived = self._write(put)
+        ends_ns = cluster.schedule.now_ns + int(
+            (_TIME_RATIO_MAX * len(put.value) / self._rate + _SLACK_S) * SECOND
+        )
+        meanwhile()
+        what = f"{len(put.value)} bytes at {self._rate} a second"
+        cluster.reach(what, max(0, ends_ns - cluster.schedule.now_ns) / SECOND, has_arrived)
+        carried = line.carried_bytes - before
+        if carried > _BYTES_RATIO_MAX * len(put.value) + _EDGE_BYTES * len(self._edges):
+            raise NotReached(f"{what} have put {carried} bytes on the line")
+
+    def _write(self, put: Put) -> Callable[[], bool]:
+        """Write at a member. Return a function that tells whether all edges show the write."""
+        version = self._cluster.commit(put).version
+        assert version is not None, "the write was acknowledged"
+
+        def shows(edge: EdgeHost) -> bool:
+            with edge.store.read() as txn:
+                row = shown_row(txn, put.namespace, put.key)
+            return row is not None and row_version(row) >= version
+
+        return lambda: all(map(shows, self._edges))
+
+    def _write_small(self) -> None:
+        cluster = self._cluster
+        cluster.run_for(_LARGE_BYTES / self._rate * (0.4 + 0.3 * self._random.random()))
+        has_arrived = self._write(Put(self._namespace, b"small", b"it passes the large value"))
+        cluster.reach("a small write passes a large value", SMALL_WRITE_S_MAX, has_arrived)
+        writers = [edge for edge in self._edges if not edge.machine.callers.write_refusal()]
+        outcomes: list[Outcome | None] = []
+        if writers:
+            edge = self._random.choice(writers)
+            deadline_ns = edge.now().mono_ns + WRITE_DEADLINE_MS * MS
+            put = Put(self._namespace, b"refused", b"the member does not know the token")
+            edge.request(
+                lambda number: CallerWrite(number, (put,), deadline_ns, token=b"unknown"),
+                outcomes.append,
+            )
+            cluster.reach("a write from the site ends", SMALL_WRITE_S_MAX, lambda: bool(outcomes))
+            outcome = outcomes[0] or Outcome(Ending.UNKNOWN)
+            if outcome.code != "unauthorized":
+                raise NotReached(f"the member's answer to a write has not arrived: {outcome}")
