@@ -25,6 +25,7 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.config import PIDS_FILE
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
+from scripts.programs.bench import thin_line
 from scripts.programs.bench.bare_edges import BareEdges, admission
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import edge_costs
@@ -113,6 +114,8 @@ def measure(effort: Effort, edges: int = EDGES) -> Figure:
     )
     rows += edge_costs.measure_rows(effort)
     method += f" {edge_costs.METHOD}"
+    rows += thin_line.measure_rows(effort)
+    method += f" {thin_line.METHOD}"
     return Figure("edges", method, effort.repetitions, (*_fan_out_rows(runs, edges), *rows))
 
 

@@ -1,0 +1,209 @@
+"""Measures a large value on its way to a site behind a thin line, and small writes meanwhile.
+
+The line is a TCP proxy before the mesh port of the member. All links of the site share its rate.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+from kvp2p import Client
+from kvp2p.client.errors import Unavailable
+from kvp2p.core.errors import KvError
+from kvp2p.runtime.config import CONFIG_FILE
+from scripts.programs.bench.effort import Effort
+from scripts.programs.bench.measured_cluster import cluster
+from scripts.programs.bench.results import CannotMeasure, Row, Spread, at_most
+from scripts.programs.cluster.faulty_links import PIECE_SECONDS, Connection, FaultLink, Faults, tune
+from scripts.programs.cluster.signals import stop_node
+from scripts.programs.cluster.start_nodes import add_edges, launch, wait_until_ready
+from scripts.programs.cluster.state_file import HOST, read_state
+
+ROUND_TRIP_MS = 600
+EDGES = 3
+NAMESPACE = "shop"
+# The goals.
+TIME_RATIO_MAX = 1.3
+BYTES_RATIO_MAX = 1.15
+SMALL_WRITE_S_MAX = 5
+
+METHOD = (
+    f"Thin line: a site of {EDGES} real edges reaches a member through a proxy with a round trip "
+    f"of {ROUND_TRIP_MS} ms, whose rate all their links share. It counts bytes of TLS, without the "
+    "heads of packets. One value of random bytes is written, once for each rate. Meanwhile the "
+    "member and each edge in turn get small writes, and the slowest one counts."
+)
+
+
+class _CountingLink(FaultLink):
+    passed_bytes = 0
+
+    def note_passed(self, byte_count: int) -> None:
+        self.passed_bytes += byte_count
+        if self.faults.rate_kbps:  # make up for a late timer, or the line would be slower
+            begin = max(self.free_at, trio.current_time() - 2 * PIECE_SECONDS)
+            self.free_at = begin + byte_count / (self.faults.rate_kbps * 125)
+
+
+class ThinLine:
+    """A proxy in a thread. It listens on `port`, and connects to `target_port`."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.target_port = 0
+        self._up, self._down = _CountingLink("site", "member"), _CountingLink("member", "site")
+        self._listener = stack.enter_context(socket.create_server((HOST, 0)))
+        self.port: int = self._listener.getsockname()[1]
+        self._scope = trio.CancelScope()
+        started = threading.Event()
+        thread = threading.Thread(target=trio.run, args=(self._serve, started), daemon=True)
+        thread.start()
+        started.wait()
+        stack.callback(thread.join)
+        stack.callback(lambda: self._token.run_sync_soon(self._scope.cancel))
+
+    @property
+    def bytes_to_site(self) -> int:
+        return self._down.passed_bytes
+
+    def throttle(self, rate_kbps: int, round_trip_ms: int = ROUND_TRIP_MS) -> None:
+        """Limit both directions."""
+        faults = Faults(delay_ms=round_trip_ms // 2, rate_kbps=rate_kbps)
+        for link in (self._up, self._down):
+            trio.from_thread.run_sync(link.set, faults, trio_token=self._token)
+
+    async def _serve(self, started: threading.Event) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._listener.dup()))
+        started.set()
+        with self._scope:
+            await trio.serve_listeners(self._forward, [listener])
+
+    async def _forward(self, stream: trio.SocketStream) -> None:
+        await trio.sleep(2 * self._up.faults.delay_ms / 1_000)  # the handshake of TCP
+        with suppress(OSError):
+            far = tune(socket.create_connection((HOST, self.target_port)))
+            near = tune(socket.socket(fileno=stream.socket.detach()))
+            await Connection(self._up, self._down, near, far).run()
+
+
+class Shop(NamedTuple):
+    """A member, and the edges of a site that hold and may write NAMESPACE."""
+
+    line: ThinLine
+    member: Client
+    edges: list[Client]
+
+
+@contextmanager
+def shop(edges: int = EDGES) -> Iterator[Shop]:
+    """Start a member and a site, and wait until the site has one upstream link."""
+    with ExitStack() as stack:
+        line = ThinLine(stack)
+        running = stack.enter_context(cluster(1))
+        _put_behind(line, running.directory)
+        member = stack.enter_context(Client(running.leader.data_url, running.token))
+        member.create_namespace(NAMESPACE)
+        wanted = {"name": "tills", "permissions": ["read", "write"]}
+        token = member.admin("POST", "/tokens", wanted)["token"]
+        nodes = add_edges(running.directory, edges, [NAMESPACE], site="shop", is_writable=True)
+
+        def has_one_root() -> bool:
+            upstreams = [edge["upstream"] for edge in member.admin("GET", "/edges")["edges"]]
+            return all(upstreams) and upstreams.count(running.leader.name) == 1
+
+        _wait_until(has_one_root, 60, "the site has no single root")
+        clients = [stack.enter_context(Client(node.data_url, token)) for node in nodes]
+        yield Shop(line, member, clients)
+
+
+def _put_behind(line: ThinLine, directory: Path) -> None:
+    """Restart the only member of a cluster, so that it names the port of the line to its edges."""
+    (node,) = read_state(directory).nodes
+    line.target_port = node.mesh_port
+    stop_node(node)
+    settings = node.directory / CONFIG_FILE
+    settings.write_text(f"advertise_mesh_port = {line.port}\n{settings.read_text()}")
+    launched = launch(directory, node.name)
+    wait_until_ready([launched.node], {node.name: launched})
+
+
+def measure_rows(effort: Effort) -> tuple[Row, ...]:
+    """Measure all rates at the same time, because they mostly wait."""
+    size = effort.pick(100_000, 2_000_000)
+    rates = (128,) if effort.is_quick else (32, 128)
+    effort.show(f"edges: {size} bytes over thin lines; about {size // 110 // rates[0]} s")
+    with ThreadPoolExecutor() as threads:
+        return tuple(threads.map(lambda rate_kbps: _measure(size, rate_kbps), rates))
+
+
+def _measure(size: int, rate_kbps: int) -> Row:
+    line_s = size / (rate_kbps * 125)
+    with shop() as site, ThreadPoolExecutor(1) as thread:
+        site.line.throttle(rate_kbps)
+        began, before = time.monotonic(), site.line.bytes_to_site
+        site.member.put(NAMESPACE, "large", random.randbytes(size))
+        writes = thread.submit(_write_small, site, began + line_s)
+        _wait_until(lambda: _all_have(site.edges, "large"), 3 * line_s, "the value is missing")
+        seconds, carried = time.monotonic() - began, site.line.bytes_to_site - before
+        down_s, up_s = writes.result()
+    cells = {
+        "time_ratio": seconds / line_s,
+        "bytes_ratio": carried / size,
+        "write_down_s": down_s,
+        "write_up_s": up_s,
+    }
+    return Row(
+        f"{size / 1e6:g} MB to a site at {rate_kbps} kbit/s",
+        {name: Spread.of([value]) for name, value in cells.items()},
+        (
+            at_most(TIME_RATIO_MAX, "time_ratio"),
+            at_most(BYTES_RATIO_MAX, "bytes_ratio"),
+            at_most(SMALL_WRITE_S_MAX, "write_down_s"),
+            at_most(SMALL_WRITE_S_MAX, "write_up_s"),
+        ),
+    )
+
+
+def _write_small(site: Shop, ends_at: float) -> tuple[float, float]:
+    """Return the longest time of a write until all edges have it, and until an edge answers."""
+    down_s = up_s = 0.0
+    number = 0
+    while (began := time.monotonic() + 5 + 5 * random.random()) < ends_at or not number:
+        time.sleep(began - time.monotonic())
+        key = f"small/{number}"
+        site.member.put(NAMESPACE, key, b"from the member")
+        _wait_until(lambda: _all_have(site.edges, key), 60, "a small write is missing")  # noqa: B023
+        down_s = max(down_s, time.monotonic() - began)
+        began = time.monotonic()
+        try:
+            site.edges[number % len(site.edges)].put(NAMESPACE, key, b"from an edge")
+        except KvError:
+            began = -math.inf
+        up_s = max(up_s, time.monotonic() - began)
+        number += 1
+    return down_s, up_s
+
+
+def _all_have(edges: list[Client], key: str) -> bool:
+    with suppress(Unavailable):  # the value is arriving
+        return all(edge.get(NAMESPACE, key) is not None for edge in edges)
+    return False
+
+
+def _wait_until(condition: Callable[[], bool], seconds: float, failure: str) -> None:
+    ends_at = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > ends_at:
+            raise CannotMeasure(f"{failure} after {seconds:.0f} s")
+        time.sleep(0.1)
