@@ -46,6 +46,7 @@ from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import BATCH_OPERATIONS_MAX, INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
 
 if TYPE_CHECKING:
+    from kvp2p.cli.commands.wait import PlannedWait
     from kvp2p.client.client import Client
 
 PARALLEL_DEFAULT: Final = 4  # so many batches fit into the share of a token
@@ -396,10 +397,16 @@ def _operation_of(write: KeyWrite) -> AtomicPut | AtomicDelete:
 
 
 def report_tally(
-    session: Session, tally: Tally, what: str, advice: str, document: dict[str, object]
+    session: Session,
+    tally: Tally,
+    what: str,
+    advice: str,
+    document: dict[str, object],
+    wait: PlannedWait | None = None,
 ) -> None:
     """Print the result, with the fields of `document` for --json. Raises Failure unless every write
-    was acknowledged. `what` names the work, and `advice` says how to complete it.
+    was acknowledged. `what` names the work, and `advice` says how to complete it. `wait` runs only
+    after a complete success.
     """
     total = tally.total
     cut_short = tally.cut_short
@@ -428,6 +435,8 @@ def report_tally(
             message = f"the {what} has left {counted(len(tally.left_alone), 'key')} alone"
             advice = "`kvp2p history` shows the newer writes. All other keys are done."
             raise Failure(REFUSED, "changed_meanwhile", message, advice, document)
+        if wait is not None:
+            document = wait.after_write(None, document)
         if session.as_json:
             print_json(document)
         return

@@ -40,6 +40,7 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
     "delete": ListedCommand("keys.delete"),
     "list": ListedCommand("keys.list_keys", only_reads=True),
     "watch": ListedCommand("watch.watch", only_reads=True),
+    "wait": ListedCommand("wait.wait", only_reads=True),
     "history": ListedCommand("history.history", only_reads=True),
     "restore-key": ListedCommand("history.restore_key"),
     "undo": ListedCommand("undo.undo"),

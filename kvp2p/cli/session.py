@@ -260,6 +260,17 @@ def _address(option: str, url: str) -> str:
     return scheme.lower() + mark + rest.rstrip("/")
 
 
+def is_version(text: str) -> bool:
+    """Return whether a text has the form of a version."""
+    return len(text) == 40 and set(text) <= set("0123456789abcdef")
+
+
+def check_version(option: str, version: str | None) -> None:
+    """Raise Failure if an option is set, but not to a version."""
+    if version is not None and not is_version(version):
+        usage(f"{option} must be a version: 40 lower-case hex digits, as `put` prints it")
+
+
 def print_json(document: object) -> None:
     """Print one JSON document to stdout."""
     text = json.dumps(document, indent=2, ensure_ascii=False, default=to_builtins)

@@ -6,6 +6,7 @@ documents.
 """
 
 from kvp2p.client.documents import (
+    Arrival,
     AtomicDelete,
     AtomicIncrement,
     AtomicPut,
@@ -15,6 +16,7 @@ from kvp2p.client.documents import (
     KeyAt,
     KeyInfo,
     KeyPage,
+    MissingNode,
     Namespace,
     PageAt,
     PastVersion,
@@ -25,6 +27,7 @@ from kvp2p.client.documents import (
 from kvp2p.client.errors import (
     BatchIncomplete,
     ConditionFailed,
+    NotArrived,
     OutcomeUnknown,
     RequestFailed,
     Unavailable,
@@ -33,6 +36,7 @@ from kvp2p.client.steps import FileChanged
 from kvp2p.core.errors import ConfigError, KvError, RequestError, StoreError
 
 __all__ = [
+    "Arrival",
     "AtomicDelete",
     "AtomicIncrement",
     "AtomicPut",
@@ -47,7 +51,9 @@ __all__ = [
     "KeyInfo",
     "KeyPage",
     "KvError",
+    "MissingNode",
     "Namespace",
+    "NotArrived",
     "OutcomeUnknown",
     "PageAt",
     "PastVersion",

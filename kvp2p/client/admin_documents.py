@@ -302,12 +302,26 @@ class EdgeSettings(Struct, kw_only=True):
     forget_after_s: int  # 0: never
 
 
+class Transfer(Struct, kw_only=True):
+    """What an edge fetches: the bytes of so many large `values`, or else the rows of a snapshot."""
+
+    values: int
+    done: int
+    total: int
+
+    @property
+    def percent(self) -> int:
+        """The progress. It is below 100, because the transfer has not ended."""
+        return min(99, 100 * self.done // max(1, self.total))
+
+
 class EdgeInfo(EdgeSettings, kw_only=True):
     """An edge, with its last report, which is `silent_ms` old.
 
-    `state` is `current`, `behind`, `silent` or `unknown`. In the last two, `upstream` and `lag_ms`
-    are None. `unknown` replaces `silent` while a member does not answer or has just started.
-    They are also None unless `signing_key` is `present`. A stolen edge can lie in its report.
+    `state` is `current` only if the report proves that the edge shows all writes so far. It is
+    `unconfirmed` if the edge was well, but its report is older than a write. Otherwise it is
+    `behind` or `silent`. `unknown` replaces `silent` while a member does not answer or has just
+    started. `upstream` and `lag_ms` are None if they are unknown. A stolen edge can lie.
     """
 
     url: str = ""  # where it claims that its neighbours can dial it
@@ -320,11 +334,14 @@ class EdgeInfo(EdgeSettings, kw_only=True):
     copied: bool = False  # two processes use its name
     beyond_fork: bool = False  # it claims to have writes that the epoch of the cluster lacks
     awaits_adoption: bool = False  # it is from before the restore of the cluster
+    why_behind: str = ""
+    stays_behind: bool = False  # all its reports of the last minute say that it is behind
+    transfer: Transfer | None = None
     problems: list[str] = []
 
 
 class SiteInfo(Struct, kw_only=True):
-    """The edges of a site. `lag_ms` is the greatest that is known."""
+    """The edges of a site. `lag_ms` is the greatest known one, and 0 only if all are current."""
 
     name: str
     edges: int
@@ -332,6 +349,9 @@ class SiteInfo(Struct, kw_only=True):
     problems: int  # edges that have any
     lag_ms: int | None
     upstreams: list[str]  # the members that feed it
+    why_behind: str = ""  # of the edge that is furthest behind
+    stays_behind: bool = False  # one of its edges does
+    transfer: Transfer | None = None  # likewise
 
 
 class EdgeTotals(Struct, kw_only=True):
@@ -349,6 +369,8 @@ class EdgeTotals(Struct, kw_only=True):
     old_key: int = 0  # without the silent edges
     old_key_names: list[str] = []
     awaiting_adoption: int = 0
+    staying_behind: int = 0
+    staying_behind_names: list[str] = []
     unanswered: list[str] = []  # members whose reports are missing
 
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import builtins
 import json
+import math
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import starmap
 from typing import IO, Any, Literal, cast
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import msgspec
 from msgspec import UNSET
@@ -30,6 +32,7 @@ from kvp2p.client.admin_documents import (
 )
 from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest, SiteRequest
 from kvp2p.client.documents import (
+    Arrival,
     AtomicDelete,
     AtomicIncrement,
     AtomicOperation,
@@ -48,8 +51,8 @@ from kvp2p.client.documents import (
     page_at,
     past_version_of,
 )
-from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
-from kvp2p.client.failover import Nodes, target_of
+from kvp2p.client.errors import NotArrived, RequestFailed, Unavailable, failure_of
+from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
 from kvp2p.client.many_writes import ManyWrites
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
 from kvp2p.client.watching import ValueFetcher, watch_events
@@ -59,6 +62,7 @@ from kvp2p.core.limits import VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
 _GET_MANY_ATTEMPTS = 5  # guess: large values seldom change
+_WAIT_STEP_S = 1  # each request of a wait brings its progress
 
 
 class Calls:
@@ -435,6 +439,59 @@ class Calls:
         if values and large_values:
             return ValueFetcher(self._nodes, namespace, on_break).add_to(events)
         return events
+
+    def wait(
+        self,
+        namespace: str,
+        version: str | None = None,
+        *,
+        site: str | None = None,
+        timeout_s: float = 60,
+        on_progress: Callable[[Arrival], object] | None = None,
+    ) -> Plan[Arrival]:
+        """Wait until each member, and each edge that holds the namespace, shows all its writes up
+        to a version, large values included. Without `version`, wait for all writes so far.
+
+        `site` chooses the edges by their site; `*` matches any text. `on_progress` is called about
+        once a second. Raises NotArrived after `timeout_s`. This needs a member, and a token that
+        may read or write in the namespace. After the first answer, the call retries failures
+        until its time is over.
+        """
+        deadline = time.monotonic() + timeout_s
+        arrival = None
+        while True:
+            step_s = math.ceil(min(_WAIT_STEP_S, max(0, deadline - time.monotonic())))
+            try:
+                arrival = yield from self._arrival(namespace, version, site, step_s)
+            except Unavailable as failure:
+                pause_s = max(PAUSE_S_MAX, failure.retry_after_s)
+                if arrival is None or time.monotonic() + pause_s >= deadline:
+                    raise
+                yield steps.Pause(pause_s)
+                continue
+            if on_progress is not None:
+                on_progress(arrival)
+            if arrival.complete:
+                return arrival
+            if time.monotonic() >= deadline:
+                raise NotArrived(arrival)
+            namespace, version = arrival.namespace, arrival.version
+
+    def arrival(
+        self, namespace: str, version: str | None = None, *, site: str | None = None
+    ) -> Plan[Arrival]:
+        """Return which nodes have confirmed a version so far. The parameters are those of `wait`.
+
+        Unless somebody waits, an edge confirms a write only with its next report, within 30 s.
+        """
+        return self._arrival(namespace, version, site, 0)
+
+    def _arrival(
+        self, namespace: str, version: str | None, site: str | None, timeout_s: int
+    ) -> Plan[Arrival]:
+        fields = {"namespace": namespace, "version": version, "site": site, "timeout": timeout_s}
+        query = urlencode({name: value for name, value in fields.items() if value is not None})
+        return _typed(_document((yield from self._nodes.ask("GET", f"/wait?{query}"))), Arrival)
 
     def url_token(
         self,

@@ -15,6 +15,8 @@ from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Literal
 
+from msgspec import Struct
+
 from kvp2p.client.steps import Response
 
 EventKind = Literal["put", "delete", "expired", "skipped", "ready", "reset"]
@@ -321,6 +323,39 @@ def operation_document(operation: AtomicOperation) -> dict[str, Any]:
             "expires_at": operation.expires_at,
         }
     return {name: value for name, value in document.items() if value is not None}
+
+
+class MissingNode(Struct, kw_only=True):
+    """A member or an edge that has not confirmed a version.
+
+    `reason` is a code, and `message` its sentence. `silent_ms` is the age of the last contact, or
+    None without one. `percent` is the progress of an edge that copies data or large values.
+    """
+
+    name: str
+    role: Literal["member", "edge"]
+    site: str | None = None
+    reason: str
+    message: str
+    silent_ms: int | None
+    percent: int | None = None
+
+
+class Arrival(Struct, kw_only=True):
+    """Which nodes show a version of a namespace, whose id is `namespace`.
+
+    `members` and `edges` count those that must show it. `missing` names up to 1000: first the
+    members, and last the edges that are silent or have not reported.
+    """
+
+    namespace: str
+    version: str
+    complete: bool
+    members: int
+    edges: int
+    missing_members: int
+    missing_edges: int
+    missing: list[MissingNode]
 
 
 def change_of(

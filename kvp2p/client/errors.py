@@ -8,7 +8,8 @@ Keeps true: only `OutcomeUnknown` and `BatchIncomplete` mean that a write may ha
     │   ├── ConditionFailed  the key does not meet `if_version` or `if_exists`
     │   └── Unavailable      no node can serve the request now; retry later
     ├── OutcomeUnknown       the write was sent, but not confirmed
-    └── BatchIncomplete      some of many keys have one of these errors
+    ├── BatchIncomplete      some of many keys have one of these errors
+    └── NotArrived           a wait has ended before all nodes showed the version
 
 A missing key is not an error.
 """
@@ -18,6 +19,7 @@ from __future__ import annotations
 import json
 from typing import ClassVar
 
+from kvp2p.client.documents import Arrival
 from kvp2p.client.steps import ConnectionLost, NotSent, Response
 from kvp2p.core.errors import Blame, KvError
 from kvp2p.core.limits import (
@@ -115,6 +117,23 @@ class BatchIncomplete(KvError):
         key, error = next(iter((self.unknown or self.refused).items()))
         counts = f"{len(self.written)} written, {len(self.refused)} refused"
         return f"{counts}, {len(self.unknown)} unknown. The key {key[:80]!r}: {error}"
+
+
+class NotArrived(KvError):
+    """The time of `wait` is over. `arrival` names the nodes that are missing, and says why."""
+
+    retryable = True
+    blame = "world"
+
+    def __init__(self, arrival: Arrival) -> None:
+        super().__init__(arrival)
+        self.arrival = arrival
+
+    def __str__(self) -> str:
+        arrival, first = self.arrival, self.arrival.missing[0]
+        missing = arrival.missing_members + arrival.missing_edges
+        nodes = arrival.members + arrival.edges
+        return f"{missing} of {nodes} nodes are missing, such as {first.name}: {first.message}"
 
 
 def failure_of(

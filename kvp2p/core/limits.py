@@ -337,7 +337,8 @@ QUESTION_MS_MAX: Final = 2_000  # a healthy member answers within a few round tr
 # The questions that a node remembers, each for QUESTION_MS_MAX. Guess: in the largest cluster, 16
 # calls of `status` in a second.
 QUESTIONS_MAX: Final = 1_024
-DOCUMENT_NAME_CHARS_MAX: Final = 80  # a word, and the name of an edge
+WAITS_MAX: Final = 64  # requests of `kvp2p wait` at one member; guess
+DOCUMENT_NAME_CHARS_MAX: Final = 80 * (WAITS_MAX + 2)  # a word, and what each wait is for
 DOCUMENT_BYTES_MAX: Final = 128 * 1024  # compressed: a status with about 2 000 namespaces
 
 # --- Voters: the members that elect the leader and acknowledge its writes
@@ -646,6 +647,10 @@ EDGE_UNSTORED_BYTES_MAX: Final = 2 * 1024 * 1024  # deltas that wait for its dis
 EDGE_NEIGHBOURS_MAX: Final = 32  # that a member names; an edge remembers twice as many
 EDGE_LINKS_MAX: Final = 16  # that an edge accepts, and again as many that are not authenticated yet
 EDGE_HOPS_MAX: Final = 64  # the depth of a tree
+HELD_BACK_MAX: Final = 8  # namespaces that a report names. More hold back all namespaces. Guess.
+CALLS_MAX: Final = 4 * WAITS_MAX  # namespaces for which one member calls for reports; guess
+WAIT_SECONDS_MAX: Final = 30  # of one request. Proxies often end a request after 60 s
+WAIT_LISTED_MAX: Final = 1_000  # the missing nodes that a wait names; guess
 EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certificates for void
 EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; guess
 # The time of a chunk from a gateway to a member, while bytes flow: eight chunks at 32 kbit/s

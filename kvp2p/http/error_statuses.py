@@ -66,7 +66,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "account_not_found": ErrorStatus(404, "no account has this id"),
     "member_not_found": ErrorStatus(404, "no member has this id"),
     "edge_not_found": ErrorStatus(404, "no edge has this name"),
-    "site_not_found": ErrorStatus(404, "no site has this name"),
+    "site_not_found": ErrorStatus(404, "no site has this name, or matches this pattern"),
     "route_not_found": ErrorStatus(404, "the path is unknown"),
     "method_not_allowed": ErrorStatus(405, "the path does not have this method"),
     "request_timeout": ErrorStatus(408, "the request did not arrive in time", retryable=True),
@@ -80,7 +80,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
         409, "an increment finds no whole number, or would exceed 2^53 - 1"
     ),
     "history_too_short": ErrorStatus(410, "the history of this node does not reach back that far"),
-    "version_lost": ErrorStatus(410, "a recovery has dropped the version in `KV-Min-Version`"),
+    "version_lost": ErrorStatus(410, "a recovery has dropped the version that the request names"),
     "precondition_failed": ErrorStatus(412, "a key does not meet its condition"),
     "value_too_large": ErrorStatus(413, "the value or the body is over its limit"),
     "metadata_too_large": ErrorStatus(413, "the metadata has over 1024 bytes"),

@@ -84,7 +84,7 @@ def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli:
     assert cli("edge", "remove", "oslo-a", "oslo-c", "oslo-a", "--yes").status == 0
     assert [edge["name"] for edge in listed(cli, "--site", "oslo")] == ["oslo-b"]
     assert "has edges, such as oslo-b" in cli("site", "remove", "oslo", "--yes").err
-    assert "oslo\t1 current\tsettings, menu-*\t-\t-\n" in cli("site", "list").out.decode()
+    assert "oslo\t1 unconfirmed\tsettings, menu-*\t-\t-\n" in cli("site", "list").out.decode()
     assert "use --yes" in cli("site", "remove", "oslo", "--with-edges").err
     assert cli("site", "remove", "oslo", "--with-edges", "--yes").status == 0
     assert (listed(cli, "--site", "oslo"), b"oslo" in cli("site", "list").out) == ([], False)

@@ -1,11 +1,13 @@
 // Cases for kvp2p.js against real nodes. test_javascript.py runs them, and passes the nodes.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { createServer } from "node:http";
 import { test } from "node:test";
 import { gzipSync } from "node:zlib";
 
-import { BatchIncomplete, Client, KvError } from "../../kvp2p/client/js/kvp2p.js";
+import { BatchIncomplete, Client, KvError, NotArrived } from "../../kvp2p/client/js/kvp2p.js";
 
 const { urls, nowhere, losesAnswers, cutsGroups, space } = JSON.parse(process.env.NODES);
 const token = process.env.KVP2P_TOKEN;
@@ -58,6 +60,26 @@ test("a compressed value keeps its bytes and only the given headers", async () =
     assert.deepEqual([found.bytes, found.headers], [bytes, headers]);
   }
   await assert.rejects(kv.put(space, "k", "", { headers: { expires: "0" } }), /not expires/);
+});
+
+test("a wait ends when all members show the write, or names the missing nodes", async () => {
+  const version = await kv.put(space, "awaited", "1");
+  const arrival = await connect(urls[1]).wait(space, version);
+  assert.deepEqual([arrival.complete, arrival.version, arrival.members], [true, version, 3]);
+  assert.equal((await connect(urls[2]).get(space, "awaited")).text(), "1");
+  assert.deepEqual(await kv.arrival(space, version), arrival);
+  await assert.rejects(kv.wait(space, version, { site: "none" }), { code: "site_not_found" });
+
+  const missing = [{ name: "till", message: "it is silent" }];
+  const incomplete = { ...arrival, complete: false, edges: 1, missing_edges: 1, missing };
+  const server = createServer((_, response) => response.end(JSON.stringify(incomplete)));
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const stuck = connect(`http://127.0.0.1:${server.address().port}`);
+  const error = await stuck.wait(space, version, { timeoutSeconds: 0.05 }).catch((error) => error);
+  server.close().closeAllConnections();
+  assert.ok(error instanceof NotArrived);
+  assert.deepEqual(error.arrival, incomplete);
+  assert.equal(error.message, "1 of 4 nodes are missing, such as till: it is silent");
 });
 
 test("increments at all nodes return each number once", async () => {

@@ -15,6 +15,7 @@ await kv.delete("n", "k").catch((error) => error instanceof KvError && error.app
 await kv.putMany("n", new Map([["k", "v"]]));
 await kv.putMany("n", [{ key: "k", value: "v", ifExists: false }]);
 await kv.deleteMany("n", ["k"]).catch((error) => error instanceof BatchIncomplete && error.refused);
+await kv.wait("n", version, { site: "b*", onProgress: ({ missing }) => missing[0]?.silent_ms });
 const mirror: Mirror = await kv.mirror("n", "flags/", { file: "flags.json" });
 mirror.onChange((changes) => changes.get("k")?.json());
 for (const [key, value] of mirror) key.concat(value.text());

@@ -28,8 +28,13 @@ def list_edges(
 ) -> None:
     """List the edges, with the last report of each. An edge reports every 30 s.
 
-    STATE         current; behind; silent: no report for 75 s; or unknown: no report, but a
-                  member does not answer or has just started
+    If some edges are unconfirmed, the command asks them to report, and waits up to a second.
+
+    STATE         current: its report proves that it shows all writes so far
+                  unconfirmed: it was well, but has not confirmed the last write
+                  behind: it reports a lag or a problem; PROBLEM says why
+                  silent: no report for 75 s, as when a shop is closed
+                  unknown: no report, but a member does not answer or has just started
     UPSTREAM      the member or the edge from which it gets new writes
     LAG           how far it was behind at its last report, or ? if that report is too old
     LAST CONTACT  the age of its last report. Members keep reports only in memory

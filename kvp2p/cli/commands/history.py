@@ -22,7 +22,7 @@ from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import columns_shown, print_table, say, shown, without_none
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, print_json, with_session
+from kvp2p.cli.session import Session, check_version, print_json, with_session
 from kvp2p.client import Author, Found, PastVersion
 from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
@@ -185,8 +185,8 @@ def restore_key(
     """
     if expires_in is not None and never_expires:
         usage("use either --expires-in or --no-expiry, not both")
-    keys.check_version("VERSION", version)
-    keys.check_version("--if-match", if_match)
+    check_version("VERSION", version)
+    check_version("--if-match", if_match)
     name = keys.key_of(key, encoded=encoded)
     namespace = session.namespace_id(namespace)
     try:

@@ -43,6 +43,7 @@ from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
 from kvp2p.cli.commands.keys import Namespace, Prefix
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.commands.undo import Point, find_earlier, keys_at, point_of
+from kvp2p.cli.commands.wait import Site, Timeout, Waits, plan_wait
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, not_written, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
 from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown
@@ -103,6 +104,9 @@ def import_file(
     ] = False,
     is_dry_run: DryRun = False,
     yes: Yes = False,
+    waits: Waits = False,
+    site: Site = None,
+    timeout: Timeout = None,
 ) -> None:
     """Store the entries of a JSON file.
 
@@ -140,6 +144,7 @@ def import_file(
     Examples:
       kvp2p import settings dump.json
       kvp2p import settings dump.json --replace --dry-run
+      kvp2p import prices prices.json --wait --timeout 300
       kvp2p export settings | kvp2p import copy -
       consul kv export app/ | kvp2p import settings - --format consul
       etcdctl get --prefix /app/ -w json | kvp2p import settings - --format etcd
@@ -150,6 +155,8 @@ def import_file(
         writes = [entry for entry in items if entry.key.startswith(prefix)]
         if len(writes) < len(items):
             say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
+        wait = plan_wait(session, namespace, site, timeout, waits=waits)
+        namespace = wait.namespace if wait else namespace
         with session.client() as client:
             found = client.find_namespace(namespace, linearizable=True)
         namespace = found.id
@@ -186,7 +193,7 @@ def import_file(
         advice = "It was one atomic write, so " + (
             "all its keys are stored, or none." if tally.unknown else "none of its keys is stored."
         )
-    report_tally(session, tally, "import", advice, counts)
+    report_tally(session, tally, "import", advice, counts, wait)
 
 
 def export(

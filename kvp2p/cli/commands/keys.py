@@ -29,12 +29,22 @@ from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
 from urllib.parse import unquote_to_bytes
 
+from kvp2p.cli.commands.wait import PlannedWait, Site, Timeout, Waits, plan_wait
 from kvp2p.cli.failures import not_written, refused, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash, open_file
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, without_none
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, print_json, report, with_session
-from kvp2p.cli.standard_streams import parts_of
+from kvp2p.cli.session import (
+    DRY_RUN_REMARK,
+    DryRun,
+    Session,
+    Yes,
+    check_version,
+    print_json,
+    report,
+    with_session,
+)
+from kvp2p.cli.standard_streams import finish_output, parts_of
 from kvp2p.client import FileChanged, KeyInfo, WrittenVersion
 from kvp2p.client.status.wording import counted
 from kvp2p.client.steps import OnProgress
@@ -159,15 +169,20 @@ def put(
         bool, Option("--if-absent", help="Write only if the key does not exist.")
     ] = False,
     encoded: Encoded = False,
+    waits: Waits = False,
+    site: Site = None,
+    timeout: Timeout = None,
 ) -> None:
     """Store a value, and print its version.
 
-    The version appears when a majority of the voters has the value on disk.
+    The version appears when a majority of the voters has the value on disk. With --wait, the
+    exit code is 1 if the value is stored, but has not reached all nodes in time.
 
     Examples:
       kvp2p put settings theme dark
       kvp2p put images logo.png --file logo.png --metadata '{"by":"ada"}'
       kvp2p put site app.js --file app.js.gz --content-encoding gzip --cache-control max-age=60
+      kvp2p put prices milk 1.09 --wait --timeout 120
       date | kvp2p put settings started
       kvp2p put locks job-7 mine --if-absent --expires-in 3600
       kvp2p put videos intro --file intro.mp4      up to 25 MiB
@@ -182,6 +197,8 @@ def put(
     check_version("--if-match", if_match)
     name = key_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
+    wait = plan_wait(session, namespace, site, timeout, waits=waits)
+    namespace = wait.namespace if wait else namespace
     with (
         open_source(value, file) as (source_name, source),
         session.client() as client,
@@ -207,7 +224,7 @@ def put(
             usage(f"{source_name} changed its size while it was read; nothing was stored")
         except OSError as error:
             usage(f"cannot read {source_name}: {error.strerror}")
-    _print_version(session, version)
+    _print_version(session, version, wait)
 
 
 @with_session
@@ -222,6 +239,9 @@ def delete(
     ] = None,
     is_dry_run: DryRun = False,
     yes: Yes = False,
+    waits: Waits = False,
+    site: Site = None,
+    timeout: Timeout = None,
 ) -> None:
     """Delete a key, and print the version of the deletion. A missing key is not an error.
 
@@ -236,7 +256,8 @@ def delete(
     if prefix is not None:
         if key is not None or if_match is not None or encoded:
             usage("--prefix works without KEY, --if-match and --encoded")
-        _delete_prefix(session, namespace, prefix, is_dry_run=is_dry_run, yes=yes)
+        wait = plan_wait(session, namespace, site, timeout, waits=waits)
+        _delete_prefix(session, namespace, prefix, wait, is_dry_run=is_dry_run, yes=yes)
         return
     if key is None:
         usage("name a KEY, or use --prefix")
@@ -244,19 +265,26 @@ def delete(
         usage("--dry-run is only for --prefix")
     check_version("--if-match", if_match)
     name = key_of(key, encoded=encoded)
+    wait = plan_wait(session, namespace, site, timeout, waits=waits)
     with session.client() as client:
-        version = client.delete(namespace, name, if_version=if_match)
-    _print_version(session, version)
+        version = client.delete(wait.namespace if wait else namespace, name, if_version=if_match)
+    _print_version(session, version, wait)
 
 
 def _delete_prefix(
-    session: Session, namespace: str, prefix: str, *, is_dry_run: bool, yes: bool
+    session: Session,
+    namespace: str,
+    prefix: str,
+    wait: PlannedWait | None,
+    *,
+    is_dry_run: bool,
+    yes: bool,
 ) -> None:
     # `kvp2p get` is in this module too, and must not load these.
     from kvp2p.cli.bulk_reads import existing_keys
     from kvp2p.cli.bulk_writes import KeyWrite, report_tally, say_first_keys, write_all
 
-    namespace = session.namespace_id(namespace)
+    namespace = wait.namespace if wait else session.namespace_id(namespace)
     names = existing_keys(session, namespace, prefix)
     found = counted(len(names), "key")
     say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")
@@ -268,7 +296,9 @@ def _delete_prefix(
     if names and not yes:
         confirm(f"Delete {found}?", "nothing was deleted")
     tally = write_all(session, namespace, [KeyWrite(name) for name in names])
-    report_tally(session, tally, "deletion", "Run the command again for the other keys.", counts)
+    report_tally(
+        session, tally, "deletion", "Run the command again for the other keys.", counts, wait
+    )
 
 
 @with_session
@@ -356,12 +386,16 @@ def value_fields(value: bytes) -> dict[str, Any]:
         return {"value": base64.b64encode(value).decode("ascii"), "base64": True}
 
 
-def _print_version(session: Session, version: WrittenVersion) -> None:
+def _print_version(session: Session, version: WrittenVersion, wait: PlannedWait | None) -> None:
+    document: dict[str, object] = {"version": version, "visible": version.is_visible}
     if session.as_json:
-        print_json({"version": version, "visible": version.is_visible})
+        print_json(wait.after_write(version, document) if wait else document)
         return
     sys.stdout.write(shown(version) + "\n")
-    if not version.is_visible:
+    if wait is not None:
+        finish_output()
+        wait.after_write(version, document)
+    elif not version.is_visible:
         say(
             "The write is stored, but this node does not show it yet. "
             "To wait for it, read with --min-version. An edge never shows a write-only namespace."
@@ -422,17 +456,6 @@ def _value_headers(media_type: str | None, encoding: str, cache_control: str) ->
     except RequestError as error:
         usage(error.message)
     return headers
-
-
-def is_version(text: str) -> bool:
-    """Return whether a text has the form of a version."""
-    return len(text) == 40 and set(text) <= set("0123456789abcdef")
-
-
-def check_version(option: str, version: str | None) -> None:
-    """Raise Failure if an option is set, but not to a version."""
-    if version is not None and not is_version(version):
-        usage(f"{option} must be a version: 40 lower-case hex digits, as `put` prints it")
 
 
 @contextmanager

@@ -34,11 +34,11 @@ from kvp2p.cli.bulk_writes import (
     write_all,
 )
 from kvp2p.cli.commands.import_formats import BulkFile
-from kvp2p.cli.commands.keys import Namespace, Prefix, is_version, moment
+from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.failures import REFUSED, Failure, not_written
 from kvp2p.cli.output import confirm, count_progress, print_table, say
 from kvp2p.cli.parameters import Option
-from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, report, with_session
+from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, is_version, report, with_session
 from kvp2p.cli.spool import Spool, SpooledValue, open_spool
 from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.cli.times import parse_past_time

@@ -91,14 +91,14 @@ groups:
 
       # Silent edges cause no alert, because shops close at night.
       - alert: Kvp2pEdgesBehind
-        expr: max by (job) (kvp2p_cluster_edge_lag_seconds) > 300
-        for: 10m
+        expr: max by (job) (kvp2p_cluster_edges_staying_behind) > 0
+        for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "An edge of {{ $labels.job }} reports, but is more than 5 minutes behind"
+          summary: "Edges of {{ $labels.job }} answer, but stay behind"
           description: >-
-            `kvp2p edge list` shows which one, and its problem. Most often its disk is full, or
-            its line is too slow.
+            `kvp2p edge list` shows which ones, and why. Most often a disk is full, or a line is
+            too slow.
 
       - alert: Kvp2pEpochsDiffer
         expr: max by (job) (kvp2p_node_other_epoch_peers) > 0

@@ -211,6 +211,40 @@ export class BatchIncomplete extends KvError {
   unknown: Map<string, KvError>;
 }
 
+/** A member or an edge that has not confirmed a version. */
+export interface MissingNode {
+  name: string;
+  role: "member" | "edge";
+  site: string | null;
+  /** A code, such as `silent`. `message` is its sentence. */
+  reason: string;
+  message: string;
+  /** The age of the last contact, or null without one. */
+  silent_ms: number | null;
+  /** The progress of an edge that copies data or large values. */
+  percent: number | null;
+}
+
+/** Which nodes show a version. `members` and `edges` count those that must show it. */
+export interface Arrival {
+  /** The id of the namespace. */
+  namespace: string;
+  version: string;
+  complete: boolean;
+  members: number;
+  edges: number;
+  missing_members: number;
+  missing_edges: number;
+  /** Up to 1000: first the members, and last the edges that are silent or have not reported. */
+  missing: MissingNode[];
+}
+
+/** The time of `wait` is over. */
+export class NotArrived extends KvError {
+  private constructor();
+  arrival: Arrival;
+}
+
 export class Value {
   private constructor();
   bytes: Uint8Array;
@@ -381,6 +415,29 @@ export class Client {
 
   /** Return a copy of the keys with a prefix when it has all of them. A watch keeps it current. */
   mirror(namespace: string, prefix?: string, options?: MirrorOptions): Promise<Mirror>;
+
+  /**
+   * Wait until each member, and each edge that holds the namespace, shows all its writes up to a
+   * version, large values included. Without a version, wait for all writes so far. `site` chooses
+   * the edges by their site; `*` matches any text. Throws NotArrived after `timeoutSeconds`
+   * (default: 60). This needs a member, and a token that may read or write in the namespace.
+   */
+  wait(
+    namespace: string,
+    version?: string | null,
+    options?: {
+      site?: string;
+      timeoutSeconds?: number;
+      onProgress?: (arrival: Arrival) => void;
+    } & Abortable,
+  ): Promise<Arrival>;
+
+  /** Return which nodes have confirmed a version so far. Without a wait, that can take 30 s. */
+  arrival(
+    namespace: string,
+    version?: string | null,
+    options?: { site?: string } & Abortable,
+  ): Promise<Arrival>;
 
   /** Create a token that reads one key or one prefix, for 10 to 3600 seconds (default: 600). */
   urlToken(

@@ -13,6 +13,7 @@ const SETTLE_SECONDS = 10; // twice the deadline of a write; a node adds 1 s for
 const LINE_SECONDS_MAX = 55; // an edge adds 1 s for each 3 000 bytes, up to this
 const GET_MANY_ATTEMPTS = 5; // guess: large values seldom change
 const TITLE_WAIT_MS = 10_000; // as long as a node lets a watch wait for its title
+const WAIT_STEP_SECONDS = 1; // each request of a wait brings its progress
 const INCOMPLETE = "0"; // the position of a watch until all existing keys are sent
 // For `putMany` and `deleteMany`; many_writes.py has the reasons.
 const BATCH_KEYS_MAX = 1_000;
@@ -51,6 +52,16 @@ export class BatchIncomplete extends KvError {
     const message = `${counts}. The key ${JSON.stringify(key)}: ${cause.message}`;
     super("batch_incomplete", message, { applied: "unknown", cause });
     Object.assign(this, { name: "BatchIncomplete", written, refused, unknown });
+  }
+}
+
+export class NotArrived extends KvError {
+  constructor(arrival) {
+    const [{ name, message }] = arrival.missing;
+    const missing = arrival.missing_members + arrival.missing_edges;
+    const counts = `${missing} of ${arrival.members + arrival.edges} nodes are missing`;
+    super("not_arrived", `${counts}, such as ${name}: ${message}`, { retryable: true });
+    Object.assign(this, { name: "NotArrived", arrival });
   }
 }
 
@@ -312,6 +323,32 @@ export class Client {
       signal,
     );
     return { token: made.token, expiresAt: made.expires_at };
+  }
+
+  // The same rules as in calls.py.
+  async wait(namespace, version, { site, timeoutSeconds = 60, onProgress, signal } = {}) {
+    const deadline = performance.now() + timeoutSeconds * 1000;
+    let arrival = null;
+    for (;;) {
+      const timeout = performance.now() < deadline ? WAIT_STEP_SECONDS : 0;
+      const request = { path: "/wait", query: { namespace, version, site, timeout } };
+      try {
+        arrival = await this.#json({ ...request, waitMs: timeout * 1000 }, signal);
+      } catch (error) {
+        const ms = error.retryable ? pauseMs(Infinity, error) : Infinity;
+        if (!arrival || performance.now() + ms >= deadline) throw error;
+        await sleep(ms, signal);
+        continue;
+      }
+      onProgress?.(arrival);
+      if (arrival.complete) return arrival;
+      if (performance.now() >= deadline) throw new NotArrived(arrival);
+      ({ namespace, version } = arrival);
+    }
+  }
+
+  async arrival(namespace, version, { site, signal } = {}) {
+    return this.#json({ path: "/wait", query: { namespace, version, site } }, signal);
   }
 
   watch(namespace, options = {}) {

@@ -1,7 +1,8 @@
 """The texts that `status` and `edge list` print about the edges.
 
 Decides: the cells of `kvp2p edge list`, and the sentences of `kvp2p status` about edges.
-Keeps true: a silent edge is no problem of the cluster, because shops close at night.
+Keeps true: a silent edge is no problem of the cluster, because shops close at night. One that
+answers, but stays behind, is a problem.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
         "?" if edge.lag_ms is None else shown_duration(edge.lag_ms),
         "-" if edge.silent_ms is None else f"{shown_duration(edge.silent_ms)} ago",
         edge.version or "-",
-        "; ".join(edge.problems) or "-",
+        "; ".join(filter(None, dict.fromkeys([edge.why_behind, *edge.problems]))) or "-",
     )
 
 
@@ -57,6 +58,9 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
     if summary.unanswered:
         lacking = f"The reports that reach {listed(summary.unanswered)} are missing."
         yield f"{lacking} No edge is forgotten until all members answer.", False
+    if summary.staying_behind:
+        names = some_of(summary.staying_behind_names, summary.staying_behind)
+        yield f"Edges that answer, but stay behind: {names}. `kvp2p edge list` says why.", True
     if summary.unknown_key:
         names = some_of(summary.unknown_key_names, summary.unknown_key)
         advice = (

@@ -6,6 +6,7 @@ import { count, duration, number, sentence } from "../format.js";
 
 export const NO_SITE = "-"; // in an address. No site can have this name
 const NAMED_MAX = 6; // the further sites of a member are dots
+const WORST_FIRST = ["behind", "silent", "unknown", "unconfirmed"];
 const NUMERIC = { numeric: true }; // till-2 comes before till-10
 
 export function stateOf(state, text = state) {
@@ -47,7 +48,7 @@ function branch(head, items, isLoose) {
 }
 
 function worstState({ states }) {
-  return ["behind", "silent", "unknown"].find((state) => states[state] > 0) ?? "current";
+  return WORST_FIRST.find((state) => states[state] > 0) ?? "current";
 }
 
 function siteItems(sites) {

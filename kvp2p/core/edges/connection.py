@@ -23,6 +23,7 @@ MS: Final = 1_000_000  # nanoseconds
 NEVER: Final = 2**63
 HEARTBEAT_NS: Final = 2_000 * MS  # a heartbeat has 120 bytes, and most of the idle traffic
 REPORT_NS: Final = 30_000 * MS
+SILENT_MS: Final = 5 * REPORT_NS // 2 // MS  # then two reports are missing
 HANDSHAKE_NS: Final = 10_000 * MS  # guess
 # Each message that brings nothing new costs some of a link's allowance. An honest edge gets about
 # 1 500 small deltas twice when it changes its upstream, and repeats a request every few seconds.

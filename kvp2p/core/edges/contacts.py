@@ -1,30 +1,37 @@
 """What the members together know about the edges, and which edges the leader forgets.
 
-Decides: how the contacts of a member are cut into pages, which report of an edge counts, and when
-an edge has been silent for too long.
-Keeps true: an edge is forgotten only if every member says that it has listened for the whole time,
-and has heard nothing. These times are monotonic, so a clock that jumps forgets no edge.
+Decides: how one member collects the contacts of all, which report of an edge counts, and when an
+edge has been silent for too long.
+Keeps true
+* A member sends only the contacts that have changed since the last question. So a wait can ask ten
+  times a second, also with 10 000 edges.
+* An edge is forgotten only if every member says that it has listened for the whole time, and has
+  heard nothing. These times are monotonic, so a clock that jumps forgets no edge.
 In and out: the contacts of a publisher in, pages out; the pages of all members in, names out.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
 from kvp2p.core.data.edges import KeyId
-from kvp2p.core.edges.connection import MS, REPORT_NS
+from kvp2p.core.data.messages import Member
+from kvp2p.core.edges.connection import MS, REPORT_NS, SILENT_MS
+from kvp2p.core.edges.events import Awaited
 from kvp2p.core.edges.publisher.directory import KnownEdge
-from kvp2p.core.edges.publisher.machine import Contact
+from kvp2p.core.edges.publisher.reports import Contact
+from kvp2p.core.edges.shown import Fetching, Shown
 from kvp2p.core.formats import ArrayStruct
-from kvp2p.core.ids import VERSION_ZERO, Version
+from kvp2p.core.ids import ID_BYTES, VERSION_ZERO, NamespaceId, NodeId, Version
+from kvp2p.core.limits import EDGES_MAX
 
-SILENT_MS: Final = 5 * REPORT_NS // 2 // MS  # then two reports are missing
 ROUND_MS: Final = REPORT_NS // MS  # between two calls of `Forgetting.decide`
 _OVERLAP_MS: Final = 5_000  # the clocks of two processes of an edge may differ by this; guess
+_COPIED_MS: Final = 4 * SILENT_MS  # how long an edge counts as copied; guess
 
 
 class LastReport(ArrayStruct, frozen=True):
@@ -45,33 +52,87 @@ class LastReport(ArrayStruct, frozen=True):
     copied_ms: int
     position: Version = VERSION_ZERO
     key: KeyId | None = None
+    behind_ms: int = 0
+    signer: bytes = b""
+    shown: Shown = Shown()
+    holding: bytes = b""
+    digest: int = 0
+    fetching: Fetching = Fetching()
+
+    def silent_ms(self, clock_ms: int) -> int:
+        """Return its age. A relay can delay a report, and the edge can sign a future time."""
+        return max(self.age_ms, clock_ms - self.clock_ms)
+
+    def is_copied(self, clock_ms: int) -> bool:
+        """Return whether two processes have lately reported under this name."""
+        return self.copied_ms > 0 and clock_ms - self.copied_ms < _COPIED_MS
+
+
+class ContactQuery(NamedTuple):
+    """Asks for the contacts whose numbers follow `after`, and says what somebody waits for.
+
+    The numbers are those of the publisher that has started at `started_ns`. Another one sends all.
+    """
+
+    started_ns: int = 0
+    after: int = 0
+    awaited: tuple[Awaited, ...] = ()
+
+    def name(self) -> str:
+        """Return the name of the document."""
+        awaited = [(wait.namespace + wait.version).hex() for wait in self.awaited]
+        return "contacts?" + ",".join([str(self.started_ns), str(self.after), *awaited])
+
+    @staticmethod
+    def parse(name: str) -> ContactQuery:
+        """Undo `name`. Raises ValueError."""
+        started_ns, after, *others = name.removeprefix("contacts?").split(",")
+        awaited = [
+            Awaited(NamespaceId(both[:ID_BYTES]), Version(both[ID_BYTES:]))
+            for both in map(bytes.fromhex, others)
+        ]
+        return ContactQuery(int(started_ns), int(after), tuple(awaited))
 
 
 class ContactPage(ArrayStruct, frozen=True):
-    """Contacts of one member, ordered by name. It has collected them for `listened_ms`.
+    """Contacts of one member, up to the number `upto`. It has collected them for `listened_ms`.
 
-    `key` is its signing key, which the asking member may not know yet.
+    `key` is its signing key, which the asking member may not know yet. `shown` is what its own
+    readers see. `started_ns` is 0 while it runs no publisher.
     """
 
     listened_ms: int
     reports: list[LastReport]
     has_more: bool = False
     key: KeyId | None = None
+    shown: Shown = Shown()
+    started_ns: int = 0
+    upto: int = 0
 
 
 def page_of(
     contacts: Mapping[str, Contact],
-    after: str,
+    query: ContactQuery,
     count: int,
+    *,
     started_ns: int,
     now_ns: int,
-    key: KeyId | None = None,
+    key: KeyId | None,
+    shown: Shown,
 ) -> ContactPage:
-    """Return up to `count` contacts whose names follow `after`."""
-    names = sorted(contacts)
-    start = bisect_right(names, after)
-    reports = [_last_report(contacts[name], now_ns) for name in names[start : start + count]]
-    return ContactPage((now_ns - started_ns) // MS, reports, start + count < len(names), key)
+    """Return up to `count` contacts for a query."""
+    after = query.after if query.started_ns == started_ns else 0
+    changed = [contact for contact in contacts.values() if contact.number > after]
+    chosen = sorted(changed, key=lambda contact: contact.number)[:count]
+    return ContactPage(
+        listened_ms=(now_ns - started_ns) // MS,
+        reports=[_last_report(contact, now_ns) for contact in chosen],
+        has_more=len(changed) > count,
+        key=key,
+        shown=shown,
+        started_ns=started_ns,
+        upto=chosen[-1].number if chosen else after,
+    )
 
 
 def _last_report(contact: Contact, now_ns: int) -> LastReport:
@@ -89,20 +150,94 @@ def _last_report(contact: Contact, now_ns: int) -> LastReport:
         copied_ms=contact.copied_ms,
         position=report.position,
         key=report.key,
+        behind_ms=contact.behind_ms,
+        signer=contact.signer,
+        shown=report.shown,
+        holding=report.holding,
+        digest=report.digest,
+        fetching=report.fetching,
     )
 
 
-def newest_reports(pages: Iterable[ContactPage]) -> dict[str, LastReport]:
+class MemberContacts(NamedTuple):
+    """A member, and all its contacts as one page, or None if it has not answered this time.
+
+    `silent_ms` is the age of its last answer, or None without one.
+    """
+
+    node: NodeId
+    name: str
+    page: ContactPage | None
+    silent_ms: int | None = None
+
+
+@dataclass(slots=True)
+class _CopiedContacts:
+    """The last page of a member, and all its reports, each with the time of its page."""
+
+    last: ContactPage
+    answered_ms: int
+    reports: dict[str, tuple[LastReport, int]] = field(default_factory=dict)
+
+
+class ContactBook:
+    """One member's copy of the contacts of all members. All times are monotonic."""
+
+    def __init__(self) -> None:
+        self._copies: dict[NodeId, _CopiedContacts] = {}
+
+    def query(self, member: NodeId, awaited: Iterable[Awaited] = ()) -> ContactQuery:
+        """Return the next question to a member."""
+        copy = self._copies.get(member)
+        # A copy keeps the reports of removed edges. So it starts over when it is too large.
+        if copy is None or len(copy.reports) > 2 * EDGES_MAX:
+            self._copies.pop(member, None)
+            return ContactQuery(awaited=tuple(awaited))
+        return ContactQuery(copy.last.started_ns, copy.last.upto, tuple(awaited))
+
+    def add(self, member: NodeId, page: ContactPage, now_ms: int) -> None:
+        """Note the answer to the last question."""
+        copy = self._copies.get(member)
+        is_same = copy is not None and copy.last.started_ns == page.started_ns
+        reports = copy.reports if copy is not None and is_same else {}
+        reports.update((report.name, (report, now_ms)) for report in page.reports)
+        self._copies[member] = _CopiedContacts(page, now_ms, reports)
+
+    def answers(
+        self, members: Sequence[Member], since_ms: int, now_ms: int
+    ) -> list[MemberContacts]:
+        """Return all members. Those count as answered whose last page has come since a time."""
+        copies = self._copies
+        self._copies = {
+            member.node: copies[member.node] for member in members if member.node in copies
+        }
+        return [self._answer(member, since_ms, now_ms) for member in members]
+
+    def _answer(self, member: Member, since_ms: int, now_ms: int) -> MemberContacts:
+        copy = self._copies.get(member.node)
+        if copy is None:
+            return MemberContacts(member.node, member.name, None)
+        page = None
+        if copy.answered_ms >= since_ms and not copy.last.has_more:
+            # The member has heard nothing newer until its last page, but maybe afterwards.
+            reports = [
+                structs.replace(report, age_ms=report.age_ms + copy.answered_ms - at_ms)
+                for report, at_ms in copy.reports.values()
+            ]
+            page = structs.replace(copy.last, reports=reports)
+        return MemberContacts(member.node, member.name, page, now_ms - copy.answered_ms)
+
+
+def newest_reports(reports: Iterable[LastReport]) -> dict[str, LastReport]:
     """Return the newest report of each edge, with the age of the last one that has arrived.
 
     Two processes of one edge may report to different members. Then their times overlap.
     """
     newest: dict[str, LastReport] = {}
-    for page in pages:
-        for report in page.reports:
-            other = newest.setdefault(report.name, report)
-            if other is not report:
-                newest[report.name] = _joined(other, report)
+    for report in reports:
+        other = newest.setdefault(report.name, report)
+        if other is not report:
+            newest[report.name] = _joined(other, report)
     return newest
 
 
@@ -146,7 +281,7 @@ class Forgetting:
             self._overdue_since = {}
             return []
         listened_ms = min(page.listened_ms for page in pages)
-        reports = newest_reports(pages)
+        reports = newest_reports(report for page in pages for report in page.reports)
         for name, (version, alive_ms) in self._alive.items():
             silent_ms = min(listened_ms, reports[name].age_ms) if name in reports else listened_ms
             self._alive[name] = (version, max(alive_ms, now_ms - silent_ms))

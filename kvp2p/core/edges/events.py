@@ -31,6 +31,7 @@ from kvp2p.core.data.system_rows import Token
 from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult
 from kvp2p.core.edges.messages import EdgeMessage, SliceRequest
 from kvp2p.core.fast_dataclass import fast_dataclass
+from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.member.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
 
 LinkId = int
@@ -134,6 +135,14 @@ class MemberClock:
     behind_since_ms: int = 0
 
 
+@fast_dataclass
+class Awaited:
+    """Somebody waits until the edges show a version of a namespace. The host repeats this."""
+
+    namespace: NamespaceId
+    version: Version
+
+
 # --- effects
 
 
@@ -228,5 +237,5 @@ EdgeEvent = _LinkEvent | Stored | PersistFailed | _CallerEvent
 EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched | StillFetching
 # The publisher is a client of the replica. So some events of an edge are effects of the publisher,
 # and the reverse.
-PublisherEvent = _LinkEvent | MemberClock | Reply
+PublisherEvent = _LinkEvent | MemberClock | Awaited | Reply
 PublisherEffect = _LinkEffect | Submit | StageChunk | EndUpload | ServeFromCache

@@ -30,6 +30,7 @@ from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges.packing import pack, unpack, unpacked_bytes
+from kvp2p.core.edges.shown import Fetching, Shown
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.formats import (
@@ -75,6 +76,13 @@ _Release = Annotated[str, Meta(max_length=32, pattern=r"^[0-9A-Za-z.+!-]*\Z")]
 _Small = Annotated[bytes, length(0, 4_096)]
 
 
+class ReportCall(ArrayStruct, frozen=True):
+    """Somebody waits: report as soon as `version` is shown. Each call has another `number`."""
+
+    version: VersionField
+    number: Count
+
+
 class Delta(ArrayStruct, frozen=True):
     """The committed writes of a stream in (after, upto]. One without writes is a heartbeat.
 
@@ -86,6 +94,7 @@ class Delta(ArrayStruct, frozen=True):
               than `upto`. A tombstone of a system row removes the rows that begin with its key
     purge     a Purge at the position `upto`
     digest    now and then: the `state_digest` of the stream's namespaces at `upto`
+    call      while somebody waits for one of these namespaces
     """
 
     epoch: EpochField
@@ -97,6 +106,7 @@ class Delta(ArrayStruct, frozen=True):
     writes: tuple[tuple[NamespaceField, KeyField, bytes, VersionField | None], ...] = ()
     purge: Purge | None = None
     digest: Count | None = None
+    call: ReportCall | None = None
 
     @property
     def after(self) -> Version:
@@ -135,7 +145,8 @@ class EdgeCertificate(ArrayStruct, frozen=True):
 class EdgeReport(ArrayStruct, frozen=True):
     """What an edge says about itself. `instance` is random for each start of its process.
 
-    `key` is the signing key that it trusts. The signature proves only who makes these claims [E9].
+    `key` is the signing key that it trusts. `holding` and `digest` are those of its store, as in a
+    `Delta`. The signature proves only who makes these claims [E9].
     """
 
     name: EdgeName
@@ -147,9 +158,14 @@ class EdgeReport(ArrayStruct, frozen=True):
     version: _Release
     problem: _Text
     key: KeyId
+    shown: Shown = Shown()
+    holding: Annotated[bytes, length(0, HOLDING_BYTES)] = b""
+    digest: Count = 0
+    fetching: Fetching = Fetching()
 
 
 BEYOND_FORK: Final = "the cluster has begun the epoch"  # the start of such an edge's `problem`
+DISK_FULL: Final = "the disk is too full for new writes"  # likewise
 
 
 # --- opening and closing a link

@@ -22,6 +22,8 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
 from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.edges.arrival import ArrivalJudge
+from kvp2p.core.edges.shown import Shown, shown_by_member
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
 from kvp2p.http.api import console_files
 from kvp2p.http.api.admin.access import AdminAccess
@@ -41,12 +43,14 @@ from kvp2p.http.api.admin.tokens import AdminTokens, describe_token
 from kvp2p.http.api.cloudflare_rest.envelope import internal_error_response
 from kvp2p.http.api.cloudflare_rest.path_matching import is_cloudflare
 from kvp2p.http.api.cloudflare_rest.route_table import cloudflare_routes
+from kvp2p.http.api.contacts import ContactCollector
 from kvp2p.http.api.endpoints import Endpoints
 from kvp2p.http.api.guard import ApiGuard
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, exposition
 from kvp2p.http.api.request_arrival import ArrivalMiddleware, IdleClock
 from kvp2p.http.api.traffic_history import TrafficHistory
+from kvp2p.http.api.wait import Waits
 from kvp2p.http.pause_detector import PauseDetector
 from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.addresses import CONSOLE_PATH
@@ -90,8 +94,11 @@ class Api:
         self.traffic = TrafficHistory(
             self._permissions, lambda: self._query_node("metrics", dict[str, Any])
         )
-        self.documents = MemberDocuments(node, self._status, self.traffic.document)
-        self.edges = EdgeSurvey(self._permissions, node, self.documents.fetch)
+        self.documents = MemberDocuments(node, self._status, self.traffic.document, self._shown)
+        self.contacts = ContactCollector(replica, self.documents.fetch)
+        judge = ArrivalJudge()
+        self.edges = EdgeSurvey(self._permissions, node, self.contacts, judge)
+        self._waits = Waits(self._permissions, node, self.contacts, judge)
 
     def application(self) -> Starlette:
         """Return the ASGI application."""
@@ -123,6 +130,7 @@ class Api:
             route(CONSOLE_PATH + "{name:path}", GET=(console_files.console, SHOW_CLUSTER)),
             route("/kvp2p.js", GET=(console_files.client, None)),
             route("/openapi.json", GET=(console_files.openapi, None)),
+            route("/wait", GET=(self._waits.wait, audit_log.AWAIT_ARRIVAL)),
             route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
             route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
             route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),
@@ -321,6 +329,10 @@ class Api:
                     f"bind_namespaces has the namespace {port.namespace!r}, which {what}"
                 )
         return status
+
+    def _shown(self) -> Shown:
+        with self._replica.view() as view:
+            return shown_by_member(view.transaction)
 
     def _earliest_expiry(self, own: int | None) -> int | None:
         """Return when the first certificate of this node expires: its own, or the operator's."""

@@ -318,7 +318,10 @@ METRIC_HELP: Final = {
     "kvp2p_api_requests_total": "Requests to the api process, by route and HTTP status.",
     # --- all edges of the cluster
     "kvp2p_cluster_edges": (
-        "On the leader: the edges, by their reported state: current, behind, silent or unknown."
+        "On the leader: the edges, by state: current, unconfirmed, behind, silent or unknown."
+    ),
+    "kvp2p_cluster_edges_staying_behind": (
+        "On the leader: edges that answer, but have been behind for a minute or more."
     ),
     "kvp2p_cluster_sites": "On the leader: the sites that have edges.",
     "kvp2p_cluster_edge_lag_seconds": (

@@ -52,10 +52,11 @@ Handler = Callable[[Exchange], Response | None]
 
 _CHANGING: Final = frozenset({b"PUT", b"POST", b"PATCH", b"DELETE"})
 _WITH_CONDITIONS: Final = NATIVE_WRITES | EVALUATIONS
+_WITHOUT_CORS: Final = REST | {Route.ADMIN}
 _NO_NODE: Final = "the node process of this machine is not running"
 _NO_ROUTE: Final = (
-    "this port serves /v1, /flags, /ofrep, /client/v4, /admin/v1, /console/, /metrics, /healthz "
-    "and /readyz"
+    "this port serves /v1, /wait, /flags, /ofrep, /client/v4, /admin/v1, /console/, /metrics, "
+    "/healthz and /readyz"
 )
 _NO_ENVELOPE: Final = (
     "/proxy/{token}/{namespace} serves Miniflare's remote bindings, which send the header MF-URL; "
@@ -200,7 +201,8 @@ class Router:
     def _answer_other(self, exchange: Exchange) -> bytes | None:
         route = exchange.route
         origin = exchange.fields.origin
-        if route in FORWARDED:
+        is_preflight = exchange.method == b"OPTIONS" and origin is not None
+        if route in FORWARDED and not (route is Route.WAIT and is_preflight):
             assert exchange.upload is not None, "the parser has added it as a large request"
             exchange.upload.begin()
             return None
@@ -232,7 +234,7 @@ class Router:
         no token allow no origin. Source: WHATWG, *Fetch Standard*, "CORS protocol".
         """
         origin = exchange.fields.origin
-        if exchange.authorization is None or exchange.route in REST | FORWARDED:
+        if exchange.authorization is None or exchange.route in _WITHOUT_CORS:
             return b""
         return _CORS_ALLOWED % origin if origin in self._origins else b"Vary: Origin\r\n"
 

@@ -381,6 +381,7 @@ RENAME_NAMESPACE: Final = Operation("namespace.rename")
 DELETE_NAMESPACE: Final = Operation("namespace.delete")
 UNDELETE_NAMESPACE: Final = Operation("namespace.undelete")
 DELETE_NAMESPACE_FOREVER: Final = Operation("namespace.delete_forever")
+AWAIT_ARRIVAL: Final = Operation("namespace.wait", only_reads=True)
 LIST_NAMESPACES: Final = Operation("namespace.list", only_reads=True)
 
 CREATE_TOKEN: Final = Operation("token.create")

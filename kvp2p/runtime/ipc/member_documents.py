@@ -25,6 +25,7 @@ from msgspec import structs
 
 from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
 from kvp2p.core.edges.contacts import ContactPage
+from kvp2p.core.edges.shown import Shown
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import DOCUMENT_BYTES_MAX, MEMBERS_MAX
@@ -52,10 +53,12 @@ class MemberDocuments:
         node: NodeClient,
         status: Callable[[], Awaitable[NodeStatus]],
         traffic: Callable[[int], object],
+        shown: Callable[[], Shown],
     ) -> None:
         self._node = node
         self._status = status
         self._traffic = traffic
+        self._shown = shown
         self._sender, self._queries = trio.open_memory_channel[Query](MEMBERS_MAX)
         node.on_query = self._on_query
 
@@ -84,7 +87,7 @@ class MemberDocuments:
 
     async def _make(self, name: str) -> bytes:
         if found := _NO_CONTACTS.fullmatch(name):
-            return first_that_fits([ContactPage(int(found[1]), [])])
+            return first_that_fits([ContactPage(int(found[1]), [], shown=self._shown())])
         found = _NAME.fullmatch(name)
         if found is None:
             return b""

@@ -22,7 +22,7 @@ from typing import Final
 import trio
 
 from kvp2p.core.edges.connection import MS, NEVER
-from kvp2p.core.edges.contacts import page_of
+from kvp2p.core.edges.contacts import ContactQuery, page_of
 from kvp2p.core.edges.events import (
     CloseLink,
     MemberClock,
@@ -33,6 +33,7 @@ from kvp2p.core.edges.events import (
     Wake,
 )
 from kvp2p.core.edges.publisher.machine import PublisherMachine
+from kvp2p.core.edges.shown import shown_by_member
 from kvp2p.core.ids import VERSION_ZERO, Now, moved_version
 from kvp2p.core.limits import PUBLISHER_FIRST_BYTES_MAX, PUBLISHER_UNPROVEN_MAX
 from kvp2p.core.member.events import Notice
@@ -177,8 +178,16 @@ class PublisherHost:
             self.writes.perform(effect)
 
     def _on_query(self, query: Query) -> None:
-        """Answer `contacts?NAME` with a page of the contacts that follow this name."""
-        after = query.what.removeprefix("contacts?")
+        """Answer a `ContactQuery` with a page, and tell the machine what somebody waits for."""
+        try:
+            asked = ContactQuery.parse(query.what)
+        except ValueError:
+            self._node.answer(query, b"")
+            return
+        for awaited in asked.awaited:
+            self.handle(awaited)
+        with self._replica.store.read() as txn:
+            shown = shown_by_member(txn)
         contacts = self.machine.contacts
         now_ns = time.monotonic_ns()
         signing = self.machine.directory.signing
@@ -186,11 +195,12 @@ class PublisherHost:
         pages = (
             page_of(
                 contacts,
-                after=after,
+                query=asked,
                 count=count,
                 started_ns=self._started_ns,
                 now_ns=now_ns,
                 key=key,
+                shown=shown,
             )
             for count in _PAGE_SIZES
         )

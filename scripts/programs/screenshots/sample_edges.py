@@ -14,6 +14,9 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.data.sites import Rights, SiteRow, site_key
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges import messages
+from kvp2p.core.edges.arrival import ArrivalJudge
+from kvp2p.core.edges.publisher.streams import state_digest
+from kvp2p.core.edges.shown import Fetching, shown_by_member
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, WRITE_DEADLINE_MS
@@ -41,6 +44,7 @@ class SampleEdge(NamedTuple):
     problem: str = ""
     position: Version = VERSION_ZERO
     key: KeyId | None = None  # None: the present signing key
+    fetching: Fetching = Fetching()
 
 
 def sample_mesh(members: Sequence[str], sites: int, edges_per_site: int) -> list[SampleEdge]:
@@ -60,7 +64,7 @@ def sample_mesh(members: Sequence[str], sites: int, edges_per_site: int) -> list
             elif kind == 2 or (kind, till) == (1, edges_per_site):
                 edge = edge._replace(age_ms=5 * 3_600_000)
             elif kind == 3 and till % 2 == 0:
-                edge = edge._replace(lag_ms=12_000)
+                edge = edge._replace(lag_ms=12_000, fetching=Fetching(0, 2, 5 << 20, till << 17))
             edges.append(edge)
     return edges
 
@@ -89,8 +93,6 @@ def _key(edge: SampleEdge) -> PrivateKey:
 
 
 async def _report(node: Node, edges: Sequence[SampleEdge], instance: bytes) -> None:
-    with Replica(node.directory) as replica, replica.store.read() as txn:
-        covered = context(Purpose.REPORT, txn.identity.cluster)
     async with trio.open_nursery() as nursery:
         links = BareEdges(nursery, node.directory, node.mesh_url, PATTERNS)
         for start in range(0, len(edges), _REPORTS_PER_LINK):
@@ -99,6 +101,12 @@ async def _report(node: Node, edges: Sequence[SampleEdge], instance: bytes) -> N
                 relay = links.dial(some[-1].name)
                 while not (renewal := await _next_renewal(relay)):
                     relay = links.dial(some[-1].name)  # the member may lack the row for a moment
+                judge = ArrivalJudge()
+                with Replica(node.directory) as replica, replica.store.read() as txn:
+                    covered = context(Purpose.REPORT, txn.identity.cluster)
+                    judge.update(txn)
+                    holding = judge.holding(txn, relay.name)  # all sample edges have the same
+                    shown, digest = shown_by_member(txn), state_digest(txn, holding.namespaces)
                 for edge in some:
                     key = edge.key or links.signing_key.id
                     body = messages.encode(
@@ -112,6 +120,10 @@ async def _report(node: Node, edges: Sequence[SampleEdge], instance: bytes) -> N
                             version=__version__,
                             problem=edge.problem,
                             key=key,
+                            shown=shown,
+                            holding=holding.digest,
+                            digest=digest,
+                            fetching=edge.fetching,
                         )
                     )
                     links.send(relay, messages.PassReport(_key(edge).sign(covered, body)))

@@ -81,7 +81,7 @@ CASES = {
     "deceived edge": Case("EdgesWithWrongKey", {"kvp2p_cluster_edges_with_wrong_key": 1}, ("n1",)),
     "copied edge": Case("EdgesStuck", {"kvp2p_cluster_copied_edges": 1}, ("n1",)),
     "edges beyond a fork": Case("EdgesStuck", {"kvp2p_cluster_edges_beyond_fork": 9}, ("n1",)),
-    "edge behind": Case("EdgesBehind", {"kvp2p_cluster_edge_lag_seconds": "0+60"}, ("n1",)),
+    "edge behind": Case("EdgesBehind", {"kvp2p_cluster_edges_staying_behind": 1}, ("n1",)),
     "archive behind": Case("ArchiveBehind", {"kvp2p_archive_age_seconds": "0+60"}),
     "cut off with a backlog": Case(
         "NodeRefusesWrites NodeLags", NO_WRITES | {"kvp2p_archive_age_seconds": "0+60"}

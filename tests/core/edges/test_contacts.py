@@ -2,21 +2,29 @@
 
 from dataclasses import dataclass, field
 
+import pytest
+
+from kvp2p.core.data import messages
 from kvp2p.core.data.edges import EdgeRow
 from kvp2p.core.data.sites import NO_RIGHTS
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.contacts import (
     ROUND_MS,
+    ContactBook,
     ContactPage,
+    ContactQuery,
     Forgetting,
     LastReport,
     newest_reports,
     page_of,
 )
+from kvp2p.core.edges.events import Awaited
 from kvp2p.core.edges.messages import EdgeReport
 from kvp2p.core.edges.publisher.directory import KnownEdge
-from kvp2p.core.edges.publisher.machine import Contact
-from kvp2p.core.ids import VERSION_ZERO, Version
+from kvp2p.core.edges.publisher.reports import Contact
+from kvp2p.core.edges.shown import Shown
+from kvp2p.core.ids import LAST_POSITION, VERSION_ZERO, NamespaceId, NodeId, Version
+from kvp2p.core.limits import DOCUMENT_NAME_CHARS_MAX, WAITS_MAX
 
 HOUR_MS = 3_600_000
 
@@ -29,27 +37,72 @@ def report(
 
 def newest(*reports: LastReport) -> LastReport:
     """Return what counts if each report is at another member. Their order must not matter."""
-    pages = [ContactPage(0, [report]) for report in reports]
-    assert newest_reports(pages) == newest_reports(reversed(pages))
-    return newest_reports(pages)["till"]
+    assert newest_reports(reports) == newest_reports(reversed(reports))
+    return newest_reports(reports)["till"]
 
 
-def test_pages_continue_after_a_name_even_if_that_edge_is_gone() -> None:
-    key = (1, bytes(32))
-    contacts = {
-        name: Contact(
-            EdgeReport(name, b"aaaa", 90, VERSION_ZERO, 7, "n1", "1.0", "x", key), 4 * MS, 80
+class Asker:
+    """Copies the contacts of one member, two at a time."""
+
+    def __init__(self, names: str) -> None:
+        self.member = messages.Member(NodeId(bytes(16)), 1, "n1", "", "")
+        self.book = ContactBook()
+        self.contacts: dict[str, Contact] = {}
+        self.started_ns = self.changes = 1
+        for name in names:
+            self.hear(name, 0)
+
+    def hear(self, name: str, at_ms: int) -> None:
+        sent = EdgeReport(name, b"aaaa", at_ms, VERSION_ZERO, 7, "n1", "1.0", "x", (1, bytes(32)))
+        self.changes += 1
+        self.contacts[name] = Contact(sent, at_ms * MS, 0, number=self.changes)
+
+    def ask(self, now_ms: int) -> str:
+        query = self.book.query(self.member.node)
+        page = page_of(
+            self.contacts,
+            query,
+            2,
+            started_ns=self.started_ns,
+            now_ns=now_ms * MS,
+            key=None,
+            shown=Shown(),
         )
-        for name in "dcba"
-    }
-    first = page_of(contacts, "", 2, MS, 10 * MS)
-    assert (first.listened_ms, first.has_more) == (9, True)
-    assert first.reports == [
-        LastReport(name, b"aaaa", 80, 90, 6, 7, "n1", "1.0", "x", 0, key=key) for name in "ab"
-    ]
-    del contacts["a"], contacts["b"]
-    second = page_of(contacts, "b", 2, MS, 10 * MS)
-    assert ([report.name for report in second.reports], second.has_more) == (["c", "d"], False)
+        self.book.add(self.member.node, page, now_ms)
+        return "".join(listed.name for listed in page.reports)
+
+    def ages(self, now_ms: int) -> dict[str, int] | None:
+        page = self.book.answers([self.member], now_ms, now_ms)[0].page
+        return None if page is None else {listed.name: listed.age_ms for listed in page.reports}
+
+
+def test_member_sends_only_the_contacts_that_have_changed() -> None:
+    asker = Asker("cba")
+    assert (asker.ages(5), asker.ask(5), asker.ages(5)) == (None, "cb", None)
+    assert (asker.ask(5), asker.ages(5)) == ("a", {"a": 5, "b": 5, "c": 5})
+    asker.hear("c", 8)
+    assert (asker.ask(9), asker.ask(10), asker.ages(10)) == ("c", "", {"a": 10, "b": 10, "c": 2})
+    assert asker.book.answers([asker.member], 11, 15)[0][2:] == (None, 5)
+
+
+def test_copy_of_the_contacts_starts_over_with_a_new_publisher_or_when_it_is_too_large(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    asker = Asker("ab")
+    asker.ask(1)
+    asker.contacts, asker.started_ns, asker.changes = {}, 2, 0
+    asker.hear("c", 2)
+    assert (asker.ask(3), asker.ages(3)) == ("c", {"c": 1})
+    monkeypatch.setattr("kvp2p.core.edges.contacts.EDGES_MAX", 0)
+    del asker.contacts["c"]
+    assert (asker.ask(4), asker.ages(4)) == ("", {})
+
+
+def test_longest_query_fits_into_a_question() -> None:
+    awaited = (Awaited(NamespaceId(b"n" * 16), LAST_POSITION),) * (WAITS_MAX + 1)
+    query = ContactQuery(2**63, 2**63, awaited)
+    assert len(query.name()) <= DOCUMENT_NAME_CHARS_MAX
+    assert ContactQuery.parse(query.name()) == query
 
 
 def test_newest_report_counts_with_the_age_of_the_last_arrival() -> None:

@@ -121,6 +121,8 @@ SECTIONS: Final = {
         "SITES_PER_WRITE_MAX": "sites that change in one atomic write",
         "EDGE_NAME_CHARS_MAX": "the name of an edge or a site",
         "EDGE_PATTERNS_MAX": "patterns of namespaces that a site has",
+        "WAITS_MAX": "requests of `kvp2p wait` at one member; a token may have half of them",
+        "WAIT_SECONDS_MAX": "the timeout of one such request; the clients repeat it",
         "EDGE_WRITES_MAX": "writes that wait at one edge",
         "EDGE_UPLOAD_CHUNKS_MAX": "chunks of 256 KiB that one edge is uploading",
         "EDGE_UPLOADS_MAX": "large values that one edge is uploading",

@@ -1,7 +1,7 @@
 """The routes of edges, and forgetting. The store is real, and the contacts are made up."""
 
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,8 +28,12 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.sites import Rights, SiteRow, site_creation
 from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value, hash_token
-from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, LastReport, page_of
+from kvp2p.core.edges.arrival import ArrivalJudge
+from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, ContactQuery, LastReport, page_of
 from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.edges.publisher.reports import signer_of
+from kvp2p.core.edges.publisher.streams import state_digest
+from kvp2p.core.edges.shown import Fetching, Shown, shown_by_member
 from kvp2p.core.edges.signatures import next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, NodeId, Stamp, make_version
 from kvp2p.core.state.apply import apply_batch
@@ -37,7 +41,7 @@ from kvp2p.core.state.batches import NodeStateBatch
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.audit.settings import AuditSettings
 from tests.core.edges.test_false_keys import Deception
-from tests.http.api.cloudflare_rest.rig import Rest, serving_rest
+from tests.http.api.cloudflare_rest.rig import TITLE, Rest, serving_rest
 from tests.http.api.test_audit import logged
 from tests.runtime.audit.logs import lines_of
 
@@ -58,25 +62,49 @@ class Mesh:
     listened_ms: int = HOUR_MS
     key: KeyId | None = None
     questions: list[str] = field(default_factory=list)
+    on_call: Callable[[], None] = lambda: None  # what edges do when somebody waits
 
     async def fetch(self, member: NodeId, name: str, _: object) -> ContactPage | None:
         await trio.lowlevel.checkpoint()
         self.questions.append(name)
         if member not in self.reports:
             return None
-        after = name.removeprefix("contacts?")
-        rest = sorted((report for report in self.reports[member] if report.name > after), key=repr)
-        return ContactPage(self.listened_ms, rest[:2], len(rest) > 2, self.key)
+        query = ContactQuery.parse(name)
+        if query.awaited:
+            self.on_call()
+        rest = self.reports[member][query.after :]
+        with self.rest.replica.view() as view:
+            shown = shown_by_member(view.transaction)
+        upto = query.after + len(rest[:2])
+        return ContactPage(self.listened_ms, rest[:2], len(rest) > 2, self.key, shown, 1, upto)
 
     def add(self, name: str, site: str = "alone", forget_after_s: int = 0) -> None:
         row = EdgeRow(bytes(32), site, forget_after_s=forget_after_s)
         assert self.rest.writer.write(edge_put(name, row, None)).version
+
+    def add_shop(self, name: str, site: str) -> None:
+        """Add a site that holds the namespace, with one edge."""
+        self.rest.writer.write(site_creation(site, SiteRow(Rights((TITLE,)))))
+        self.add(name, site)
 
     def report(self, member: NodeId, name: str, age_ms: int = 0, **fields: Any) -> None:
         clock_ms = int(self.rest.replica.now() * 1_000) - age_ms
         report = LastReport(
             name, b"aaaa", 0, clock_ms, age_ms, 0, "n1", "1.0", "", 0, key=SIGNING.keys[0].id
         )
+        judge = ArrivalJudge()
+        with self.rest.replica.view() as view:
+            txn = view.transaction
+            judge.update(txn)
+            if name in judge.directory.edges:
+                holding = judge.holding(txn, name)
+                report = structs.replace(
+                    report,
+                    signer=signer_of(judge.directory.edges[name].row.public_key),
+                    shown=shown_by_member(txn),
+                    holding=holding.digest,
+                    digest=state_digest(txn, holding.namespaces),
+                )
         self.reports[member].append(structs.replace(report, **fields))
 
     def lead(self, node: NodeId) -> None:
@@ -113,13 +141,16 @@ async def two_members(directory: Path) -> AsyncIterator[Mesh]:
             apply_batch(txn, NodeStateBatch(members=members))
         mesh = Mesh(rest, n1, {n1: [], N2: []})
         mesh.sign_with(SIGNING)
-        rest.api.edges.fetch = mesh.fetch
+        rest.api.contacts.fetch = mesh.fetch
         yield mesh
 
 
 @pytest.fixture(autouse=True)
 def _share_no_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvp2p.http.api.admin.edges._SHARED_S", 0)
+    monkeypatch.setattr("kvp2p.http.api.admin.edges._CONFIRMING_S", 0)
+    monkeypatch.setattr("kvp2p.http.api.contacts._ROUND_S_MIN", 0)
+    monkeypatch.setattr("kvp2p.http.api.contacts._ROUND_S_PER_MEMBER", 0)
 
 
 async def test_edge_that_follows_another_epoch_is_not_current(short_tmp_path: Path) -> None:
@@ -136,14 +167,18 @@ async def test_edge_that_a_removed_member_feeds_is_not_current(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str, advice: str
 ) -> None:
     world = Deception(with_false_key=key == "unknown").world
-    page = page_of(world.member.machine.contacts, "", 10, 0, world.now().mono_ns)
+    contacts, now_ns = world.member.machine.contacts, world.now().mono_ns
+    page = page_of(
+        contacts, ContactQuery(), 10, started_ns=0, now_ns=now_ns, key=None, shown=Shown()
+    )
     async with two_members(short_tmp_path) as mesh:
         monkeypatch.setattr(mesh.rest.replica, "now", lambda: world.now().wall_ms / 1_000)
         mesh.sign_with(world.signing)
         mesh.add("mule")
         mesh.add("till")
         mesh.lead(mesh.n1)
-        mesh.reports[N2] = page.reports
+        for sent in page.reports:
+            mesh.report(N2, sent.name, sent.age_ms, key=sent.key, problem=sent.problem)
         till, mule = (await mesh.listed("limit=2"))["edges"]
         assert (till["state"], mule["state"]) == ("behind", "current")
         assert (till["name"], till["signing_key"], mule["signing_key"]) == ("till", key, "present")
@@ -225,19 +260,25 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
             ("away", "silent", None, None),
             (
                 "copy",
-                "current",
+                "unconfirmed",
                 "n1",
-                0,
+                None,
                 "two processes report under this name: its directory was copied",
             ),
             ("fork", "behind", None, 9_000, f"it reports '{BEYOND_FORK} 7'"),
-            ("full", "behind", "n1", 0, "it reports 'the disk is too full'"),
+            ("full", "behind", "n1", None, "it reports 'the disk is too full'"),
             ("late", "behind", "moved", 4_000),
             ("moved", "current", "n2", 0),
             ("new", "silent", None, None, "never seen, or not since a member started 60 min ago"),
         ]
         summary = found["summary"]
-        assert summary["states"] == {"current": 2, "behind": 3, "silent": 2, "unknown": 0}
+        assert summary["states"] == {
+            "current": 1,
+            "unconfirmed": 1,
+            "behind": 3,
+            "silent": 2,
+            "unknown": 0,
+        }
         assert (summary["copied_names"], summary["beyond_fork_names"]) == (["copy"], ["fork"])
         assert [(site["name"], site["lag_ms"], site["upstreams"]) for site in found["sites"]] == [
             ("alone", None, []),
@@ -247,6 +288,56 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
         assert await mesh.names("site=berlin&search=F") == ["fork", "full"]
         assert await mesh.names("limit=3") == ["fork", "copy", "late"]
         assert (await mesh.rest.client.get(f"{EDGES}?limit=-1")).status_code == 400
+
+
+async def test_edge_is_current_only_with_a_report_that_has_its_last_write(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        for name in ("cut-off", "open"):
+            mesh.add_shop(name, name)
+        for name in ("cut-off", "open"):
+            mesh.report(N2, name, 5_000)
+
+        async def states() -> list[tuple[str, int | None]]:
+            return [(edge["state"], edge["lag_ms"]) for edge in (await mesh.listed())["edges"]]
+
+        assert await states() == [("current", 0)] * 2
+        mesh.rest.put(b"price", b"2")
+        assert await states() == [("unconfirmed", None)] * 2
+        monkeypatch.setattr("kvp2p.http.api.admin.edges._CONFIRMING_S", 1)
+        mesh.on_call = lambda: mesh.report(N2, "open")
+        mesh.lead(mesh.n1)
+        assert (await mesh.rest.api.edges.samples())['kvp2p_cluster_edges{state="current"}'] == 0
+        assert await states() == [("unconfirmed", None), ("current", 0)]
+        assert await mesh.warnings() == []
+
+
+async def test_only_an_edge_that_answers_and_stays_behind_needs_attention(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        for name in ("closed", "new", "opening", "slow"):
+            mesh.add_shop(name, name)
+        for key in (b"a", b"b", b"c"):
+            mesh.rest.put(key, b"v")
+        mesh.lead(mesh.n1)
+        mesh.report(N2, "closed", HOUR_MS, lag_ms=HOUR_MS, behind_ms=HOUR_MS)
+        mesh.report(N2, "new", lag_ms=900, shown=Shown(), fetching=Fetching(rows=1))
+        mesh.report(N2, "opening", lag_ms=9 * HOUR_MS, upstream="")
+        mesh.report(
+            N2, "slow", lag_ms=180_000, behind_ms=60_000, fetching=Fetching(3, 2, 4096, 1024)
+        )
+        sites = (await mesh.listed())["sites"]
+        assert [(site["why_behind"], site["stays_behind"]) for site in sites] == [
+            ("", False),
+            ("new: it copies its data: 1 of 3 rows", False),
+            ("opening: it reaches a member, but gets no new writes", False),
+            ("slow: it fetches 2 large values: 1 KiB of 4 KiB", True),
+        ]
+        (warning,) = await mesh.warnings()
+        assert warning.startswith("Edges that answer, but stay behind: slow.")
+        assert (await mesh.rest.api.edges.samples())["kvp2p_cluster_edges_staying_behind"] == 1
 
 
 async def test_edge_is_not_called_silent_while_its_report_may_be_missing(

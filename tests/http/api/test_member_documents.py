@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
+from kvp2p.core.edges.shown import Shown
 from kvp2p.core.errors import NodeUnavailable
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import DOCUMENT_BYTES_MAX, MEMBERS_MAX
@@ -44,7 +45,7 @@ def documents_of(node: Loop, status: NodeStatus | None) -> MemberDocuments:
             raise NodeUnavailable("the node process is down")
         return status
 
-    return MemberDocuments(node, own_status, lambda after: {"after": after})
+    return MemberDocuments(node, own_status, lambda after: {"after": after}, Shown)
 
 
 async def fetched(status: NodeStatus | None, name: str, kind: type) -> Any:

@@ -121,6 +121,8 @@ PLANTED_EDGE_BUGS: dict[str, type] = {
     "renamed namespace stays in its stream": edge_bugs.LeavingNamespaceIsSent,
     "lag counts from the restart": edge_bugs.LagFromStart,
     "write judged by another token": edge_bugs.TokenOfEarlierWrite,
+    "wait ignores large values": edge_bugs.LargeValuesCountAsShown,
+    "wait counts unstored deltas": edge_bugs.UnstoredDeltasCountAsShown,
     "edge trusts a slice": edge_bugs.SliceIsTrusted,
     "edge ignores arriving bytes": edge_bugs.ProgressIsIgnored,
     "cached rows stay without chunks": edge_bugs.CachedRowsStayEmpty,

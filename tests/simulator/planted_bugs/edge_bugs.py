@@ -19,7 +19,7 @@ from kvp2p.core.edges.events import (
 from kvp2p.core.edges.messages import Delta, Push, Slice, WriteRequest, decode_signed, encode
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from tests.simulator.features.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
 
 
@@ -94,6 +94,29 @@ class LagFromStart(EdgeHost):
         now_ms = self.now().wall_ms + summary.clock_offset_ms
         progress = structs.replace(summary.state.progress, current_ms=now_ms)
         return summary._replace(state=summary.state._replace(progress=progress))
+
+
+class LargeValuesCountAsShown(EdgeHost):
+    """An edge reports that it shows a write whose chunks are still missing [E11]."""
+
+    def apply(self, batch: EdgeBatch) -> EdgeResult:
+        result = super().apply(batch)
+        return result._replace(state=result.state._replace(held_back=()))
+
+
+class UnstoredDeltasCountAsShown(EdgeHost):
+    """An edge reports that it shows all that it has accepted, also in a snapshot [E11]."""
+
+    _accepted = VERSION_ZERO
+
+    def start(self) -> None:
+        super().start()
+        shown = self.machine.shown
+        self.machine.shown = lambda: structs.replace(shown(), upto=self._accepted)  # type: ignore[method-assign]
+
+    def _handle(self, event: EdgeEvent) -> list[EdgeEffect]:
+        self._accepted = max(self._accepted, self.machine.state.head)
+        return super()._handle(event)
 
 
 class SliceIsTrusted(EdgeHost):

@@ -29,6 +29,8 @@ BUG_RUNS: dict[str, tuple[tuple[str, ...], str]] = {
     "renamed namespace stays in its stream": ((), "E3"),
     "lag counts from the restart": (("cut_site", "crash_edge", "cut_power"), "E5"),
     "write judged by another token": ((), "E6"),
+    "wait ignores large values": (("forge_slices", "fill_edge_disk"), "E11"),
+    "wait counts unstored deltas": (("fill_edge_disk", "change_site"), "E11"),
     "edge trusts a slice": (("forge_slices",), "B6"),
     "edge ignores arriving bytes": (("thin_uplink",), "L"),
     "cached rows stay without chunks": (("change_caching",), "E1"),

@@ -115,6 +115,8 @@ def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
     wait_s = str(case.headers.get("KV-Wait")).strip()
     if re.fullmatch(r"[0-9]{1,9}", wait_s) and 1 < int(wait_s) <= REAL["wait_s_max"]:
         case.headers["KV-Wait"] = "1"
+    if label == "GET /wait":
+        _shorten_wait(case.query)
     _calls[label] += 1
     if _calls[label] % 4 and case.meta and case.meta.phase.name != "stateful":  # that has real ids
         real = REAL["values"] | REAL["by_operation"].get(label, {})
@@ -122,6 +124,14 @@ def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
             for name, value in real.items() if hasattr(given, "keys") else ():
                 if _is_like(given.get(name), value, is_in_path=given is case.path_parameters):
                     given[name] = value
+
+
+def _shorten_wait(query: Any) -> None:
+    """Name a namespace that exists. Its edge is stopped, so each wait lasts until its timeout."""
+    if re.fullmatch(r"[1-9]|[12][0-9]|30", str(query.get("timeout"))):
+        query["timeout"] = 1
+    if _is_like(query.get("namespace"), "menu", is_in_path=True):
+        query["namespace"] = "menu"
 
 
 def _is_like(given: object, real: str, *, is_in_path: bool) -> bool:

@@ -88,6 +88,7 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
         "start_archive": {"url": (folder / "archive").as_uri(), "key": os.urandom(32).hex()},
     }
     return {name: {"body": body} for name, body in bodies.items()} | {
+        "wait_for_arrival": {"namespace": "menu"},
         "get_readiness": {"for": "writes"},
         "get_value?version": {"version": version},
         "put_value": {"body": "openapi.json", "KV-Expires-At": LARGE, "KV-Metadata": '"text"'},

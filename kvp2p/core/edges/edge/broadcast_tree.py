@@ -36,6 +36,7 @@ from kvp2p.core.edges.messages import (
     More,
     Prune,
     Push,
+    ReportCall,
     decode_signed,
     decoded_bytes,
 )
@@ -71,6 +72,7 @@ class Tree:
         self.has_all_revocations = state.is_following
         self.head_current_ms = state.current_ms  # what `current_ms` is when the head is stored
         self.changed_at = VERSION_ZERO  # the position of a delta with another holding
+        self.call: ReportCall | None = None  # of the newest delta
         self._heartbeat = b""  # the newest delta, if it has no writes
         self._clock_ms = 0  # of the newest delta
         self._heard_ns = state.now_ns
@@ -380,6 +382,7 @@ class Tree:
         state.counters.deltas += 1
         self._doubt_clock(delta)
         self._clock_ms = delta.clock_ms
+        self.call = delta.call
         self._heartbeat = b"" if delta.writes else signed
         self.links.on_signed_rows(delta.clock_ms, delta.writes)
         if self.has_all_revocations or not delta.writes:

@@ -14,12 +14,13 @@ from msgspec import structs
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges import messages
-from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, REPORT_NS, Allowance
+from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, Allowance
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS, Tree
 from kvp2p.core.edges.edge.caller_requests import CallerRequests
 from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.repair import EdgeRepair
+from kvp2p.core.edges.edge.report_times import ReportFacts, ReportTimes
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.edge.slow_uplink import SlowUplink
 from kvp2p.core.edges.edge.store import CachingBatch, EdgeResult, EdgeSummary, RewindBatch
@@ -40,7 +41,8 @@ from kvp2p.core.edges.events import (
     Stored,
     Wake,
 )
-from kvp2p.core.edges.messages import EdgeMessage, EdgeReport, PassReport
+from kvp2p.core.edges.messages import DISK_FULL, EdgeMessage, EdgeReport, PassReport
+from kvp2p.core.edges.shown import Fetching, Shown
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.edges.slices import refusal_of
 from kvp2p.core.errors import RemoteProtocolError
@@ -54,7 +56,6 @@ from kvp2p.core.member.shared_state import Random
 from kvp2p.core.state.batches import LogTrim
 from kvp2p.version import __version__
 
-_REPORT_NS_MIN: Final = 1_000 * MS  # between the reports of changes; guess
 _FULL_RETRY_NS: Final = 2_000 * MS  # guess
 _NOT_COMPARED: Final = "it has not finished comparing its rows with those of a member"
 _TRIM_NS: Final = 600_000 * MS  # guess
@@ -95,9 +96,7 @@ class EdgeMachine:
         self._is_resetting = False  # the disk was full, and batches from before are still waiting
         self._full_ms = 0  # the cluster's clock when the disk was last too full
         self._signer = (state.enrolment.key, state.stream, state.epoch.id)
-        self._reported: tuple[object, ...] = ()
-        self._reported_ns = -NEVER
-        self._report_at_ns = 0
+        self._report_times = ReportTimes(state)
         self._passed_reports = Allowance(now.mono_ns)
         self._trim_at_ns = now.mono_ns + state.jitter(_TRIM_NS)
         self.links.on_signed_rows(0, summary.revocations)
@@ -280,7 +279,7 @@ class EdgeMachine:
                 self.links.on_proof(link, message)
             case messages.Renewal() if link.is_member and link.nonce:
                 self._on_renewal(link, message)
-                self._report_at_ns = 0
+                self._report_times.forget()
             case _:
                 raise RemoteProtocolError(f"a link cannot begin with a {type(message).__name__}")
         if link.is_open and not link.is_member and link.number in self.state.links:
@@ -370,7 +369,7 @@ class EdgeMachine:
         if state.enrolment.refusal:
             return state.enrolment.refusal
         if state.disk_full_reason:
-            return f"the disk is too full for new writes: {state.disk_full_reason}"
+            return f"{DISK_FULL}: {state.disk_full_reason}"
         if not state.store.bootstrapped:
             problem = self.link_problem()
             return "this edge has not received its data yet" + (f": {problem}" if problem else "")
@@ -396,20 +395,31 @@ class EdgeMachine:
         unfinished = "" if self.state.store.progress.is_complete else _NOT_COMPARED
         return self.unready_reason() or self.repair.problem or unfinished
 
+    def shown(self) -> Shown:
+        """Return what readers see [E11]. Rows that may still be replaced are no proof."""
+        state, store = self.state, self.state.store
+        is_whole = store.bootstrapped and store.progress.is_complete and state.is_following
+        if not is_whole or store.progress.holding != state.holding or self.repair.problem:
+            return Shown(state.epoch.id)
+        return Shown(state.epoch.id, self.tree.kept.position, store.held_back)
+
+    def _fetching(self) -> Fetching:
+        stored = self.state.store.fetching
+        arrived_bytes = min(stored.arrived_bytes + self.chunks.unstored_bytes, stored.value_bytes)
+        return structs.replace(stored, arrived_bytes=arrived_bytes)
+
     def _report(self) -> None:
         state, upstream = self.state, self.state.upstream
-        facts = (self._problem(), upstream, self.lag_ms() == 0)
-        is_changed = facts != self._reported and state.is_due(self._reported_ns + _REPORT_NS_MIN)
-        if not (is_changed or state.is_due(self._report_at_ns)):
+        problem = self._problem()
+        health = (problem, upstream, self.lag_ms() == 0)
+        facts = ReportFacts(health, self.shown(), self._fetching(), self.tree.call)
+        if not self._report_times.is_due(facts):
             return
         link = upstream or next(iter(state.open_links(to_members=True)), None)
         if link is None:
             return
-        self._reported = facts
-        self._reported_ns = state.now_ns
-        self._report_at_ns = state.now_ns + REPORT_NS
-        self._send_report(link, state.clock_ms(), facts[0])
-        state.is_due(self._report_at_ns)
+        self._send_report(link, state.clock_ms(), problem)
+        self._report_times.on_sent(facts)
 
     def _send_report(self, link: EdgeLink, clock_ms: int, problem: str) -> None:
         state, upstream = self.state, self.state.upstream
@@ -423,6 +433,10 @@ class EdgeMachine:
             __version__,
             "".join(filter(str.isprintable, problem[:EXPLANATION_CHARS_MAX])),
             state.enrolment.key.id,
+            shown=self.shown(),
+            holding=state.store.progress.holding,
+            digest=state.store.digest,
+            fetching=self._fetching(),
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode(report))))

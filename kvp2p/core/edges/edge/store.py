@@ -28,6 +28,7 @@ from kvp2p.core.data.system_rows import namespace_of_key
 from kvp2p.core.edges.edge.cached_namespaces import chunks_to_pull, convert_rows, follow_patterns
 from kvp2p.core.edges.messages import Delta, RangeDelta
 from kvp2p.core.edges.publisher.streams import rows_after, state_digest
+from kvp2p.core.edges.shown import Fetching, HeldBack, fetching_in, held_back_in
 from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, version_ms
 from kvp2p.core.limits import (
     LOG_TRIM_MAX,
@@ -166,6 +167,8 @@ class EdgeStoreState(NamedTuple):
     awaits_chunks: bool
     first_garbage: Purge
     has_lost_rows: bool
+    held_back: HeldBack
+    fetching: Fetching
 
 
 class EdgeResult(NamedTuple):
@@ -315,6 +318,8 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
             next((index_key for index_key, _ in txn.expiring()), b"\xff" * EXPIRY_KEY_BYTES),
         ),
         has_lost_rows=bool(txn.lost_ranges),
+        held_back=held_back_in(txn),
+        fetching=fetching_in(txn),
     )
 
 

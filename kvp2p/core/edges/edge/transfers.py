@@ -344,6 +344,11 @@ class ChunkFetcher:
         self._skips = 0  # the first chunks may be gone, because their value was replaced
         self._is_storing = False
 
+    @property
+    def unstored_bytes(self) -> int:
+        """What has arrived of the next chunk."""
+        return len(self._begun.content)
+
     def reset(self) -> None:
         """Forget the batch that was being stored."""
         self._is_storing = False

@@ -13,7 +13,7 @@ can run in a process of its own, and edges cannot delay elections or writes.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, NamedTuple, assert_never
+from typing import Final, assert_never
 
 from msgspec import structs
 
@@ -32,6 +32,7 @@ from kvp2p.core.edges.connection import (
 )
 from kvp2p.core.edges.events import (
     Arrived,
+    Awaited,
     CloseLink,
     LinkEnded,
     LinkId,
@@ -43,10 +44,12 @@ from kvp2p.core.edges.events import (
     Transmit,
     Wake,
 )
-from kvp2p.core.edges.messages import EdgeMessage, EdgeReport, Graft, PartRequest, encode
+from kvp2p.core.edges.messages import EdgeMessage, Graft, PartRequest, encode
 from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges, KnownEdge
 from kvp2p.core.edges.publisher.edge_writes import EdgeWrites, LinkWrites
 from kvp2p.core.edges.publisher.open_streams import OpenStreams, Stream
+from kvp2p.core.edges.publisher.report_calls import ReportCalls
+from kvp2p.core.edges.publisher.reports import EdgeContacts
 from kvp2p.core.edges.publisher.streams import StreamChanges, read_changes, read_range
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
 from kvp2p.core.edges.slices import serve_slice
@@ -69,21 +72,6 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 _SILENCE_NS: Final = 4 * REPORT_NS
 _REVIEW_NS: Final = 1_000 * MS
 _URL_CHANGE_NS: Final = 60_000 * MS  # an edge can cause one write in this time; guess
-_CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
-
-
-class Contact(NamedTuple):
-    """The last report of an edge that has reached this member. It never enters the log.
-
-    It has arrived at `heard_ns`. `first_ms` is the clock in the first report of the same process.
-    `copied_ms` is when two processes last reported under this name in turns, or 0.
-    """
-
-    report: EdgeReport
-    heard_ns: int
-    first_ms: int
-    previous_instance: bytes = b""
-    copied_ms: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -104,8 +92,10 @@ class PublisherMachine:
     """The publisher of one member. `contacts` has the last report of each edge, by name."""
 
     def __init__(self, cluster_key: bytes, random: Random) -> None:
-        self.contacts: dict[str, Contact] = {}
         self.directory = Directory()
+        self._reports = EdgeContacts(self.directory)
+        self.contacts = self._reports.contacts
+        self._calls = ReportCalls()
         self.sessions: dict[LinkId, _Session] = {}
         self.streams = OpenStreams(self.directory)
         self.wake_at_ns = NEVER
@@ -132,11 +122,13 @@ class PublisherMachine:
         self._now_ns, self._txn, self._cluster = now.mono_ns, txn, txn.identity.cluster
         if isinstance(event, MemberClock):
             self._set_clock(event)
+        elif isinstance(event, Awaited):
+            self._calls.renew(event, self._now_ns)
         self._follow_store()
         match event:
             case Arrived():
                 self._on_message(event)
-            case Wake() | MemberClock():
+            case Wake() | MemberClock() | Awaited():
                 self._serve_next()
             case Progress():
                 if (session := self.sessions.get(event.link)) and session.edge:
@@ -150,7 +142,9 @@ class PublisherMachine:
                 self._writes.on_reply(event, self._now_ns)
             case _:
                 assert_never(event)
-        turn_at_ns = self.streams.wake_at_ns(txn)
+        for namespace in self._calls.advance(self.streams.read_upto, self._now_ns):
+            self._calls.on_called(namespace, self.streams.hurry_topic(namespace), self._now_ns)
+        turn_at_ns = min(self.streams.wake_at_ns(txn), self._calls.wake_at_ns)
         self.wake_at_ns = min(turn_at_ns, self._review_at_ns) if self.sessions else NEVER
         if self._queued:
             self.wake_at_ns = self._now_ns
@@ -164,13 +158,10 @@ class PublisherMachine:
         self._emit(Transmit((session.number,), message))
 
     def _set_clock(self, clock: MemberClock) -> None:
-        """If the clock goes back, shift the times of the contacts, or new reports look old."""
         back_ms = self._clock.clock_ahead_ms - clock.clock_ahead_ms
         self._clock = clock
         if clock.clock_ahead_ms and back_ms > REPORT_NS // MS:
-            for name, contact in self.contacts.items():
-                report = structs.replace(contact.report, clock_ms=contact.report.clock_ms - back_ms)
-                self.contacts[name] = Contact(report, contact.heard_ns, report.clock_ms)
+            self._reports.set_clock_back(back_ms)
 
     def _clock_ms(self) -> int:
         return self._clock.clock_ahead_ms + self._now_ns // MS
@@ -255,6 +246,7 @@ class PublisherMachine:
                 writes=changes.writes,
                 purge=changes.purge,
                 digest=digest,
+                call=self._calls.call_for(stream.holding.namespaces),
             )
         )
         self.deltas_signed += 1
@@ -437,7 +429,7 @@ class PublisherMachine:
         match message:
             case messages.PassReport():
                 allowance.spend(1, now_ns)
-                self._on_report(message.signed)
+                self._reports.add(message.signed, self._cluster, self._clock_ms(), now_ns)
                 self._store_address(session, known)  # a write may have failed, or a copy has run
             case Graft(is_once=True):
                 allowance.spend(10, now_ns)
@@ -464,31 +456,6 @@ class PublisherMachine:
                 )
             case _:
                 raise RemoteProtocolError(f"an edge must not send a {type(message).__name__}")
-
-    def _on_report(self, signed: bytes) -> None:
-        """Note a report. An invalid one is no fault of the link: a relay passes on all of them."""
-        try:
-            report = messages.decode_signed(signed, EdgeReport)
-        except RemoteProtocolError:
-            return
-        known = self.directory.edges.get(report.name)
-        last = self.contacts.get(report.name)
-        latest_ms = self._clock_ms() + _CLOCK_AHEAD_MS_MAX
-        is_first = last is None or last.report.clock_ms > latest_ms  # the clock was set back
-        earliest_ms = 0 if last is None or is_first else last.report.clock_ms + 1
-        if known is None or not (
-            earliest_ms <= report.clock_ms <= latest_ms
-            and is_signed(known.row.public_key, context(Purpose.REPORT, self._cluster), signed)
-        ):
-            return
-        contact = Contact(report, self._now_ns, report.clock_ms)
-        if last is not None and report.instance == last.report.instance:
-            contact = last._replace(report=report, heard_ns=self._now_ns)
-        elif last is not None:
-            is_copy = report.instance == last.previous_instance
-            copied_ms = report.clock_ms if is_copy else last.copied_ms
-            contact = contact._replace(previous_instance=last.report.instance, copied_ms=copied_ms)
-        self.contacts[report.name] = contact
 
     def _serve_next(self) -> None:
         if not self._queued:

@@ -102,6 +102,11 @@ class OpenStreams:
     def __len__(self) -> int:
         return len(self.by_id)
 
+    @property
+    def read_upto(self) -> Version:
+        """The position that the next delta of a stream reaches, unless it has too many writes."""
+        return self._read_upto
+
     def attach(
         self, stream_id: StreamId, rights: Rights, txn: ReadTransaction, now_ns: int
     ) -> Stream:
@@ -146,6 +151,12 @@ class OpenStreams:
         self._enqueue(stream_ids, EVERYBODY)
         for stream_id in stream_ids:
             self.by_id[stream_id].is_due = True
+
+    def hurry_topic(self, topic: Topic) -> int:
+        """Hurry the streams of a topic, and return how many links they feed."""
+        stream_ids = self.holdings.subscribers.get(topic, {})
+        self.hurry(stream_ids)
+        return sum(len(self.by_id[stream_id].subscribers) for stream_id in stream_ids)
 
     def wake_at_ns(self, txn: ReadTransaction) -> int:
         """Return when the next turn is due."""

@@ -2,7 +2,8 @@
 
 Decides: the state of an edge that has reported, and which of its claims count.
 Keeps true: E9. A claim is compared with what the members know, and a text of the edge is quoted.
-Only an edge that trusts the present signing key is current, or has a lag and an upstream.
+Only an edge that trusts the present signing key has a lag and an upstream. E11: an edge is current
+only with the proof of `core/edges/arrival.py`.
 In and out: a report and the facts of the cluster in; the fields of an `EdgeInfo` out.
 """
 
@@ -11,15 +12,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvp2p.client.admin_documents import EdgeInfo
+from kvp2p.client.admin_documents import EdgeInfo, Transfer
+from kvp2p.client.status.arrival import describe_transfer
 from kvp2p.core.data.edges import KeyId, SigningRow
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.edges.contacts import SILENT_MS, ContactPage, LastReport
-from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.edges.arrival import ArrivalJudge
+from kvp2p.core.edges.connection import SILENT_MS
+from kvp2p.core.edges.contacts import ContactPage, LastReport
+from kvp2p.core.edges.messages import BEYOND_FORK, DISK_FULL
 from kvp2p.core.edges.publisher.directory import KnownEdge
-from kvp2p.core.ids import version_epoch
+from kvp2p.core.edges.publisher.streams import Holding
+from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
+from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction
 
-_COPIED_MS: Final = 4 * SILENT_MS  # how long a copied edge is reported as a problem; guess
+_STAYS_BEHIND_MS: Final = 55_000  # three regular reports in a row
 _KEY_PROBLEMS: Final = {
     "old": (
         "it reports an old signing key. If that lasts while it runs, a removed member may feed it: "
@@ -33,13 +39,19 @@ _KEY_PROBLEMS: Final = {
 
 
 class ClusterFacts(NamedTuple):
-    """The facts with which reports are compared. `keys` maps signing keys to `old` or `present`."""
+    """The facts with which reports are compared. `keys` maps signing keys to `old` or `present`.
+
+    A current edge shows all up to `position`.
+    """
 
     clock_ms: int
     epoch: Epoch
     members: frozenset[str]
     edges: Mapping[str, KnownEdge]
     keys: Mapping[KeyId | None, str]
+    txn: ReadTransaction
+    judge: ArrivalJudge
+    position: Version
 
 
 def known_keys(signing: SigningRow | None, pages: Iterable[ContactPage]) -> dict[KeyId | None, str]:
@@ -52,8 +64,7 @@ def known_keys(signing: SigningRow | None, pages: Iterable[ContactPage]) -> dict
 
 def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     """Fill in what the last report of an edge says."""
-    # A relay can delay a report, and the edge can sign a time in the future.
-    edge.silent_ms = max(report.age_ms, facts.clock_ms - report.clock_ms)
+    edge.silent_ms = report.silent_ms(facts.clock_ms)
     is_recent = edge.silent_ms <= SILENT_MS
     edge.version = report.version
     edge.signing_key = facts.keys.get(report.key, "unknown")
@@ -64,14 +75,48 @@ def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     if report.problem:
         verb = "it reports" if is_recent else "at its last contact, it reported"
         edge.problems.append(f"{verb} {report.problem!r}")
-    if is_recent:
-        edge.state = "behind" if report.lag_ms or edge.problems else "current"
+    if is_recent and (report.lag_ms or edge.problems):
+        _add_why_behind(edge, report, facts)
+    elif is_recent:
+        is_current = facts.judge.is_current(facts.txn, report, facts.position, facts.clock_ms)
+        edge.state = "current" if is_current else "unconfirmed"
     if is_recent and edge.signing_key == "present":
-        edge.lag_ms = report.lag_ms
+        edge.lag_ms = report.lag_ms or (0 if edge.state == "current" else None)
         edge.upstream = _possible_upstream(report, facts)
-    edge.copied = report.copied_ms > 0 and facts.clock_ms - report.copied_ms < _COPIED_MS
+    edge.copied = report.is_copied(facts.clock_ms)
     if edge.copied:
         edge.problems.append("two processes report under this name: its directory was copied")
+
+
+def transfer_of(txn: ReadTransaction, report: LastReport, holding: Holding) -> Transfer | None:
+    """Return what an edge fetched at the time of its report."""
+    fetching = report.fetching
+    if report.shown.upto == VERSION_ZERO:
+        rows = sum((txn.totals(namespace) or NO_TOTALS).rows for namespace in holding.namespaces)
+        if fetching.rows < rows:
+            return Transfer(values=0, done=fetching.rows, total=rows)
+    if not fetching.values:
+        return None
+    done = min(fetching.arrived_bytes, fetching.value_bytes)
+    return Transfer(values=fetching.values, done=done, total=fetching.value_bytes)
+
+
+def _add_why_behind(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
+    edge.state = "behind"
+    edge.stays_behind = report.behind_ms >= _STAYS_BEHIND_MS
+    is_stuck = (
+        edge.signing_key != "present" or edge.beyond_fork or report.problem.startswith(DISK_FULL)
+    )
+    if not is_stuck:
+        edge.transfer = transfer_of(facts.txn, report, facts.judge.holding(facts.txn, edge.name))
+    if edge.transfer is not None:
+        edge.why_behind = describe_transfer(edge.transfer)
+    elif edge.problems:
+        edge.why_behind = edge.problems[0]
+    elif not report.upstream:
+        edge.why_behind = "it reaches a member, but gets no new writes"
+    else:
+        edge.why_behind = "new writes reach it late: its line is slow, or its member is behind"
 
 
 def _add_fork(edge: EdgeInfo, report: LastReport, epoch: Epoch) -> None:

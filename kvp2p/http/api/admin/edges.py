@@ -1,6 +1,6 @@
 """The edges: list, change, remove, rewind and adopt them, and forget those that stay silent.
 
-Decides: when the members are asked for their contacts. `edge_claims.py` judges each report.
+Decides: when a list waits for new reports. `edge_claims.py` judges each report.
 Keeps true:
 * An edge without a recent report has no lag and no upstream: they are unknown.
 * Members are asked only for a request, or by the leader when an edge may be due to be forgotten.
@@ -15,8 +15,8 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 import msgspec
 import structlog
@@ -41,21 +41,17 @@ from kvp2p.core.data.edges import (
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.edges.contacts import (
-    ROUND_MS,
-    SILENT_MS,
-    ContactPage,
-    Forgetting,
-    LastReport,
-    newest_reports,
-)
+from kvp2p.core.edges.arrival import ArrivalJudge
+from kvp2p.core.edges.connection import SILENT_MS
+from kvp2p.core.edges.contacts import ROUND_MS, Forgetting, LastReport, MemberContacts
+from kvp2p.core.edges.events import Awaited
 from kvp2p.core.edges.publisher.directory import Directory, KnownEdge
+from kvp2p.core.edges.shown import ALL_NAMESPACES
 from kvp2p.core.errors import RequestError, StoreError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NodeId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     EDGE_FORGET_SECONDS_MIN,
-    EDGES_MAX,
     WRITE_DEADLINE_MS,
 )
 from kvp2p.http.api.admin.bodies import parse_request, read_request
@@ -63,39 +59,35 @@ from kvp2p.http.api.admin.cluster import empty_response, last_leader
 from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
 from kvp2p.http.api.admin.join_tokens import site_not_found
 from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.contacts import ContactCollector
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, read_object, require_acked
 from kvp2p.runtime.audit.audit_log import FORGET_EDGE, OUTCOMES, AuditLog
 from kvp2p.runtime.ipc.node_client import NodeClient
 
 _LOG: Final = structlog.get_logger("kvp2p.api")
-STATES: Final = ("current", "behind", "silent", "unknown")
+STATES: Final = ("current", "unconfirmed", "behind", "silent", "unknown")
 _SHARED_S: Final = 2.0  # how long the answers of the members are reused; guess
-_ASKING_S: Final = 3.0  # for all pages of a member; guess
+_CONFIRMING_S: Final = 1.0  # how long a list waits for reports; guess
+_PAUSE_S_PER_EDGE: Final = 20e-6  # about twice the time that it takes to describe one
 _NAMES_MAX: Final = 20  # in each list of a summary
-
-FetchPage = Callable[[NodeId, str, type[ContactPage]], Awaitable[ContactPage | None]]
-
-
-class _MemberContacts(NamedTuple):
-    """The name of a member, and all its contacts."""
-
-    member: str
-    contacts: ContactPage | None
 
 
 class EdgeSurvey:
     """Collects the states of the edges, and forgets the edges that stay silent."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient, fetch: FetchPage) -> None:
+    def __init__(
+        self,
+        permissions: ClusterPermissions,
+        node: NodeClient,
+        contacts: ContactCollector,
+        judge: ArrivalJudge,
+    ) -> None:
         self._replica = permissions.replica
         self._node = node
-        self.fetch = fetch
-        self._directory = Directory()
-        self._epoch = b""
-        self._asking = trio.Lock()
-        self._answers: list[_MemberContacts] = []
-        self._answered_at = float("-inf")
+        self._contacts = contacts
+        self._judge = judge
+        self._directory = judge.directory
         self._forgetting = Forgetting()
         self._forgotten = 0
 
@@ -106,72 +98,62 @@ class EdgeSurvey:
     def directory(self) -> Directory:
         """Return the sites and edges of the store. The next call changes them."""
         with self._replica.view() as view:
-            txn = view.transaction
-            if txn.epoch.id != self._epoch or not txn.bootstrapped or any(txn.uncovered):
-                self._directory.forget()  # the log does not have all changes
-            self._epoch = txn.epoch.id if txn.bootstrapped and not any(txn.uncovered) else b""
-            self._directory.update(txn)
+            self._judge.update(view.transaction)
         return self._directory
 
-    async def survey(self) -> tuple[list[EdgeInfo], EdgeTotals]:
-        """Return all edges, ordered by name, and their summary."""
-        answers: list[_MemberContacts] = []
-        if self.rows():
-            asked_at = trio.current_time()
-            async with self._asking:
-                if asked_at > self._answered_at + _SHARED_S:
-                    self._answers = await self._ask_members()
-                    self._answered_at = trio.current_time()
-                answers = self._answers
-        pages = [answer.contacts for answer in answers if answer.contacts is not None]
-        unanswered = sorted(answer.member for answer in answers if answer.contacts is None)
-        listened_ms = 0 if unanswered else min((page.listened_ms for page in pages), default=0)
-        reports = newest_reports(pages)
-        clock_ms = int(self._replica.now() * 1e3)
-        rows = self.rows()
+    async def survey(self, *, waits: bool = True) -> tuple[list[EdgeInfo], EdgeTotals]:
+        """Return all edges, ordered by name, and their summary.
+
+        With `waits`, call for reports if some edges may be current, and wait for them briefly.
+        """
+        began_at = trio.current_time()
+        answers = await self._contacts.answers(began_at - _SHARED_S) if self.rows() else []
         with self._replica.view() as view:
-            epoch = view.transaction.epoch
-        facts = ClusterFacts(
-            clock_ms=clock_ms,
-            epoch=epoch,
-            members=frozenset(answer.member for answer in answers),
-            edges=rows,
-            keys=known_keys(self._directory.signing, pages),
-        )
-        edges = [
-            _describe(name, rows[name].row, reports.get(name), listened_ms, facts)
-            for name in sorted(rows)
-        ]
+            by_members = [answer.page.shown for answer in answers if answer.page is not None]
+            epoch = view.transaction.epoch.id
+            position = max(
+                [view.position, *(shown.upto for shown in by_members if shown.epoch == epoch)]
+            )
+        edges, summary = self._describe_all(answers, position)
+        with trio.move_on_at(began_at + _CONFIRMING_S):
+            while waits and (summary.states["unconfirmed"] or summary.states["unknown"]):
+                with self._contacts.calling(Awaited(ALL_NAMESPACES, position)):
+                    answers = await self._contacts.answers(trio.current_time())
+                edges, summary = self._describe_all(answers, position)
+                await trio.sleep(len(edges) * _PAUSE_S_PER_EDGE)
+        return edges, summary
+
+    def _describe_all(
+        self, answers: Sequence[MemberContacts], position: Version
+    ) -> tuple[list[EdgeInfo], EdgeTotals]:
+        pages = [answer.page for answer in answers if answer.page is not None]
+        unanswered = sorted(answer.name for answer in answers if answer.page is None)
+        listened_ms = 0 if unanswered else min((page.listened_ms for page in pages), default=0)
+        clock_ms = int(self._replica.now() * 1e3)
+        with self._replica.view() as view:
+            txn = view.transaction
+            self._judge.update(txn)
+            rows = self._directory.edges
+            reports = self._judge.reports_in(answers)
+            facts = ClusterFacts(
+                clock_ms=clock_ms,
+                epoch=txn.epoch,
+                members=frozenset(answer.name for answer in answers),
+                edges=rows,
+                keys=known_keys(self._directory.signing, pages),
+                txn=txn,
+                judge=self._judge,
+                position=position,
+            )
+            edges = [
+                _describe(name, rows[name].row, reports.get(name), listened_ms, facts)
+                for name in sorted(rows)
+            ]
         for edge in edges:
             if self._directory.awaits_adoption(edge.name):
                 edge.awaits_adoption = True
                 edge.problems = ["it waits for `kvp2p edge adopt`"]
         return edges, _summary(edges, unanswered)
-
-    async def _ask_members(self) -> list[_MemberContacts]:
-        with self._replica.view() as view:
-            members = view.transaction.members
-        found: dict[NodeId, ContactPage] = {}
-
-        async def ask(member: NodeId) -> None:
-            reports: list[LastReport] = []
-            listened_ms = []
-            while len(reports) <= EDGES_MAX:
-                after = reports[-1].name if reports else ""
-                page = await self.fetch(member, f"contacts?{after}", ContactPage)
-                if page is None:
-                    return
-                reports += page.reports
-                listened_ms.append(page.listened_ms)  # the publisher may restart between pages
-                if not page.has_more:
-                    found[member] = ContactPage(min(listened_ms), reports, key=page.key)
-                    return
-
-        async with trio.open_nursery() as nursery:
-            nursery.cancel_scope.relative_deadline = _ASKING_S
-            for member in members:
-                nursery.start_soon(ask, member.node)
-        return [_MemberContacts(member.name, found.get(member.node)) for member in members]
 
     def _leads(self) -> bool:
         with self._replica.view() as view:
@@ -179,12 +161,13 @@ class EdgeSurvey:
 
     async def samples(self) -> dict[str, float]:
         """Return the metrics of the edges. Only the leader asks the members for them."""
-        edges, summary = await self.survey() if self._leads() else ([], _summary([], []))
+        edges, summary = await self.survey(waits=False) if self._leads() else ([], _summary([], []))
         return {
             **{
                 f'kvp2p_cluster_edges{{state="{state}"}}': summary.states[state] for state in STATES
             },
             "kvp2p_cluster_sites": summary.sites,
+            "kvp2p_cluster_edges_staying_behind": summary.staying_behind,
             "kvp2p_cluster_copied_edges": summary.copied,
             "kvp2p_cluster_edges_beyond_fork": summary.beyond_fork,
             "kvp2p_cluster_edges_with_wrong_key": summary.unknown_key + summary.old_key,
@@ -210,8 +193,8 @@ class EdgeSurvey:
             return
         # A node that has been replaced as the leader may not know all members.
         is_current = (await self._node.read_index()).ending is Ending.ACKED
-        answers = await self._ask_members() if is_current else []
-        names = self._forgetting.decide(rows, [answer.contacts for answer in answers], now_ms)
+        answers = await self._contacts.answers(trio.current_time()) if is_current else []
+        names = self._forgetting.decide(rows, [answer.page for answer in answers], now_ms)
         for start in range(0, len(names), ATOMIC_OPERATIONS_MAX // 2):
             some = names[start : start + ATOMIC_OPERATIONS_MAX // 2]
             writes = [
@@ -272,6 +255,7 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
     beyond_fork = [edge.name for edge in edges if edge.beyond_fork]
     unknown_key = [edge.name for edge in edges if edge.signing_key == "unknown"]
     old_key = [edge.name for edge in edges if _runs_with_old_key(edge)]
+    staying_behind = [edge.name for edge in edges if edge.stays_behind]
     return EdgeTotals(
         edges=len(edges),
         sites=len({edge.site for edge in edges}),
@@ -285,6 +269,8 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
         old_key=len(old_key),
         old_key_names=old_key[:_NAMES_MAX],
         awaiting_adoption=sum(edge.awaits_adoption for edge in edges),
+        staying_behind=len(staying_behind),
+        staying_behind_names=staying_behind[:_NAMES_MAX],
         unanswered=unanswered,
     )
 
@@ -294,17 +280,23 @@ def _sites(edges: Sequence[EdgeInfo], members: set[str]) -> list[SiteInfo]:
     by_site: defaultdict[str, list[EdgeInfo]] = defaultdict(list)
     for edge in edges:
         by_site[edge.site].append(edge)
-    return [
-        SiteInfo(
-            name=name,
-            edges=len(some),
-            states=_states(some),
-            problems=sum(bool(edge.problems) for edge in some),
-            lag_ms=_greatest_lag_ms(some),
-            upstreams=sorted(members.intersection(edge.upstream for edge in some)),
-        )
-        for name, some in sorted(by_site.items())
-    ]
+    return [_site(name, some, members) for name, some in sorted(by_site.items())]
+
+
+def _site(name: str, edges: Sequence[EdgeInfo], members: set[str]) -> SiteInfo:
+    worst = max(edges, key=lambda edge: (edge.state == "behind", edge.lag_ms or 0))
+    is_current = all(edge.state == "current" for edge in edges)
+    return SiteInfo(
+        name=name,
+        edges=len(edges),
+        states=_states(edges),
+        problems=sum(bool(edge.problems) for edge in edges),
+        lag_ms=0 if is_current else _greatest_lag_ms(edges) or None,
+        upstreams=sorted(members.intersection(edge.upstream for edge in edges)),
+        why_behind=worst.why_behind and f"{worst.name}: {worst.why_behind}",
+        stays_behind=any(edge.stays_behind for edge in edges),
+        transfer=worst.transfer,
+    )
 
 
 def _chosen(edges: list[EdgeInfo], query: Mapping[str, str]) -> list[EdgeInfo]:

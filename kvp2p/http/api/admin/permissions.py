@@ -22,7 +22,7 @@ from starlette.requests import Request
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission, StoredNamespace, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.token_check import TokenChecker, require_keys
+from kvp2p.runtime.tokens.token_check import KEYS_LATER, TokenChecker, require_keys
 from kvp2p.store.reads.replica import Replica, View
 
 
@@ -58,6 +58,14 @@ class ClusterPermissions:
     def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
         """Return the namespaces that a token may see."""
         return self._token_checker.namespaces(view, token)
+
+    def used_namespace(self, view: View, token: Token, segment: bytes) -> StoredNamespace:
+        """Return a namespace in which a token may read or write some keys. Raises RequestError."""
+        find = self._token_checker.namespace
+        try:
+            return find(view, token, segment, Permission.WRITE, KEYS_LATER)
+        except RequestError:
+            return find(view, token, segment, Permission.READ, KEYS_LATER)
 
     def require_for_node(self, request: Request, permission: Permission) -> Token:
         """Return the token of a request for the state of this node.

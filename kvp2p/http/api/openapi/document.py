@@ -19,6 +19,7 @@ import msgspec
 
 from kvp2p.client import admin_documents as admin
 from kvp2p.client import admin_requests as bodies
+from kvp2p.client.documents import Arrival
 from kvp2p.http.api.admin.other_nodes import PROXIED
 from kvp2p.http.api.openapi import schemas
 from kvp2p.http.api.openapi.schemas import PARAMETERS, Fields
@@ -122,6 +123,9 @@ _NATIVE: Final = {
         parameters="recursive KV-Acknowledge"
     ),
     "GET /v1": RequestForm("List namespaces", schemas.NAMESPACES, None, f"name {_READ}"),
+    "GET /wait": RequestForm(
+        "Wait for arrival", Arrival, None, "namespace.wait version.wait site.wait timeout"
+    ),
     "GET /metrics": RequestForm("Get metrics", "text/plain"),
 }
 # The paths are below /admin/v1/.
@@ -281,6 +285,7 @@ class _DocumentWriter:
             + [
                 {"name": name.partition(".")[0], "in": "header" if name[0].isupper() else "query"}
                 | self._field(name)
+                | ({"required": True} if name == "namespace.wait" else {})
                 for name in dict.fromkeys(names)
             ],
             "responses": {

@@ -97,6 +97,16 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "after.time": (_number(0, 10**12 - 1), "Unix seconds."),
     "after.version": (VERSION, "`upto` of the previous part."),
     "site": (str, "Only the edges of this site."),
+    "namespace.wait": (_TITLE, "Its title or its id."),
+    "version.wait": (VERSION, "That of a write. By default, all writes so far."),
+    "site.wait": (
+        _with(str, pattern=f"^[A-Za-z0-9._*-]{{1,{limits.EDGE_NAME_CHARS_MAX}}}$"),
+        "Only the edges of these sites. `*` matches any text.",
+    ),
+    "timeout": (
+        _number(0, limits.WAIT_SECONDS_MAX),
+        "Seconds to wait until the arrival is `complete`. By default, the node answers at once.",
+    ),
     "search": (str, "A part of a name or a site."),
     "limit.edges": (_number(0, 999_999), "Edges that need attention come first."),
     "granted_by": (_TOKEN_ID, "Only what this token or its descendants have granted."),

@@ -64,6 +64,7 @@ class Route(Enum):
     ALL_FLAGS = auto()
     FLAG_EVENTS = auto()
     ADMIN = auto()  # also the console and the metrics
+    WAIT = auto()
     NONE = auto()
 
     __hash__ = object.__hash__  # faster than the hash of Enum; every request uses it
@@ -74,7 +75,7 @@ REST: Final = frozenset({Route.REST_VALUE, Route.REST_METADATA, Route.REST_KEYS,
 EVALUATIONS: Final = frozenset({Route.FLAG, Route.ALL_FLAGS})
 EVENT_STREAMS: Final = frozenset({Route.WATCH, Route.FLAG_EVENTS})
 NATIVE_WRITES: Final = frozenset({Route.KEY, Route.NAMESPACE, Route.BATCH})
-FORWARDED: Final = frozenset({Route.REST_OTHER, Route.ADMIN})  # the api process answers these
+FORWARDED: Final = frozenset({Route.REST_OTHER, Route.ADMIN, Route.WAIT})  # to the api process
 
 
 class BodySink(Protocol):

@@ -32,6 +32,7 @@ _FIXED: Final = {
     b"/healthz": Route.HEALTH,
     b"/readyz": Route.READINESS,
     b"/v1": Route.NAMESPACES,
+    b"/wait": Route.WAIT,
     **dict.fromkeys((b"/", b"/console", b"/kvp2p.js", b"/metrics", b"/openapi.json"), Route.ADMIN),
 }
 # Query parameters that select another route. Of several, the first in its table counts.

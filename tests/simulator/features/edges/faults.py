@@ -276,6 +276,7 @@ def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     schedule = nemesis.cluster.schedule
     if store.file is not None:
         return
+    nemesis.inspector.unreliable.add(edge.name)
     file = store.move_to_file(
         lambda text: nemesis.inspector.alarm(edge.name, [Problem("I12", text)]),
         is_encrypted=random.random() < 0.3,
@@ -325,6 +326,7 @@ def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     twin.clock_offset_ms = edge.clock_offset_ms
     if (edge, edge.life + 1) in nemesis.inspector.blind:
         nemesis.inspector.blind |= {(twin, life) for life in range(50)}
+    nemesis.inspector.unreliable.add(edge.name)
     edges.append(twin)
     twin.start()
 

@@ -5,8 +5,9 @@ Keeps true: it reports a violation of L unless, in this order,
 1. the edges of a site that is cut off become equal, after all of them have restarted,
 2. all honest edges become current while the liars go on lying, and can read the values that
    their caches miss,
-3. each site ends with one uplink, and each edge with the rows of the members,
-4. transfers over a thin uplink end (`thin_lines.py`).
+3. a wait gets the confirmation of each edge,
+4. each site ends with one uplink, and each edge with the rows of the members,
+5. transfers over a thin uplink end (`thin_lines.py`).
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from kvp2p.core.data.row import (
 from kvp2p.core.data.sites import WRITE_ONLY_PREFIX, SiteRow, site_creation
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
+from kvp2p.core.edges.events import Awaited
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import CACHE_WAIT_SECONDS
 from kvp2p.core.state.store_port import ReadTransaction
@@ -47,6 +49,7 @@ from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import uplink_of
 from tests.simulator.features.edges.thin_lines import ThinTransfer
 from tests.simulator.features.edges.value_readers import ValueReaders
+from tests.simulator.features.edges.waiters import Waiters
 from tests.simulator.features.feature import Feature, Stage
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.clocks import DRIFT_PPM_MAX, Oscillator
@@ -55,6 +58,7 @@ from tests.simulator.world.virtual_time import SECOND
 
 CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag counts after 30 s; guess
 ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
+CONFIRMED_S_MAX: Final = 20.0  # less than the time between two regular reports
 CUT_OFF_S_MAX: Final = 60.0
 _KEPT: Final = NamespaceId(b"never is deleted")
 _GRANTS: Final = [
@@ -90,6 +94,7 @@ class Edges(Feature):
         self.edge_nemesis = EdgeNemesis(self.inspector, self.kinds, seeds.random("faults"))
         self.clients = EdgeClients(self.inspector, stage.namespaces, seeds.random("clients"))
         self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))
+        self.waiters = Waiters(self.inspector, seeds.random("waiters"))
         self._random = seeds.random("sites")
 
     def boot(self) -> None:
@@ -127,12 +132,14 @@ class Edges(Feature):
     def start(self) -> None:
         self.clients.start()
         self.readers.start()
+        self.waiters.start()
         self.edge_nemesis.start()
 
     def stop(self) -> None:
-        self.clients.is_stopped = self.readers.is_stopped = True
+        self.clients.is_stopped = self.readers.is_stopped = self.waiters.is_stopped = True
         self.edge_nemesis.stop()
         self.counts["writes"] = self.clients.acked
+        self.counts["waits"] = self.waiters.completed
 
     def is_idle(self) -> bool:
         return not self.clients.waiting
@@ -143,6 +150,7 @@ class Edges(Feature):
         self._read_values()
         self.edge_nemesis.stop_lies()
         self.reach_current("without lies")
+        self._wait_for_a_write()
         self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
         if "thin_uplink" in self.kinds:
             self._transfer_over_thin_line()
@@ -172,6 +180,17 @@ class Edges(Feature):
             return (f"{name}: {failure}" for name, failure in failures.items())
 
         self._reach_none("all edges read values that they miss", self._current_s_max(), find)
+
+    def _wait_for_a_write(self) -> None:
+        version = self.cluster.commit(Put(_KEPT, b"awaited", b"all edges confirm this")).version
+        assert version is not None, "the write was acknowledged"
+        awaited = Awaited(_KEPT, version)
+
+        def find() -> Iterator[str]:
+            host = self.cluster.leader() or self.cluster.hosts[0]
+            return self.waiters.unconfirmed(host, awaited, self._served())
+
+        self._reach_none("all edges confirm a write", CONFIRMED_S_MAX, find)
 
     def _reach_none(self, what: str, seconds: float, find: Callable[[], Iterator[str]]) -> None:
         self.cluster.note(f"wait until {what}")

@@ -109,6 +109,7 @@ class Inspector:
         self.log = log
         self.blind: set[tuple[EdgeHost, int]] = set()
         self.liars: set[str] = set()  # the names of the edges that have ever lied
+        self.unreliable: set[str] = set()  # those that were ever copied or damaged
         self.checks_lag = True
         self._seen: dict[EdgeHost, _Seen] = {}
         self._everywhere_ns: dict[Version, int] = {}  # when the last member got a position
