@@ -7,6 +7,7 @@ import { accountsPage } from "./accounts.js";
 import { clusterPage } from "./cluster/cluster.js";
 import { edgesPage } from "./cluster/edges.js";
 import { membersPage } from "./cluster/members.js";
+import { sitesPage } from "./cluster/sites.js";
 import { hasDraft } from "./dialogs.js";
 import { el, fill } from "./dom.js";
 import { flagsPage } from "./flags.js";
@@ -22,6 +23,7 @@ const PAGES = {
   flags: flagsPage,
   cluster: clusterPage,
   members: membersPage,
+  sites: sitesPage,
   edges: edgesPage,
   tokens: tokensPage,
   accounts: accountsPage,

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
+from kvp2p.core.edges.shown import Fetching
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import ATTACK, Node
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
@@ -69,6 +70,30 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     confirm(page, "Remove")
     expect(tree.locator("ul strong")).to_have_count(19)
     expect(tree.get_by_text("paris-1-till-3", exact=True)).to_have_count(0)
+
+
+def test_page_of_sites_says_why_one_is_behind_and_manages_its_join_tokens(
+    page: Page, node: Node, cluster: Cluster
+) -> None:
+    slow = [SampleEdge("slow", "bergen", "n1", "n1", 9_000, fetching=Fetching(0, 1, 4_096, 1_024))]
+    admit(cluster.node("n1"), slow)
+    report(cluster.state.nodes, slow)
+    sign_in(page, node.data_url, node.token, "sites")
+    row = row_with(page, "bergen")
+    expect(row).to_contain_text(re.compile(r"1 behind.*1 large value: 1 KiB of 4 KiB.*menu-\*"))
+    expect(row.get_by_role("progressbar")).to_have_js_property("position", 0.25)
+    assert page.locator("*").count() < ELEMENTS_MAX
+    page.get_by_role("searchbox").fill("berg")
+    button(page, "Add edges to bergen").click()
+    page.get_by_label("Machines").fill("7")
+    button(page, "Create join token").click()
+    expect(page.get_by_label("Run this on each")).to_have_value(re.compile("kvp2p init"))
+    confirm(page, "Close")
+    expect(row_with(page, "edges to bergen")).to_contain_text("0 of 7")
+    assert accessibility_faults(page) == []
+    row_with(page, "edges to bergen").get_by_role("button").click()
+    confirm(page, "Revoke")
+    expect(page.get_by_text("0 usable join tokens.")).to_be_visible()
 
 
 def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(

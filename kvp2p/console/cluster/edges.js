@@ -3,18 +3,20 @@
 
 import { ask } from "../dialogs.js";
 import { el, fill, patch } from "../dom.js";
-import { count, duration, number, sentence } from "../format.js";
+import { count, duration, number } from "../format.js";
 import { poll } from "../live.js";
 import { problemArea } from "../problems.js";
 import { admin } from "../session.js";
 import { empty, heading, input, note, rowButton, table, toast, withCode } from "../widgets.js";
-import { NO_SITE, lagOf, meshPicture, siteLink, stateOf, treePicture } from "./mesh.js";
+import { lagOf, meshPicture, problemsOf, siteLink, stateOf, treePicture } from "./mesh.js";
 
 const POLL_MS = 5_000; // an edge reports every 30 s, and when something changes
 const LISTED_MAX = 50;
 const DRAWN_MAX = 500; // edges of one site
 const STATES =
-  "Behind: it lacks writes, or has a problem. Silent: no report for 75 s, so its lag is unknown.";
+  "Current: its report proves that it shows all writes. Unconfirmed: it has not confirmed the " +
+  "last write. Behind: it lacks writes, or has a problem. Silent: no report for 75 s.";
+const SHOWN_IF_ANY = ["unconfirmed", "unknown"];
 
 export function edgesPage(root, signal, site) {
   (site ? sitePage : meshPage)(root, signal, site);
@@ -41,7 +43,7 @@ function meshPage(root, signal) {
     const { edges, matches, summary } = answer;
     state.hidden = picture.hidden = text !== "";
     if (summary.edges === 0) {
-      patch(state, empty("No edges", "To add some, see `kvp2p join-token create --edge --help`."));
+      patch(state, empty("No edges", "To add some, see the page Sites."));
     } else {
       patch(state, stateSummary(summary));
     }
@@ -60,15 +62,14 @@ function sitePage(root, signal, site) {
   const problem = problemArea();
   const content = el("div.stale-after-problem.content");
   const refresh = poll(load, POLL_MS, problem, signal);
-  const title = site === NO_SITE ? "Without a site" : site;
-  const path = [el("a", { href: "#/edges" }, "Edges"), " / ", title];
+  const path = [el("a", { href: "#/edges" }, "Edges"), " / ", site];
   fill(root, heading(1, path), problem.element, content);
 
   async function load() {
-    const query = new URLSearchParams({ site: site === NO_SITE ? "" : site, limit: DRAWN_MAX });
+    const query = new URLSearchParams({ site, limit: DRAWN_MAX });
     const answer = await admin("GET", `edges?${query}`, { signal });
     const { edges, matches, members, sites, summary } = answer;
-    const totals = sites.find((listed) => (listed.name ?? NO_SITE) === site);
+    const totals = sites.find((listed) => listed.name === site);
     if (!totals) return patch(content, empty("This site has no edges"));
     patch(
       content,
@@ -85,6 +86,8 @@ function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
   const { beyond_fork: beyondFork, awaiting_adoption: waiting } = totals;
   const { unknown_key: unknownKey, old_key: oldKey } = totals;
   const remarks = [
+    totals.staying_behind > 0 &&
+      `Answering, but behind for a minute or more: ${count(totals.staying_behind, "edge")}.`,
     unknownKey > 0 &&
       `An unknown signing key is reported by ${count(unknownKey, "edge")}. A removed member may ` +
         "feed them false data. Stop and remove them, and let them join again.",
@@ -99,7 +102,7 @@ function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
     unanswered.length > 0 && `The reports that reach ${unanswered.join(", ")} are missing.`,
   ].filter(Boolean);
   const counts = Object.entries(states)
-    .filter(([name, value]) => value > 0 || name !== "unknown")
+    .filter(([name, value]) => value > 0 || !SHOWN_IF_ANY.includes(name))
     .map(([name, value]) => stateOf(name, `${number(value)} ${name}`));
   const title = count(edges, "edge") + (sites ? ` in ${count(sites, "site")}` : "");
   return el(
@@ -113,11 +116,10 @@ function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
 }
 
 function edgeTable(edges, refresh) {
-  const problems = (edge) => edge.problems.map((text) => el("p.warning", {}, sentence(text)));
   return table("Edges", edges, {
     Edge: ({ name }) => el("strong", {}, name),
-    Site: ({ site }) => siteLink(site, {}, site ?? "none"),
-    State: (edge) => [stateOf(edge.state), problems(edge)],
+    Site: ({ site }) => siteLink(site, {}, site),
+    State: (edge) => [stateOf(edge.state), problemsOf(edge)],
     Lag: lagOf,
     "Last contact": ({ silent_ms: ms }) => (ms === null ? "-" : `${duration(ms)} ago`),
     Upstream: ({ upstream }) => upstream ?? "-",

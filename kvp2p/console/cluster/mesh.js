@@ -3,8 +3,8 @@
 
 import { el } from "../dom.js";
 import { count, duration, number, sentence } from "../format.js";
+import { withCode } from "../widgets.js";
 
-export const NO_SITE = "-"; // in an address. No site can have this name
 const NAMED_MAX = 6; // the further sites of a member are dots
 const WORST_FIRST = ["behind", "silent", "unknown", "unconfirmed"];
 const NUMERIC = { numeric: true }; // till-2 comes before till-10
@@ -18,7 +18,7 @@ export function lagOf({ lag_ms: ms }) {
 }
 
 export function siteLink(site, attributes, ...content) {
-  return el("a", { href: `#/edges/${site ?? NO_SITE}`, ...attributes }, content);
+  return el("a", { href: `#/edges/${site}`, ...attributes }, content);
 }
 
 // A site is drawn below each member that feeds it.
@@ -26,7 +26,7 @@ export function meshPicture({ members, sites, summary }) {
   const columns = members.map((name) => {
     const own = sites.filter((site) => site.upstreams.includes(name));
     const isAway = summary.unanswered.includes(name);
-    const text = isAway ? "no answer" : count(own.filter((site) => site.name).length, "site");
+    const text = isAway ? "no answer" : count(own.length, "site");
     return branch(hub(name, text, isAway && "away"), siteItems(own));
   });
   const loose = sites.filter((site) => site.upstreams.length === 0);
@@ -47,14 +47,34 @@ function branch(head, items, isLoose) {
   return el(isLoose ? "div.branch.loose" : "div.branch", {}, head, list);
 }
 
-function worstState({ states }) {
+export function worstState({ states }) {
   return WORST_FIRST.find((state) => states[state] > 0) ?? "current";
 }
 
+// The greater it is, the sooner a site needs attention.
+export function urgency(site) {
+  const signs = [site.stays_behind, site.states.behind, site.problems, site.states.current === 0];
+  return signs.reduce((sum, sign) => 2 * sum + Boolean(sign), 0);
+}
+
+// Why an edge or a site is behind, with the progress of its transfer.
+export function whyBehind({ why_behind: why, stays_behind: stays, transfer }) {
+  const bar = { "aria-label": "Progress", value: transfer?.done, max: transfer?.total };
+  return [
+    why && el(stays ? "p.why.warning" : "p.why.note", {}, withCode(sentence(why))),
+    transfer && el("progress", bar),
+  ];
+}
+
+// The same for an edge, with its other problems.
+export function problemsOf(edge) {
+  const warning = (text) => el("p.why.warning", {}, withCode(sentence(text)));
+  const isProblem = edge.problems.includes(edge.why_behind);
+  return [!isProblem && whyBehind(edge), edge.problems.map(warning)];
+}
+
 function siteItems(sites) {
-  const rank = (site) =>
-    4 * (site.states.behind > 0) + 2 * (site.problems > 0) + (worstState(site) !== "current");
-  const sorted = sites.toSorted((first, second) => rank(second) - rank(first));
+  const sorted = sites.toSorted((first, second) => urgency(second) - urgency(first));
   const named = sorted.slice(0, sites.length > NAMED_MAX + 2 ? NAMED_MAX : undefined);
   const others = sites.filter((site) => !named.includes(site));
   const more = [el("span.note", {}, `${number(others.length)} more`), others.map(siteDot)];
@@ -62,7 +82,7 @@ function siteItems(sites) {
   return others.length > 0 ? [...items, el("li", {}, el("div.dots", {}, more))] : items;
 }
 
-function describe(site) {
+export function describe(site) {
   const present = Object.entries(site.states).filter(([, value]) => value > 0);
   return present.map(([state, value]) => `${number(value)} ${state}`).join(", ");
 }
@@ -72,15 +92,16 @@ function siteCard(site) {
   return siteLink(
     site.name,
     { class: "card" },
-    stateOf(worstState(site), el("strong", {}, site.name ?? "without a site")),
+    stateOf(worstState(site), el("strong", {}, site.name)),
     el("span.lag", {}, ` lag ${lagOf(site)} `),
     el("span.note", {}, describe(site), problems),
+    whyBehind(site),
   );
 }
 
 // Hundreds of dots would be in the way of the Tab key. The search finds each site, too.
 function siteDot(site) {
-  const title = `${site.name ?? "without a site"}: ${describe(site)}; lag ${lagOf(site)}`;
+  const title = `${site.name}: ${describe(site)}; lag ${lagOf(site)}`;
   const attributes = { class: `state ${worstState(site)}`, title, tabindex: -1 };
   return siteLink(site.name, attributes);
 }
@@ -122,6 +143,6 @@ function edgeCard(edge, actions) {
     el(`span.lag.${edge.state}`, {}, ` ${edge.state}, lag ${lagOf(edge)} `),
     el("span.note", {}, facts.filter(Boolean).join(" · ")),
     actions,
-    edge.problems.map((text) => el("p.warning", {}, sentence(text))),
+    problemsOf(edge),
   );
 }

@@ -124,14 +124,17 @@ def show_usual(camera: Camera, node: Node) -> None:
     camera.take("usual-new-token", "Choose none for all")
 
 
-def show_edges(camera: Camera, state: State) -> None:
+def show_edges(camera: Camera, node: Node, state: State) -> None:
+    camera.visit("empty-sites", "sites", "No sites")
     camera.visit("empty-edges", "edges", "No edges")
     edges = sample_mesh([node.name for node in state.nodes], 500, 20)
     usual = [edge for index, edge in enumerate(edges[:160]) if index % 20 < 7]
     usual.append(SampleEdge("kiosk", "kiosk", "n1", "n1"))
     admit(state.nodes[0], usual)
+    node.admin("POST", "join-tokens", {"site": "oslo-1", "uses": 10})
     report(state.nodes, usual)
     camera.visit("usual-edges", "edges", "kiosk")
+    camera.visit("usual-sites", "sites", "edges to oslo-1")
     camera.visit("usual-site", "edges/paris-1", "paris-1-till-7")
     admit(state.nodes[0], [edge for edge in edges if edge not in usual])
     report(state.nodes, edges)
@@ -240,7 +243,7 @@ def take_all(folder: Path, keys: int) -> list[str]:
             with closing(Node(first.data_url, state.admin_token)) as node:
                 show_empty(camera, node)
                 show_usual(camera, node)
-                show_edges(camera, state)
+                show_edges(camera, node, state)
                 show_full(camera, node, state, keys)
         finally:
             stop_cluster(Path(name))
