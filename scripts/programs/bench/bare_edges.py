@@ -57,7 +57,11 @@ def admission(name: str, patterns: Sequence[str], *, is_writable: bool = False) 
 
 @dataclass(slots=True, eq=False)
 class BareEdge:
-    """`head` is None until the first delta. `inbox` has all messages except deltas."""
+    """`head` is None until the first delta. `inbox` has all messages except deltas.
+
+    An edge with a stream of its own has `covered`, the context of its signatures. `silence_s` is
+    the longest time between two of its deltas.
+    """
 
     name: str
     key: PrivateKey
@@ -67,6 +71,9 @@ class BareEdge:
     head: Version | None = None
     inbox: list[EdgeMessage] = field(default_factory=list)
     ending: str = ""
+    covered: bytes = b""
+    heard_at: float | None = None
+    silence_s: float = 0.0
 
 
 class BareEdges:
@@ -91,6 +98,7 @@ class BareEdges:
         self.signing_key = signing.keys[-1]
         self._covered = context(Purpose.DELTA, self._cluster, stream_of(patterns))
         self._verified: dict[bytes, Delta] = {}
+        self._unverified: list[tuple[bytes, bytes]] = []
         self._url = url
         self._nursery = nursery
         self._framer = Connection(CLIENT)
@@ -98,9 +106,11 @@ class BareEdges:
         self._by_descriptor: dict[int, BareEdge] = {}
         nursery.start_soon(self._read_all)
 
-    def dial(self, name: str) -> BareEdge:
-        """Begin to open the link of an edge."""
+    def dial(self, name: str, patterns: Sequence[str] = ()) -> BareEdge:
+        """Begin to open the link of an edge. It may have `patterns` of its own."""
         edge = BareEdge(name, PrivateKey(name.encode()))
+        if patterns:
+            edge.covered = context(Purpose.DELTA, self._cluster, stream_of(patterns))
         self.edges.append(edge)
         self._nursery.start_soon(self._open, edge)
         return edge
@@ -113,6 +123,18 @@ class BareEdges:
                 frame = frame[edge.stream.socket.send(frame) :]
             except BlockingIOError:
                 time.sleep(0.001)
+
+    def verify_own_streams(self) -> None:
+        """Verify the deltas of the edges with patterns of their own.
+
+        Real edges do that at once, each on its own machine. Here it would delay all others.
+        """
+        while self._unverified:
+            self._verify(*self._unverified.pop())
+
+    def _verify(self, covered: bytes, signed: bytes) -> None:
+        if not is_signed(self.signing_key.public_key, covered, signed):
+            raise CannotMeasure("the signature of a delta is invalid")
 
     async def report_regularly(self) -> None:
         """Send the reports of the edges, evenly spread, until cancelled."""
@@ -197,13 +219,17 @@ class BareEdges:
 
     def _on_delta(self, edge: BareEdge, signed: bytes) -> None:
         delta = self._verified.get(signed)
-        if delta is None:
-            if not is_signed(self.signing_key.public_key, self._covered, signed):
-                raise CannotMeasure("the signature of a delta is invalid")
+        if edge.covered:
+            self._unverified.append((edge.covered, signed))
+            delta = self.latest = messages.decode_signed(signed, Delta)
+        elif delta is None:
+            self._verify(self._covered, signed)
             delta = self.latest = self._verified[signed] = messages.decode_signed(signed, Delta)
         if edge.head is not None and delta.after > edge.head:
             raise CannotMeasure(f"{edge.name} has missed a delta")
         for _, key, _, _ in delta.writes:
             self.arrivals[key] = (self.arrivals.get(key, (0,))[0] + 1, time.monotonic())
-        edge.head = delta.upto
+        now = time.monotonic()
+        edge.silence_s = max(edge.silence_s, now - (edge.heard_at or now))
+        edge.head, edge.heard_at = delta.upto, now
         self.deltas += 1
