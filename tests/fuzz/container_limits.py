@@ -232,6 +232,8 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "Enrolment.members": ROSTER_ROWS_MAX,
     "Enrolment.neighbours": 2 * EDGE_NEIGHBOURS_MAX,
     "Enrolment.relays": EDGE_NEIGHBOURS_MAX,
+    "FirstValues._lacking": EDGE_NEIGHBOURS_MAX,
+    "FirstValues._wasted_ns": EDGE_NEIGHBOURS_MAX,
     "Holdings._holdings": PUBLISHER_LINKS_MAX,
     "Holdings._holdings[].accounts": _NAMESPACES_MAX,
     "Holdings._holdings[].namespaces": _NAMESPACES_MAX,

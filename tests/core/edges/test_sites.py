@@ -1,6 +1,9 @@
 """The rights of sites, write-only namespaces, and replaced edges."""
 
+from random import Random
+
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.edges import REVOKED_PREFIX
 from kvp2p.core.data.operations import Condition, Delete, Ending, Put, encode_amount
@@ -13,10 +16,10 @@ from kvp2p.core.data.sites import (
     site_removal,
 )
 from kvp2p.core.data.system_rows import decode_token, hash_token, namespace_key, token_key
-from kvp2p.core.edges.messages import Renewal, encode
+from kvp2p.core.edges.messages import EdgeMessage, Renewal, Slice, SliceRequest, encode
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.state.store_port import system_rows_under
-from tests.core.edges.world import MENU, SECRETS, EdgeNode, World
+from tests.core.edges.world import MENU, SECRETS, EdgeNode, Node, World
 
 TO_SECRETS = Put(SECRETS, b"mine", b"v")
 
@@ -149,6 +152,49 @@ def test_namespace_changes_between_write_only_and_held() -> None:
     world.set_site("shop", Rights(write_only=("secrets",)))
     world.run_until(lambda: edge.value(b"k", SECRETS) is None, 15)
     assert system_rows(edge, WRITE_ONLY_PREFIX)
+
+
+def site_with_large_values(world: World) -> list[EdgeNode]:
+    world.uplink_ms = 50
+    edges = world.add_site(3)
+    for number in range(4):
+        world.put_large(b"%d" % number, Random(number).randbytes(600_000))
+    world.run(300)  # the neighbours no longer keep parts, so the new edge needs a member
+    assert all(map(has_all_values, edges))
+    return edges
+
+
+def has_all_values(edge: EdgeNode) -> bool:
+    return not edge.machine.unready_reason() and edge.has_same_rows() and bool(edge.value(b"3"))
+
+
+@pytest.mark.parametrize("replaced", [0, 2], ids=["root", "leaf"])
+def test_neighbours_give_a_replaced_edge_the_large_values(replaced: int) -> None:
+    world = World()
+    old = site_with_large_values(world)[replaced]
+    world.member.received.clear()
+    new = world.replace_edge(old)
+    world.run_until(lambda: has_all_values(new), 10)
+    assert not world.member.got(SliceRequest)
+
+
+@pytest.mark.parametrize("lie", ["silence", "refusal", "forgery", "absence"])
+def test_useless_neighbours_delay_a_replaced_edge_only_once(lie: str) -> None:
+    def change(_: Node, message: EdgeMessage) -> EdgeMessage | None:
+        if not isinstance(message, Slice):
+            return message
+        # A false first slice does not show who has lied, if another link brings the rest.
+        data = bytes(len(message.data)) if lie == "forgery" and not message.offset else b""
+        return None if lie == "silence" else structs.replace(message, data=data)
+
+    world = World()
+    old, *neighbours = site_with_large_values(world)
+    for neighbour in neighbours:
+        neighbour.filter = change
+        if lie == "absence":
+            neighbour.stop()
+    new = world.replace_edge(old)
+    world.run_until(lambda: has_all_values(new), 30)
 
 
 def test_report_of_a_replaced_edge_does_not_count_for_the_new_one() -> None:

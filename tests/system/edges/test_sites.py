@@ -1,7 +1,8 @@
-"""Sites on real processes: `kvp2p site import`, and write-only namespaces."""
+"""Sites on real processes: `kvp2p site import`, write-only namespaces, and a replaced till."""
 
 import json
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from string import ascii_letters
@@ -12,6 +13,7 @@ import pytest
 from kvp2p import Client, Replica
 from kvp2p.client import AtomicDelete, AtomicPut, RequestFailed
 from kvp2p.core.errors import RequestError
+from scripts.programs.cluster.ports import choose_ports
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
 from tests.waiting import wait_until
 
@@ -121,3 +123,38 @@ def test_import_that_fails_says_which_sites_it_has_written(
     done = run_import(cluster, file)
     assert (done.returncode, "The first 1 of 2 changes are written" in done.stderr) == (3, True)
     assert {known.name for known in cluster.admin.sites()} & {"a", "b"} == {"a"}
+
+
+def test_replaced_till_gets_the_large_values_from_its_neighbour(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    large = os.urandom(2_000_000)
+    cluster.admin.put("menu", "large", large)
+    old, _ = (cluster.add_edge(name, site="rome") for name in ("rome-1", "rome-2"))
+    join_token = cluster.admin.admin("POST", "/join-tokens", {"site": "rome"})["join_token"]
+    before = sent_bytes(cluster.member)
+    ports = "--data-port {} --mesh-port {}".format(*choose_ports(2)).split()
+    directory = tmp_path / "rome-1"
+    done = old.command("init", "--dir", str(directory), "--join", join_token, "--replace", *ports)
+    assert done.returncode == 0, done.stderr
+    new = Served(directory, cluster.token)
+    try:
+        new.start()
+        wait_until(lambda: new.ask("GET", "/v1/menu/large").body == large)
+        version = cluster.admin.put("menu", "later", "only for the new till")
+        wait_until(lambda: new.ask("GET", "/v1/menu/later", KV_Min_Version=version).status == 200)
+    finally:
+        new.stop()
+    assert before < sent_bytes(cluster.member) < before + len(large) // 10
+    wait_until(lambda: b"replaced" in old.ask("GET", "/readyz").body)
+    assert old.ask("GET", "/v1/menu/later").status == 404
+
+
+def sent_bytes(member: Served) -> float:
+    found = re.search(
+        rb"^kvp2p_publisher_sent_bytes_total (\S+)",
+        member.ask("GET", "/metrics").body,
+        re.MULTILINE,
+    )
+    assert found
+    return float(found[1])

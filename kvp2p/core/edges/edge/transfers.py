@@ -22,6 +22,7 @@ from kvp2p.core.data.messages import Run
 from kvp2p.core.data.row import ChunkId, check_row, chunk_id
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.broadcast_tree import Tree
+from kvp2p.core.edges.edge.first_values import FirstValues
 from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.edge.store import EdgeResult, PartBatch, SnapshotEnd
@@ -337,6 +338,7 @@ class ChunkFetcher:
     def __init__(self, state: EdgeState, links: Links) -> None:
         self.state = state
         self._asker = _Asker(state, links)
+        self._first_values = FirstValues(state)
         self._is_idle = True
         self._wanted: tuple[RowKey, ChunkId] | None = None
         self._begun = _Begun()
@@ -363,7 +365,7 @@ class ChunkFetcher:
         self._is_idle = not wanted
         if self._is_idle or self._is_storing or not state.is_due(state.paused_until_ns):
             return
-        source = asker.source() or self._any_neighbour()
+        source = self._first_values.source(asker.source()) or self._any_neighbour()
         if source is not None and asker.may_ask(source):
             order = sorted(wanted, key=lambda listed: listed[1] != self._begun.chunk)
             self._wanted = order[self._skips % len(order)]
@@ -392,6 +394,8 @@ class ChunkFetcher:
             return
         if not piece.data:
             asker.asked = None
+            if self._first_values.on_lacking(link):
+                return
             self._skips += 1
             if link.is_member:
                 state.damaged_chunks.pop(piece.chunk, None)  # its value was replaced
@@ -410,6 +414,7 @@ class ChunkFetcher:
         self._begun = _Begun()
         if chunk_id(content) == piece.chunk:
             asker.on_progress(link)
+            self._first_values.on_chunk(link)
             self._store(piece.chunk, content)
         elif len(sources) == 1:  # otherwise the next attempt shows who has lied
             raise RemoteProtocolError("a chunk does not match its hash")
