@@ -484,6 +484,7 @@ class TokenInfo(Struct, kw_only=True, omit_defaults=True):
     bytes_per_second: int = 0
     addresses: list[str] = []
     prefixes: list[str] = []  # of the keys that it may use. Empty: all keys
+    only_in: dict[str, list[str]] = {}  # the permissions that hold in fewer namespaces
     ancestors: list[str] = []  # ids; the last is its parent, the token that has created it
     token: str = ""
     version: str = ""

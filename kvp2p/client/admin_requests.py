@@ -41,7 +41,7 @@ class ChangeRequest(AdminRequest, frozen=True):
 
 # --- tokens and accounts
 
-_Namespaces = Annotated[list[_TitleOrId], length(1, limits.NAMESPACES_PER_ACCOUNT_MAX)]
+_Namespaces = Annotated[list[_TitleOrId], length(1, limits.TOKEN_NAMESPACES_MAX)]
 _Prefix = Annotated[str, length(1, limits.KEY_BYTES_MAX)]
 _Prefixes = Annotated[list[_Prefix], length(1, limits.TOKEN_PREFIXES_MAX)]
 _Addresses = Annotated[list[str], length(1, limits.TOKEN_ADDRESSES_MAX)]
@@ -54,12 +54,16 @@ _NamespaceCount = Annotated[int, between(0, limits.NAMESPACES_PER_ACCOUNT_MAX)]
 
 
 class TokenRequest(AdminRequest, frozen=True):
-    """A new token. `expires_at` is in unix seconds. A field that is null counts as missing."""
+    """A new token. `expires_at` is in unix seconds. A field that is null counts as missing.
+
+    `only_in` limits single permissions to fewer namespaces, as in `{"write": ["shop-berlin"]}`.
+    """
 
     name: Annotated[str, length(1, limits.TOKEN_NAME_CHARS_MAX)] = field(name="name")
     permissions: Annotated[list[Permission], Meta(min_length=1)] = field(name="permissions")
     account: _Id | None = field(name="account", default=None)
     namespaces: _Namespaces | None = field(name="namespaces", default=None)
+    only_in: dict[str, _Namespaces] | None = field(name="only_in", default=None)
     prefixes: _Prefixes | None = field(name="prefixes", default=None)
     addresses: _Addresses | None = field(name="addresses", default=None)
     expires_at: _ExpiresAt | None = field(name="expires_at", default=None)

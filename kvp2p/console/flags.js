@@ -7,7 +7,7 @@ import { editKey } from "./keys/key_editor.js";
 import { jsonProblem, keptOf, parseExact } from "./keys/values.js";
 import { poll, refresher, watch } from "./live.js";
 import { problemArea } from "./problems.js";
-import { admin, evaluateFlags, flagsUrl, session } from "./session.js";
+import { admin, evaluateFlags, flagsUrl, rightsIn, session } from "./session.js";
 import { badge, button, clamped, empty, field, heading, input, note } from "./widgets.js";
 import { rowButton, table } from "./widgets.js";
 
@@ -58,7 +58,8 @@ function namespacesOfFlags(root, signal) {
 }
 
 function flagsOf(root, signal, namespace) {
-  const { client, may, token } = session;
+  const { client, token } = session;
+  const may = rightsIn(namespace);
   const prefixes = token.prefixes?.length ? token.prefixes : [""];
   const [problem, failure] = [problemArea(), problemArea()];
   const list = el("div");

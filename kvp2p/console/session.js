@@ -13,14 +13,18 @@ export const session = {
   node: null, // the response to /healthz
   token: null, // this and `may` come from /admin/v1/self
   may: null,
+  writable: null, // the ids and titles of namespaces, if the token may write only some
   client: null, // for keys and values
 };
 
 export async function signIn(secret) {
   if (!/^[!-~]+$/.test(secret)) throw new Error("this is not a token; tokens begin with kv_");
-  const { token, may } = await request("GET", "/admin/v1/self", { secret });
+  const { token, may, namespaces } = await request("GET", "/admin/v1/self", { secret });
   const client = new Client({ url: BASE, token: secret, retrySeconds: 3 });
   Object.assign(session, { secret, token, may, client, node: await request("GET", "/healthz") });
+  const ids = token.only_in?.write;
+  const titles = namespaces.filter(({ id }) => ids?.includes(id)).map(({ title }) => title);
+  session.writable = ids && [...ids, ...titles];
   sessionStorage.setItem(STORED, secret);
 }
 
@@ -28,6 +32,12 @@ export function signOut(reason = "") {
   sessionStorage.removeItem(STORED);
   Object.assign(session, { secret: null, token: null, may: null, client: null });
   dispatchEvent(new CustomEvent("signedout", { detail: reason }));
+}
+
+// Return `session.may` for the namespace with this id or title.
+export function rightsIn(name) {
+  const { may, writable } = session;
+  return { ...may, write: may.write && (writable?.includes(name) ?? true) };
 }
 
 // Return the prefixes whose lists together have all keys with `prefix` that the token may use.

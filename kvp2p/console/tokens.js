@@ -21,6 +21,14 @@ const PERMISSIONS = {
   metrics: "read /metrics, and no key",
   admin: "all of this, and namespaces, tokens and status",
 };
+// The label, the hint and the permissions of each option of `kvp2p token create`.
+const RIGHTS = {
+  read: ["Read", "", ["read"]],
+  write: ["Read and write", "", ["read", "write"]],
+  write_only: ["Write only", "", ["write"]],
+  evaluate: ["Evaluate flags", "", ["evaluate"]],
+  admin: ["Administer", "Not together with other namespaces.", ["admin"]],
+};
 
 export function tokensPage(root, signal) {
   const problem = problemArea();
@@ -55,7 +63,7 @@ export function tokensPage(root, signal) {
       ],
       Account: accounts.length > 1 && (({ account }) => clamped(names.get(account) ?? account)),
       Permissions: ({ permissions }) => permissions.join(", "),
-      Namespaces: (token) => clamped(token.namespaces?.map(titleOf).join(", ") ?? "all"),
+      Namespaces: (token) => clamped(scopes(token, titleOf)),
       Prefixes: tokens.some((token) => token.prefixes) &&
         (({ prefixes }) =>
           clamped(prefixes?.map((prefix) => shown(prefix)).join(", ") ?? "all keys")),
@@ -64,10 +72,16 @@ export function tokensPage(root, signal) {
       Limits: limits,
       "": revokeButton,
     };
-    const onCreate = () => create(accounts, namespaces).then(refresh);
+    const onCreate = () => create(accounts).then(refresh);
     patch(actions, button("Create token", onCreate, { kind: "primary" }));
     patch(list, table("Tokens", tokens, columns));
   }
+}
+
+function scopes({ namespaces, only_in: onlyIn = {} }, titleOf) {
+  const titles = (ids) => ids?.map(titleOf).join(", ") ?? "all";
+  const narrowed = Object.entries(onlyIn).map(([name, ids]) => `${name} only in ${titles(ids)}`);
+  return [titles(namespaces), ...narrowed].join("; ");
 }
 
 function isOver(token) {
@@ -89,35 +103,25 @@ function limits({ requests_per_second: requests, bytes_per_second: bytes, addres
   return [...rates, ...(addresses ?? [])].filter(Boolean).join(", ") || "none";
 }
 
-async function create(accounts, namespaces) {
+async function create(accounts) {
   const own = session.token.account;
-  const boxes = el("div.choices");
-  const showNamespaces = (account) => {
-    const ofAccount = namespaces.filter((space) => (space.account ?? own) === account);
-    fill(
-      boxes,
-      ofAccount.map((space) => choice({ name: "in", value: space.id }, shown(space.title))),
-    );
-  };
-  const account = select(
-    { name: "account", onchange: () => showNamespaces(account.value) },
-    accounts.map(({ id, name }) => [id, name]),
-    own,
-  );
+  const account = select({ name: "account" }, accounts.map(({ id, name }) => [id, name]), own);
+  const titles = ([name, [label, hint]]) => field(label, el("textarea", { name, rows: 1 }), hint);
   const permission = ([value, hint]) =>
     choice({ name: "permission", value, checked: value === "read" }, value, hint);
   const rate = (name) => input({ type: "number", name, min: 1 });
-  showNamespaces(own);
   const created = await ask({
     title: "Create token",
     body: [
       field("Name", input({ name: "name", required: true })),
-      group("Permissions", Object.entries(PERMISSIONS).map(permission)),
+      group("Permissions in all namespaces", Object.entries(PERMISSIONS).map(permission)),
       accounts.length > 1 && field("Account", account),
-      group(
-        "Namespaces",
-        boxes,
-        note("Choose none for all. A token for some namespaces cannot administer the cluster."),
+      el(
+        "details",
+        { ontoggle: uncheckPermissions },
+        el("summary", {}, "Rights in single namespaces"),
+        note("One title in each line. Such a token cannot administer the cluster."),
+        Object.entries(RIGHTS).map(titles),
       ),
       field(
         "Prefixes",
@@ -147,13 +151,27 @@ async function create(accounts, namespaces) {
   await inform(`Created ${created.name}`, secretField("Token", created.token, hint));
 }
 
+// The permission that is checked at first would open all other namespaces.
+function uncheckPermissions({ target }) {
+  const boxes = target.closest("form").querySelectorAll("[name=permission]");
+  if (target.open) for (const box of boxes) box.checked = false;
+}
+
 function fieldsOf(form) {
+  const everywhere = form.getAll("permission");
+  const onlyIn = {};
+  for (const [name, [, , permissions]] of Object.entries(RIGHTS)) {
+    const titles = form.get(name).match(/[^\r\n]+/g);
+    for (const permission of titles ? permissions : []) {
+      if (!everywhere.includes(permission)) (onlyIn[permission] ??= []).push(...titles);
+    }
+  }
   const seconds = expiresIn(form);
   return {
     name: form.get("name"),
-    permissions: form.getAll("permission"),
+    permissions: [...everywhere, ...Object.keys(onlyIn)],
     account: form.get("account"),
-    namespaces: form.has("in") ? form.getAll("in") : null,
+    only_in: onlyIn,
     prefixes: form.get("prefixes").match(/[^\r\n]+/g),
     expires_at: seconds && Math.floor(Date.now() / 1000) + seconds,
     requests_per_second: Number(form.get("requests")) || null,

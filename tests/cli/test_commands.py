@@ -311,22 +311,14 @@ def test_namespaces_are_created_listed_and_deleted(kvp2p: Run, node: Node) -> No
 
 @pytest.mark.slow
 def test_token_create_prints_only_the_token_to_stdout(kvp2p: Run, node: Node) -> None:
-    result = kvp2p(
-        "token",
-        "create",
-        "web",
-        "-p",
-        "read",
-        "-p",
-        "write",
-        "-n",
-        "settings",
-        "--expires-in",
-        "60",
-    )
+    rights = ("--read", "prices", "--write", "berlin", "--write-only", "sales", "-p", "metrics")
+    assert kvp2p("token", "create", "web").status == 2
+    assert kvp2p("token", "create", "web", *rights, "-p", "read").status == 2
+    result = kvp2p("token", "create", "web", *rights, "--expires-in", "60")
     assert (result.status, result.out) == (0, b"kv_new\n")
     (asked,) = node.created_tokens
-    assert (asked["permissions"], asked["namespaces"]) == (["read", "write"], ["settings"])
+    assert asked["permissions"] == ["metrics", "read", "write"]
+    assert asked["only_in"] == {"read": ["prices", "berlin"], "write": ["berlin", "sales"]}
     assert asked["expires_at"] > 0
     assert b"ops" in kvp2p("token", "list").out
     assert kvp2p("token", "revoke", "1" * 16).status == 0

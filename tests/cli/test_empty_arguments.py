@@ -38,7 +38,7 @@ def test_import_with_an_empty_prefix_deletes_nothing(
 
 def test_only_a_value_and_the_site_of_a_list_may_be_empty(kvp2p: Run) -> None:
     lines = [*lines_with_an_empty_argument()]
-    lines.append(("token", "create", "web", "-n", "settings", "-n", ""))
+    lines.append(("token", "create", "web", "--read", "settings", "--read", ""))
     assert {("--url", ""), ("undo", "--prefix", ""), ("leader", "journal", "")} < set(lines)
     # With --help, a command that accepts its line does not run.
     accepted = [line for line in lines if "must not be empty" not in kvp2p(*line, "--help").err]

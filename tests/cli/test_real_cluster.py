@@ -79,7 +79,7 @@ def test_token_is_limited_to_its_permissions_and_can_be_revoked(cli: Cli) -> Non
         cli("namespace", "create", "mine").status == cli("namespace", "create", "other").status == 0
     )
     assert cli("put", "mine", "k", "v").status == 0
-    created = json.loads(cli("token", "create", "web", "-p", "read", "-n", "mine", "--json").out)
+    created = json.loads(cli("token", "create", "web", "--read", "mine", "--json").out)
     token = created["token"]
     assert cli("get", "mine", "k", token=token).out == b"v"
     assert cli("put", "mine", "k", "w", token=token).status == 3

@@ -66,6 +66,29 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     expect(page.get_by_role("alert")).to_contain_text("revoked")
 
 
+def test_token_has_buttons_only_in_the_namespace_that_it_may_write(
+    page: Page, node: Node, namespace: str
+) -> None:
+    node.create_namespace("berlin")
+    sign_in(page, node.data_url, node.token, "tokens")
+    button(page, "Create token").click()
+    page.get_by_label("Name", exact=True).fill("till")
+    dialog(page).get_by_text("Rights in single namespaces").click()
+    page.get_by_label("Read", exact=True).fill(namespace)
+    page.get_by_label("Read and write").fill("berlin")
+    button(dialog(page), "Create").click()
+    secret = dialog(page).get_by_label("Token", exact=True).input_value()
+    confirm(page, "Close")
+    expect(row_with(page, "till")).to_contain_text("; write only in berlin")
+    other = page.context.new_page()
+    sign_in(other, node.data_url, secret)
+    for title, buttons in (("berlin", 1), (namespace, 0)):
+        link(other, "Keys").click()
+        link(other, title).click()
+        expect(button(other, "Export all")).to_be_visible()
+        expect(button(other, "Import")).to_have_count(buttons)
+
+
 def test_token_that_cannot_read_can_still_write_a_key(
     page: Page, node: Node, namespace: str
 ) -> None:

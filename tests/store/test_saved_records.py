@@ -112,6 +112,7 @@ SYSTEM_ROWS = {
             addresses=("10.0.0.0/8",),
             ancestors=(system_rows.Ancestor("a" * 16, requests_per_second=5, bytes_per_second=6),),
             prefixes=(b"web/",),
+            only_in={Permission.WRITE: frozenset({SPACE})},
         ),
         id_in_key=KEY,
     ),

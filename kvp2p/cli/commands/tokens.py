@@ -47,11 +47,27 @@ def create(
     session: Session,
     name: Annotated[str, Argument(help="Name of the token.")],
     permission: Annotated[
-        list[str], Option("--permission", "-p", help="One of those above. Repeatable.")
-    ],
-    namespace: Annotated[
         list[str] | None,
-        Option("--namespace", "-n", help="Limit the token to this namespace. Repeatable."),
+        Option("--permission", "-p", help="One of those above, in all namespaces. Repeatable."),
+    ] = None,
+    read: Annotated[
+        list[str] | None, Option(help="Read this namespace. Repeatable.", metavar="NAMESPACE")
+    ] = None,
+    write: Annotated[
+        list[str] | None,
+        Option(help="Read and write this namespace. Repeatable.", metavar="NAMESPACE"),
+    ] = None,
+    write_only: Annotated[
+        list[str] | None,
+        Option(help="Write this namespace, but not read it. Repeatable.", metavar="NAMESPACE"),
+    ] = None,
+    evaluate: Annotated[
+        list[str] | None,
+        Option(help="Evaluate the flags of this namespace. Repeatable.", metavar="NAMESPACE"),
+    ] = None,
+    admin: Annotated[
+        list[str] | None,
+        Option(help="Also rename and delete this namespace. Repeatable.", metavar="NAMESPACE"),
     ] = None,
     prefix: Annotated[
         list[str] | None, Option(help="Limit the token to keys with this prefix. Repeatable.")
@@ -93,22 +109,39 @@ def create(
     metrics   read /metrics, and no key
     admin     all of this, and namespaces, tokens and status
 
-    A token that is limited to namespaces cannot administer the cluster.
+    --permission grants one of these in the whole account. The other options grant them in single
+    namespaces. A token with --admin has no other namespaces, and cannot administer the cluster.
 
     Your own token becomes the parent. The new token inherits its expiry, addresses and rates,
     and can only narrow them. A parent and all its descendants share the parent's rates.
 
     Examples:
-      kvp2p token create web -p read -n settings
+      kvp2p token create web --read settings
+      kvp2p token create berlin --read prices --write shop-berlin --write-only sales
       kvp2p token create worker -p read -p write --expires-in 86400
       kvp2p token create prometheus -p metrics
-      kvp2p token create till-7 -p read -p write -n orders --prefix till-7/
+      kvp2p token create till-7 --write orders --prefix till-7/
       kvp2p token create shop -p read --requests-per-second 100 --address 10.0.0.0/8
     """
+    everywhere = set(permission or ())
+    named = {
+        "read": [*(read or ()), *(write or ())],
+        "write": [*(write or ()), *(write_only or ())],
+        "evaluate": evaluate,
+        "admin": admin,
+    }
+    only_in = {right: titles for right, titles in named.items() if titles}
+    if not (everywhere or only_in):
+        usage("the token needs a right, such as --read NAMESPACE or --permission read")
+    # `-p read --write NAMESPACE` makes sense, but `-p read --read NAMESPACE` looks like a limit.
+    for right, titles in (named | {"read": read or write_only}).items():
+        if titles and right in everywhere:
+            usage(f"--permission {right} is for all namespaces; leave it out to name single ones")
     document = TokenRequest(
         name=name,
-        permissions=cast("list[Permission]", sorted(set(permission))),  # the node checks them
-        namespaces=namespace or None,
+        # The node checks the permissions.
+        permissions=cast("list[Permission]", sorted({*everywhere, *only_in})),
+        only_in={right: only_in[right] for right in sorted(only_in.keys() - everywhere)} or None,
         prefixes=prefix or None,
         account=account,
         expires_at=None if expires_in is None else int(time.time()) + expires_in,
@@ -163,7 +196,7 @@ def list_tokens(session: Session) -> None:
             token.id,
             token.name,
             ",".join(token.permissions),
-            _namespaces(token.namespaces, is_brief=is_brief),
+            _scopes(token, is_brief=is_brief),
             "never" if token.expires_at is None else _date(token.expires_at, is_brief=is_brief),
             *([_parent(token, is_brief=is_brief)] if is_wide else []),
             _limits(token),
@@ -304,6 +337,15 @@ def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
             "this is the last admin token of the cluster and cannot be revoked",
             "Create another one first: kvp2p token create NAME -p admin",
         )
+
+
+def _scopes(token: TokenInfo, *, is_brief: bool) -> str:
+    """Return the namespaces of a token, and the permissions that hold in only some of them."""
+    narrowed = [
+        f"{permission} only in {_namespaces(ids, is_brief=is_brief)}"
+        for permission, ids in token.only_in.items()
+    ]
+    return "; ".join([_namespaces(token.namespaces, is_brief=is_brief), *narrowed])
 
 
 def _namespaces(ids: list[str] | None, *, is_brief: bool) -> str:

@@ -4,7 +4,7 @@ import { ask } from "../dialogs.js";
 import { el } from "../dom.js";
 import { expiresIn, expiryField } from "../duration.js";
 import { count, number, shown } from "../format.js";
-import { admin, session } from "../session.js";
+import { admin, rightsIn, session } from "../session.js";
 import { choice, field, input, note, select } from "../widgets.js";
 import { allowedParts, batchesOf, keysOf, oneByOne, runJob } from "./job.js";
 import { byteLength, keptOf } from "./values.js";
@@ -90,7 +90,8 @@ export async function restoreKeys(namespace, selection) {
 export async function copyKeys(namespace, selection) {
   const { client } = session;
   const { namespaces } = await admin("GET", "self").catch(() => ({ namespaces: [namespace] }));
-  const targets = namespaces.map(({ id, title }) => [id, shown(title)]);
+  const writable = namespaces.filter(({ id }) => rightsIn(id).write);
+  const targets = writable.map(({ id, title }) => [id, shown(title)]);
   const old = commonPrefix(selection);
   const hint = old ? `It replaces \`${shown(old)}\`.` : "It is put before each key.";
   const wish = await ask({

@@ -3,7 +3,7 @@
 import { ask, inform } from "../dialogs.js";
 import { el, fill, patch } from "../dom.js";
 import { dateTime, size } from "../format.js";
-import { session } from "../session.js";
+import { rightsIn, session } from "../rightsIn, session.js";
 import { badge, button, heading, note, segments, table, toast } from "../widgets.js";
 import { diffView } from "./diff.js";
 import { valueView } from "./value_view.js";
@@ -15,7 +15,8 @@ const REQUEST_VERSIONS_MAX = 1_000;
 // `load(present)` takes the value that the page shows, or null, and returns the versions.
 // `refresh` must call it.
 export function historyView(namespace, key, refresh, signal) {
-  const { client, may } = session;
+  const { client } = session;
+  const may = rightsIn(namespace.id);
   const element = el("section.content.history");
   let wanted = PAGE_VERSIONS;
 

@@ -5,7 +5,7 @@ import { download, el, fill, patch } from "../dom.js";
 import { shown } from "../format.js";
 import { refresher, watch } from "../live.js";
 import { problemArea } from "../problems.js";
-import { session } from "../session.js";
+import { rightsIn, session } from "../rightsIn, session.js";
 import { button, empty, heading, toast } from "../widgets.js";
 import { restoreKeys } from "./bulk_actions.js";
 import { historyView } from "./history.js";
@@ -15,7 +15,8 @@ import { valueView } from "./value_view.js";
 const LONG_KEY_CHARS = 80;
 
 export function keyView(namespace, key, signal) {
-  const { client, may } = session;
+  const { client } = session;
+  const may = rightsIn(namespace.id);
   let value; // undefined until it is loaded; null if the key does not exist
   const choice = {};
   const problem = problemArea();

@@ -5,7 +5,7 @@ import { el, fill, patch } from "../dom.js";
 import { count, shown } from "../format.js";
 import { partOf, poll, watch } from "../live.js";
 import { problemArea } from "../problems.js";
-import { admin, allowedPrefixes, session } from "../session.js";
+import { admin, allowedPrefixes, rightsIn, session } from "../session.js";
 import { button, choice, empty, heading, input, segments } from "../widgets.js";
 import { copyKeys, deleteKeys, expireKeys, restoreKeys, summaryOf } from "./bulk_actions.js";
 import { exportKeys, importKeys } from "./import_export.js";
@@ -54,7 +54,7 @@ function hrefWith(changes) {
 }
 
 function browse(namespace, { actions, content, onChange }, signal) {
-  const { may } = session;
+  const may = rightsIn(namespace.id);
   const path = location.hash.split("?")[0];
   let list, typing;
   let query = null;
@@ -163,7 +163,10 @@ function browse(namespace, { actions, content, onChange }, signal) {
       selection.length > 0 && list.isDeleted && may.write && act("Restore", restoreKeys),
       selection.length > 0 && !list.isDeleted && [
         act("Export", exportKeys),
-        may.write && [act("Copy", copyKeys), act("Expire", expireKeys), act("Delete", deleteKeys)],
+        [
+          session.may.write && act("Copy", copyKeys),
+          may.write && [act("Expire", expireKeys), act("Delete", deleteKeys)],
+        ],
       ],
     );
   }

@@ -26,7 +26,7 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import Annotated, Final, TypeGuard, TypeVar
 
-from msgspec import Meta, convert, field, to_builtins
+from msgspec import Meta, convert, field, structs, to_builtins
 
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.row import is_value, row_expires_at
@@ -177,6 +177,10 @@ class Token(MapStruct, frozen=True, omit_defaults=True):
     ancestors: tuple[Ancestor, ...] = field(name="ancestors", default=())
     # it may use only keys with one of these. Empty: all keys
     prefixes: tuple[bytes, ...] = field(name="prefixes", default=())
+    # these permissions hold only in some of its namespaces. An empty set means: in none
+    only_in: dict[Permission, frozenset[NamespaceField]] = field(
+        name="only_in", default_factory=dict
+    )
 
     @property
     def lineage(self) -> tuple[str, ...]:
@@ -197,7 +201,7 @@ class Token(MapStruct, frozen=True, omit_defaults=True):
         return not self.prefixes or key.startswith(self.prefixes)
 
     def has(self, permission: Permission) -> bool:
-        """Return whether the token has a permission, or one that includes it."""
+        """Return whether the token has a permission, or one that includes it, anywhere."""
         granted = self.permissions
         if permission in granted or Permission.ADMIN in granted:
             return True
@@ -221,9 +225,27 @@ class Token(MapStruct, frozen=True, omit_defaults=True):
             return False
         if not self.has(permission):
             return False
+        if self.only_in and not self._as_in(namespace).has(permission):
+            return False
         if account is not None and account != self.account:
             return False
         return self.namespaces is None or (namespace is not None and namespace in self.namespaces)
+
+    def _as_in(self, namespace: NamespaceId | None) -> Token:
+        ended = {limited for limited, there in self.only_in.items() if namespace not in there}
+        return structs.replace(self, permissions=self.permissions - ended)
+
+    def within(self, *known: frozenset[NamespaceId]) -> Token:
+        """Return the token with only the ids that are in these sets. It never permits more."""
+
+        def reduced(namespaces: frozenset[NamespaceId]) -> frozenset[NamespaceId]:
+            return frozenset().union(*(namespaces & some for some in known))
+
+        return structs.replace(
+            self,
+            namespaces=None if self.namespaces is None else reduced(self.namespaces),
+            only_in={permission: reduced(there) for permission, there in self.only_in.items()},
+        )
 
 
 class ClusterSettings(MapStruct, frozen=True):

@@ -246,19 +246,24 @@ class TokenChecker:
         return found
 
     def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
-        """Return the namespaces that a token may see, in the order of their ids.
+        """Return the namespaces of a token that may read, in the order of their ids.
 
         Raises StoreCorrupt if the row of a namespace is invalid.
         """
         table = self._table(view)
         self._require_readable()
-        return [namespace for namespace in table.values() if _sees(token, namespace)]
+        seen = [namespace for namespace in table.values() if _sees(token, namespace)]
+        return _permitting(token, Permission.READ, seen) if token.only_in else seen
 
     def only_namespace_of_flags(self, view: View, authorization: bytes) -> NamespaceId | None:
-        """Return the namespace of flags that a valid token sees, unless it sees none or several."""
+        """Return the namespace of flags that a valid token may evaluate, if there is just one."""
         if authorization not in self._only_flags and (token := self.find(view, authorization)):
-            found = [seen.namespace for seen in self.namespaces(view, token) if seen.has_flags]
-            self._only_flags[authorization] = found[0] if len(found) == 1 else None
+            table = self._table(view)
+            self._require_readable()
+            with_flags = filter(None, map(table.get, self.with_flags))
+            seen = [namespace for namespace in with_flags if _sees(token, namespace)]
+            found = _permitting(token, Permission.EVALUATE, seen) or seen
+            self._only_flags[authorization] = found[0].namespace if len(found) == 1 else None
         return self._only_flags.get(authorization)
 
     def namespace(
@@ -446,6 +451,14 @@ def _decoded_token(key: bytes, row: bytes) -> Token:
         raise RequestError(
             "unauthorized", "the row of this token is damaged; create another token"
         ) from error
+
+
+def _permitting(
+    token: Token, permission: Permission, namespaces: list[StoredNamespace]
+) -> list[StoredNamespace]:
+    return [
+        found for found in namespaces if token.allows(permission, found.namespace, None, KEYS_LATER)
+    ]
 
 
 def _sees(token: Token, namespace: StoredNamespace) -> bool:

@@ -107,6 +107,7 @@ class UrlTokenClaims(NamedTuple):
             parent,
             permissions=frozenset({Permission.READ}),
             namespaces=frozenset({self.namespace}),
+            only_in={},
             prefixes=(self.prefix,) if self.prefix else (),
             expires_at=min(self.expires_at, parent.expires_at or self.expires_at),
         )
@@ -131,7 +132,7 @@ class StreamTokenClaims(NamedTuple):
             and self.name in (stored.namespace, _title_hash(stored.title))
         )
         return structs.replace(
-            parent, permissions=frozenset({Permission.EVALUATE}), namespaces=allowed
+            parent, permissions=frozenset({Permission.EVALUATE}), namespaces=allowed, only_in={}
         )
 
 

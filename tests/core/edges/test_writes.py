@@ -3,10 +3,17 @@
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.operations import Delete, DeleteNamespace, Ending, Operation, Put
-from kvp2p.core.data.row import chunk_id
+from kvp2p.core.data.operations import (
+    Delete,
+    DeleteNamespace,
+    Ending,
+    Operation,
+    Put,
+    encode_amount,
+)
+from kvp2p.core.data.row import chunk_id, row_body
 from kvp2p.core.data.sites import Rights
-from kvp2p.core.data.system_rows import Permission, hash_token
+from kvp2p.core.data.system_rows import Permission, decode_token, hash_token
 from kvp2p.core.edges import events
 from kvp2p.core.edges.messages import (
     EdgeProof,
@@ -117,6 +124,25 @@ def test_member_refuses_what_token_or_edge_does_not_permit(
     world.add_token("reader", permissions=frozenset({Permission.READ}))
     assert edge.outcome(edge.write(operation, token=token)).code == code
     assert not world.member.submitted
+
+
+def test_token_is_never_wider_at_an_edge_than_at_a_member() -> None:
+    world, edge = writable()
+    both = frozenset({Permission.READ, Permission.WRITE})
+    elsewhere = frozenset({SECRETS})
+    key = world.add_token("reads", permissions=both, only_in={Permission.WRITE: elsewhere})
+    world.add_token("writes", permissions=both, only_in={Permission.READ: elsewhere})
+    world.run(1)
+    with edge.store.read() as txn:
+        reduced = decode_token(key, row_body(txn.row(SYSTEM_NAMESPACE, key) or b""))
+    assert reduced.only_in == {Permission.WRITE: frozenset()}
+    assert reduced.allows(Permission.READ, MENU, None)
+    assert not reduced.allows(Permission.WRITE, MENU, None)
+    counter = Put(MENU, b"n", encode_amount(0), is_increment=True)
+    assert edge.outcome(edge.write(PUT, token=b"reads")).code == "forbidden"
+    assert edge.outcome(edge.write(counter, token=b"writes")).code == "forbidden"
+    assert not world.member.submitted
+    assert edge.outcome(edge.write(PUT, token=b"writes")).ending is Ending.ACKED
 
 
 def test_member_checks_each_key_against_the_prefixes_of_the_token() -> None:

@@ -34,6 +34,7 @@ SECTIONS: Final = {
         "TOKEN_ANCESTORS_MAX": "ancestors of a token",
         "TOKEN_NAME_CHARS_MAX": "the name of a token",
         "TOKEN_EXPIRES_AT_MAX": "`expires_at` of a token, in unix seconds, must be below",
+        "TOKEN_NAMESPACES_MAX": "namespaces that a token names, in all its lists together",
         "TOKEN_PREFIXES_MAX": "key prefixes of a token",
         "TOKEN_ADDRESSES_MAX": "address ranges of a token",
         "TOKEN_REQUESTS_PER_SECOND_MAX": "`requests_per_second` of a token",

@@ -76,6 +76,7 @@ LIMITS: dict[str, dict[str, Any]] = {
     "child": {"requests_per_second": 6, "ancestors": (_PARENT,)},
     "sibling": {"bytes_per_second": 4_000, "ancestors": (_PARENT,), "prefixes": (b"a",)},
     "one-namespace": {"namespaces": frozenset({OTHER_NAMESPACE})},
+    "reads-one": {"only_in": {Permission.READ: frozenset({OTHER_NAMESPACE})}},
 }
 
 

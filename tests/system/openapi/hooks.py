@@ -42,7 +42,7 @@ REFUSALS = (
     ("POST /v1/{namespace}$", "1 to 256 operations"),  # only `batch` allows more
     ("POST .*#url_token", "a key or a prefix"),
     ("POST /admin/v1/join-tokens", "only for (edges|members)|must be from"),
-    ("POST /admin/v1/tokens", "limited to prefixes"),
+    ("POST /admin/v1/tokens", "limited to prefixes|only_in has|create two tokens"),
     ("PUT .*/storage", "only the storage"),
     # JSON Schema counts characters, and not bytes.
     ("[A-Z]+ /v1/", "(key|prefix)_too_long|metadata_too_large|bytes with their names"),

@@ -236,6 +236,10 @@ def _check(
             held.add(namespace)
     if any(write.namespace not in held and reads_its_key(write) for write in writes):
         raise RequestError("member_required", _WOULD_REVEAL)
+    for put in operations:
+        is_counter = isinstance(put, Put) and put.is_increment  # its outcome reveals the value
+        if is_counter and not token.allows(Permission.READ, put.namespace, None, keys):
+            raise RequestError("forbidden", f"the token {token.name!r} may not read this counter")
     uploaded = {chunk for _, chunks in writer.uploads.values() for chunk in chunks}
     if not uploaded.issuperset(chunks_of(operations)):
         raise RequestError("unavailable", "the link to the member has changed during the upload")

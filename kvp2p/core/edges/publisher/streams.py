@@ -18,8 +18,6 @@ from hashlib import blake2b
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from msgspec import structs
-
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey
 from kvp2p.core.data.row import (
@@ -116,12 +114,10 @@ def system_row_of(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
         token = decode_token(key, row_body(row))
     except RemoteProtocolError:
         return None
-    held = token.namespaces
-    if held is not None:
-        held = held & holding.namespaces | held & holding.write_only
-    if token.account not in holding.accounts or held == frozenset():
+    token = token.within(holding.namespaces, holding.write_only)
+    if token.account not in holding.accounts or token.namespaces == frozenset():
         return None
-    _, value = encode_token(structs.replace(token, namespaces=held))
+    _, value = encode_token(token)
     reduced = encode_row(Kind.VALUE, value, None, row_expires_at(row), row_version(row))
     return SYSTEM_NAMESPACE, key, reduced
 

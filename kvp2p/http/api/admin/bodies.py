@@ -70,6 +70,9 @@ def _valid_values(kind: inspect.Type) -> _ValidValues:
         case inspect.CollectionType(item_type=item, min_length=least, max_length=most):
             length = _length(least, most, "items")
             valid = _ValidValues(f"a list{length} (each {_valid_values(item).text})", most)
+        case inspect.DictType(value_type=value):
+            valid = _valid_values(value)
+            valid = valid._replace(text=f"an object, of which each value is {valid.text}")
         case inspect.StrType(min_length=least, max_length=most):
             valid = _ValidValues(f"a string{_length(least, most, 'characters')}", most)
         case inspect.IntType(ge=least, le=most):

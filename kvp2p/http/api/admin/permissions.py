@@ -56,7 +56,7 @@ class ClusterPermissions:
             yield view, self._token_checker.token(view, authorization)
 
     def namespaces(self, view: View, token: Token) -> list[StoredNamespace]:
-        """Return the namespaces that a token may see."""
+        """Return the namespaces that a token may read."""
         return self._token_checker.namespaces(view, token)
 
     def used_namespace(self, view: View, token: Token, segment: bytes) -> StoredNamespace:
@@ -74,7 +74,7 @@ class ClusterPermissions:
         token.
         """
         with self.view_for_any_token(request) as (_, token):
-            if permission is Permission.METRICS and Permission.READ in token.permissions:
+            if permission is Permission.METRICS and token.allows(Permission.READ, None, None):
                 permission = Permission.READ  # it includes the metrics
         if not self.replica.is_edge:
             return self.require(request, permission)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -43,6 +43,7 @@ from kvp2p.core.limits import (
     KEY_BYTES_MAX,
     TOKEN_ANCESTORS_MAX,
     TOKEN_NAME_CHARS_MAX,
+    TOKEN_NAMESPACES_MAX,
     TOKEN_PREFIXES_MAX,
     WRITE_DEADLINE_MS,
 )
@@ -58,6 +59,8 @@ from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.store.reads.replica import Replica, View
 
 _REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
+# The namespaces of each permission. None means the whole account.
+Scopes = Mapping[Permission, frozenset[NamespaceId] | None]
 
 
 class AdminTokens:
@@ -77,7 +80,7 @@ class AdminTokens:
         """Create a token. Only this response contains its text."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         asked = await read_request(request, TokenRequest)
-        if asked.namespaces is not None:  # this node may lack the latest titles
+        if asked.namespaces or asked.only_in:  # this node may lack the latest titles
             require_acked(await self._node.read_index())
         with self._permissions.view(request, Permission.ADMIN) as (view, creator):
             text, token = _requested_token(asked, creator, view, self._permissions.replica)
@@ -110,8 +113,7 @@ def new_token(
     parent: Token,
     name: object,
     account: AccountId,
-    permissions: frozenset[Permission],
-    namespaces: frozenset[NamespaceId] | None,
+    scopes: Scopes,
     expires_at: int,
     requests_per_second: int = 0,
     bytes_per_second: int = 0,
@@ -120,9 +122,12 @@ def new_token(
 ) -> tuple[str, Token]:
     """Return the secret text of a new token, and the record that the caller must store.
 
-    `system_rows.Token` explains the parameters. Raises RequestError if the name or the prefixes are
-    invalid, or the token would have more than `parent`. The leader checks the number of tokens.
+    `system_rows.Token` explains the parameters. Raises RequestError if the name, the scopes or the
+    prefixes are invalid, or the token would have more than `parent`. The leader checks the number
+    of tokens.
     """
+    permissions = frozenset(scopes)
+    namespaces, only_in = _stored_scopes(scopes)
     text = f"kv_{secrets.token_urlsafe(32)}"
     token_hash = system_rows.hash_token(text)
     created_ms = time.time_ns() // 1_000_000
@@ -139,8 +144,41 @@ def new_token(
         bytes_per_second,
         addresses,
         prefixes=_parse_prefixes(prefixes, permissions),
+        only_in=only_in,
     )
     return text, child_of(view.transaction, parent, wanted)
+
+
+def _stored_scopes(
+    scopes: Scopes,
+) -> tuple[frozenset[NamespaceId] | None, dict[Permission, frozenset[NamespaceId]]]:
+    """Return the fields `namespaces` and `only_in` of a token. Raises RequestError."""
+    limited = {permission: there for permission, there in scopes.items() if there is not None}
+    namespaces = frozenset().union(*limited.values()) if len(limited) == len(scopes) else None
+    only_in = {permission: there for permission, there in limited.items() if there != namespaces}
+    if only_in and Permission.ADMIN in scopes:
+        raise RequestError(
+            "bad_request",
+            "a token with the permission admin has the same rights in all its namespaces; "
+            "create two tokens",
+        )
+    count = sum(map(len, (namespaces or (), *only_in.values())))
+    if count > TOKEN_NAMESPACES_MAX:
+        raise RequestError(
+            "bad_request",
+            f"the lists of the token would name {count} namespaces; the limit is "
+            f"{TOKEN_NAMESPACES_MAX}. Give it a permission for the whole account instead",
+            TOKEN_NAMESPACES_MAX,
+        )
+    return namespaces, only_in
+
+
+def grouped_scopes(token: Token) -> dict[frozenset[NamespaceId] | None, list[Permission]]:
+    """Return the permissions of a token, grouped by the namespaces in which they hold."""
+    groups: dict[frozenset[NamespaceId] | None, list[Permission]] = {}
+    for permission in sorted(token.permissions):
+        groups.setdefault(token.only_in.get(permission, token.namespaces), []).append(permission)
+    return groups
 
 
 def token_creation(token: Token) -> Put:
@@ -273,6 +311,10 @@ def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
         bytes_per_second=token.bytes_per_second,
         addresses=list(token.addresses),
         prefixes=[prefix.decode("utf-8", "replace") for prefix in token.prefixes],
+        only_in={
+            permission.value: sorted(namespace.hex() for namespace in there)
+            for permission, there in token.only_in.items()
+        },
         ancestors=[ancestor.token_id for ancestor in token.ancestors],
         token=text,
         version=version,
@@ -288,7 +330,7 @@ def _requested_token(
         account = AccountId(bytes.fromhex(asked.account))
         if find_account(view, account) is None:
             raise RequestError("bad_request", f"no account has the id {asked.account}")
-    namespaces = _find_namespaces(asked.namespaces, account, replica) if asked.namespaces else None
+    scopes = _requested_scopes(asked, account, replica)
     if asked.expires_at is not None and asked.expires_at <= time.time():
         raise RequestError(
             "bad_request", "expires_at must be a time in the future, in unix seconds"
@@ -298,14 +340,29 @@ def _requested_token(
         parent=creator,
         name=asked.name,
         account=account,
-        permissions=frozenset(asked.permissions),
-        namespaces=namespaces,
+        scopes=scopes,
         expires_at=asked.expires_at or 0,
         requests_per_second=asked.requests_per_second or 0,
         bytes_per_second=asked.bytes_per_second or 0,
         addresses=parse_addresses(asked.addresses),
         prefixes=asked.prefixes,
     )
+
+
+def _requested_scopes(asked: TokenRequest, account: AccountId, replica: Replica) -> Scopes:
+    namespaces = _find_namespaces(asked.namespaces, account, replica) if asked.namespaces else None
+    scopes = dict.fromkeys(asked.permissions, namespaces)
+    for name, titles in (asked.only_in or {}).items():
+        if name not in scopes:
+            raise RequestError(
+                "bad_request", f"only_in has {name[:80]!r}, which is not one of the permissions"
+            )
+        there = scopes[Permission(name)] = _find_namespaces(titles, account, replica)
+        if namespaces is not None and not there <= namespaces:
+            raise RequestError(
+                "bad_request", f"only_in has a namespace for {name} that is not in namespaces"
+            )
+    return scopes
 
 
 def _parse_prefixes(value: object, permissions: frozenset[Permission]) -> tuple[bytes, ...]:

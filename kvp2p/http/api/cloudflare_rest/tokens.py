@@ -6,7 +6,7 @@ account or one namespace. Cloudflare has no name for a namespace as a resource, 
 own: `kvp2p.namespace.{id}`. The field `prefixes` of a token is also an extension.
 Keeps true:
 * A token never permits more than its policies. Policies that kvp2p cannot enforce are rejected:
-  denials, different resources in one token, and conditions other than `request_ip`.
+  denials, resources of several accounts, and conditions other than `request_ip`.
 * An admin can create tokens only for accounts that the admin's own token may administer.
 * The text of a token is only in the response to the request that creates it.
 In and out: calls of an admin in, responses out. `verify` and `permission_groups` accept every
@@ -28,7 +28,14 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId
-from kvp2p.http.api.admin.tokens import all_tokens, new_token, revoke_token, token_creation
+from kvp2p.http.api.admin.tokens import (
+    Scopes,
+    all_tokens,
+    grouped_scopes,
+    new_token,
+    revoke_token,
+    token_creation,
+)
 from kvp2p.http.api.cloudflare_rest.accounts import accessible_accounts, account_in_path
 from kvp2p.http.api.cloudflare_rest.call import Authorizer, Call
 from kvp2p.http.api.cloudflare_rest.envelope import result_response, translate_outcome
@@ -137,16 +144,15 @@ class Tokens:
                         "bad_request",
                         f"{name} is not supported here; without it the token would permit too much",
                     )
-            permissions, resources = _parse_policies(fields.get("policies"))
-            account, namespaces = self._account_and_namespaces(resources, accounts)
+            policies = _parse_policies(fields.get("policies"))
+            account, scopes = self._account_and_scopes(policies, accounts)
             expires_at = _parse_expires_at(fields.get("expires_on"))
             text, token = new_token(
                 view,
                 self._credentials.token(view, call),
                 fields.get("name"),
                 account,
-                permissions,
-                namespaces,
+                scopes,
                 expires_at,
                 addresses=_parse_condition(fields.get("condition")),
                 prefixes=fields.get("prefixes"),
@@ -194,44 +200,43 @@ class Tokens:
             raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
         return found
 
-    def _account_and_namespaces(
-        self, resources: Collection[str], accounts: Collection[AccountId]
-    ) -> tuple[AccountId, frozenset[NamespaceId] | None]:
-        """Translate the resources of a policy into an account and some of its namespaces.
+    def _account_and_scopes(
+        self, resources_of: Mapping[Permission, set[str]], accounts: Collection[AccountId]
+    ) -> tuple[AccountId, Scopes]:
+        """Translate the resources of each permission into one account and its namespaces.
 
-        A policy for the whole account has None instead of a list of namespaces. `accounts` are the
-        accounts that the caller administers.
+        `accounts` are the accounts that the caller administers.
         """
         whole = {ACCOUNT_RESOURCE + account.hex(): account for account in accounts}
-        if len(resources) == 1 and (only := next(iter(resources))) in whole:
-            return whole[only], None
         known = {
             NAMESPACE_RESOURCE + namespace.namespace.hex(): namespace
             for namespace in self._credentials.replica.namespaces()
         }
-        named = [
-            known[resource]
+        owners = {
+            known[resource].account if resource in known else whole.get(resource)
+            for resources in resources_of.values()
             for resource in resources
-            if resource in known and known[resource].account in accounts
-        ]
-        owners = {namespace.account for namespace in named}
-        if len(named) < len(resources) or len(owners) != 1:
+        }
+        owner = owners.pop()
+        if owners or owner is None or owner not in accounts:
             raise RequestError(
                 "bad_request",
-                f"resources must be one account that you administer ({ACCOUNT_RESOURCE}ID), "
-                f"or namespaces of one such account ({NAMESPACE_RESOURCE}ID)",
+                f"all resources must be of one account that you administer: {ACCOUNT_RESOURCE}ID "
+                f"for the account, or {NAMESPACE_RESOURCE}ID for one of its namespaces",
             )
-        return owners.pop(), frozenset(namespace.namespace for namespace in named)
+        return owner, {
+            permission: frozenset(known[resource].namespace for resource in resources)
+            if resources.isdisjoint(whole)
+            else None
+            for permission, resources in resources_of.items()
+        }
 
 
-def _parse_policies(policies: object) -> tuple[frozenset[Permission], frozenset[str]]:
-    """Return the permissions and resources of all policies. Raises RequestError if a policy is
-    invalid.
-    """
+def _parse_policies(policies: object) -> dict[Permission, set[str]]:
+    """Return the resources of each permission. Raises RequestError if a policy is invalid."""
     if not isinstance(policies, list) or not policies:
         raise RequestError("bad_request", "policies must be a non-empty list")
-    permissions: frozenset[Permission] = frozenset()
-    scopes = set()
+    resources_of: dict[Permission, set[str]] = {}
     for policy in policies:
         match policy:
             case {
@@ -239,20 +244,15 @@ def _parse_policies(policies: object) -> tuple[frozenset[Permission], frozenset[
                 "permission_groups": [_, *_] as groups,
                 "resources": dict() as resources,
             }:
-                for group in groups:
-                    permissions |= _parse_permissions(group)
-                scopes.add(_parse_resources(resources))
+                named = _parse_resources(resources)
+                for permission in frozenset().union(*map(_parse_permissions, groups)):
+                    resources_of.setdefault(permission, set()).update(named)
             case _:
                 raise RequestError(
                     "bad_request",
                     "a policy must have effect: allow, permission_groups and resources",
                 )
-    if len(scopes) > 1:
-        raise RequestError(
-            "bad_request",
-            "all policies of a token must have the same resources; create a token for each",
-        )
-    return permissions, scopes.pop()
+    return resources_of
 
 
 def _parse_permissions(group: object) -> frozenset[Permission]:
@@ -326,27 +326,39 @@ def _expiry_as_json(token: Token) -> dict[str, object]:
     return {"expires_on": _time(token.expires_at)} if token.expires_at else {}
 
 
-def _as_json(token: Token) -> dict[str, object]:
-    """Return a token in Cloudflare's form.
+def _policy_as_json(
+    token: Token, permissions: Collection[Permission], namespaces: frozenset[NamespaceId] | None
+) -> dict[str, object]:
+    """Return the policy for some permissions of a token.
 
     Cloudflare has no permission group for writing alone. So a token that may write but not read is
     shown with the group that permits both.
     """
-    groups = [
-        group_id for group_id, (_, granted) in _GROUPS.items() if granted <= token.permissions
-    ]
-    if Permission.ADMIN in token.permissions:
+    groups = [group_id for group_id, (_, granted) in _GROUPS.items() if granted <= {*permissions}]
+    if Permission.ADMIN in permissions:
         groups = [ADMIN_GROUP]
-    elif Permission.WRITE in token.permissions:
+    elif Permission.WRITE in permissions:
         groups = [
             WRITE_GROUP,
             *(group_id for group_id in groups if group_id not in {READ_GROUP, WRITE_GROUP}),
         ]
-    prefixes = [prefix.decode("utf-8", "replace") for prefix in token.prefixes]
-    if token.namespaces is None:
+    if namespaces is None:
         resources = [ACCOUNT_RESOURCE + token.account.hex()]
     else:
-        resources = [NAMESPACE_RESOURCE + namespace.hex() for namespace in sorted(token.namespaces)]
+        resources = [NAMESPACE_RESOURCE + namespace.hex() for namespace in sorted(namespaces)]
+    return {
+        "id": token.token_id,
+        "effect": "allow",
+        "permission_groups": [
+            {"id": group_id, "name": _GROUPS[group_id][0]} for group_id in groups
+        ],
+        "resources": dict.fromkeys(resources, "*"),
+    }
+
+
+def _as_json(token: Token) -> dict[str, object]:
+    """Return a token in Cloudflare's form."""
+    prefixes = [prefix.decode("utf-8", "replace") for prefix in token.prefixes]
     return {
         "id": token.token_id,
         "name": token.name,
@@ -357,13 +369,7 @@ def _as_json(token: Token) -> dict[str, object]:
         **({"parent": token.ancestors[-1].token_id} if token.ancestors else {}),  # only in kvp2p
         **({"prefixes": prefixes} if prefixes else {}),
         "policies": [
-            {
-                "id": token.token_id,
-                "effect": "allow",
-                "permission_groups": [
-                    {"id": group_id, "name": _GROUPS[group_id][0]} for group_id in groups
-                ],
-                "resources": dict.fromkeys(resources, "*"),
-            }
+            _policy_as_json(token, permissions, namespaces)
+            for namespaces, permissions in grouped_scopes(token).items()
         ],
     }

@@ -59,7 +59,7 @@ _REFETCH: Final = b'event: message\ndata: {"type":"refetchEvaluation","etag":"'
 _PROXY_PATH: Final = re.compile(rb"\nx-forwarded-prefix: *((?:/[\w.~-]++)++)/?\r", re.IGNORECASE)
 _NO_NAMESPACE: Final = (
     "/ofrep needs a token that has exactly one namespace of flags at this node; create one with "
-    "`kvp2p token create NAME -p evaluate -n NAMESPACE`, or use /flags/NAMESPACE/ofrep"
+    "`kvp2p token create NAME --evaluate NAMESPACE`, or use /flags/NAMESPACE/ofrep"
 )
 _ALL: Final = (
     b'{"flags":[%b],"eventStreams":[{"type":"sse",'

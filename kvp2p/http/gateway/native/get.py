@@ -164,7 +164,7 @@ class GetHandler:
         return b"[%b]" % b",".join(items)
 
     def namespaces(self, exchange: Exchange) -> Response:
-        """Answer GET of /v1: the namespaces that the token may see, in the order of their ids.
+        """Answer GET of /v1: the namespaces that the token may read, in the order of their ids.
 
         `?name=` selects one by its title or id. A token that may only write can do that, too.
         """
@@ -174,9 +174,12 @@ class GetHandler:
         name = parse_query(exchange.query, frozenset({b"name"})).get(b"name")
         if name is not None:
             segment = quote(name, safe="").encode("ascii")
-            can_read = token.has(READ) and not checker.is_write_only(view, token.account, segment)
-            permission = READ if can_read else Permission.WRITE
-            seen = [checker.namespace(view, token, segment, permission, keys=())]
+            try:
+                seen = [checker.namespace(view, token, segment, READ, keys=())]
+            except RequestError:
+                if not token.has(Permission.WRITE):
+                    raise
+                seen = [checker.namespace(view, token, segment, Permission.WRITE, keys=())]
         elif token.has(READ):
             seen = checker.namespaces(view, token)
         else:

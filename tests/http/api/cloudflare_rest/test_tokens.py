@@ -80,6 +80,24 @@ async def test_token_for_one_namespace_sees_no_other_namespace(short_tmp_path: P
         ] == 404
 
 
+async def test_each_policy_holds_for_its_own_resources(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
+        rest.writer.write(CreateNamespace(OTHER, rest.account, "other"))
+        policies = [
+            policy(READ_GROUP, ACCOUNT_RESOURCE + rest.account.hex()),
+            policy(WRITE_GROUP, NAMESPACE_RESOURCE + OTHER.hex()),
+        ]
+        for _ in range(2):  # the second time with the policies that the first token shows
+            made = await rest.result("POST", USER_TOKENS, json={"name": "t", "policies": policies})
+            headers = {"Authorization": f"Bearer {made['value']}"}
+            for namespace, status in ((NAMESPACE, 403), (OTHER, 200)):
+                here = f"{rest.namespaces}/{namespace.hex()}"
+                put = await rest.client.put(f"{here}/values/k", content=b"v", headers=headers)
+                listed = await rest.client.get(f"{here}/keys", headers=headers)
+                assert (put.status_code, listed.status_code) == (status, 200)
+            policies = made["policies"]
+
+
 async def test_token_works_until_it_is_deleted_and_lists_hide_its_text(
     short_tmp_path: Path,
 ) -> None:
@@ -130,13 +148,12 @@ async def test_policies_that_a_token_cannot_express_are_rejected(short_tmp_path:
             {"policies": []},
             {"policies": [5]},
             {"policies": [policy(READ_GROUP)]},
-            {"policies": [policy(READ_GROUP, whole, single)]},
             {"policies": [policy(READ_GROUP, ACCOUNT_RESOURCE + "0" * 32)]},
             {"policies": [policy("0" * 32, whole)]},
             {"policies": [policy(READ_GROUP, whole, effect="deny")]},
             {"policies": [policy(READ_GROUP, whole, permission_groups=[])]},
             {"policies": [policy(READ_GROUP, whole, resources={whole: {"x": "*"}})]},
-            {"policies": [good, policy(WRITE_GROUP, single)]},
+            {"policies": [good, policy(ADMIN_GROUP, single)]},
             {"policies": [good], "condition": {"request_ip": {"in": ["127.0.0.1/8"]}}},
             {"policies": [good], "condition": {"request_ip": {"on": ["127.0.0.1"]}}},
             {"policies": [good], "condition": {"request_ip": {"in": "127.0.0.1"}}},
