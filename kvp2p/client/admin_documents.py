@@ -88,7 +88,10 @@ class EncryptionStatus(Struct, kw_only=True):
 
 
 class NamespaceStatus(Struct, kw_only=True):
-    """The totals of a namespace. `rows` also counts tombstones."""
+    """The totals of a namespace. `rows` also counts tombstones.
+
+    A status with too many namespaces has one of these without an `id`: the sum of all.
+    """
 
     id: str = ""
     title: str = ""

@@ -515,8 +515,12 @@ class Calls:
         return UrlToken(document["token"], document["expires_at"])
 
     def namespaces(self, *, linearizable: bool = False) -> Plan[tuple[Namespace, ...]]:
-        """Return the namespaces that the token may see. `linearizable` works as in `get`."""
-        document = _document((yield from self._nodes.read("/v1", linearizable=linearizable)))
+        """Return the namespaces that the token may read. `linearizable` works as in `get`."""
+        listed, target = [], "/v1"
+        while target:
+            page = _document((yield from self._nodes.read(target, linearizable=linearizable)))
+            listed += page["namespaces"]
+            target = f"/v1?cursor={page['cursor']}" if "cursor" in page else ""
         return tuple(
             Namespace(
                 fields["id"],
@@ -524,7 +528,7 @@ class Calls:
                 bucket_threshold=fields.get("bucket_threshold", 0),
                 has_flags=fields.get("has_flags", False),
             )
-            for fields in document["namespaces"]
+            for fields in listed
         )
 
     def namespace_id(self, namespace: str, *, linearizable: bool = False) -> Plan[str]:

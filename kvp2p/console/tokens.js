@@ -43,7 +43,11 @@ export function tokensPage(root, signal) {
       read("tokens"),
       read("accounts"),
       // Only the status has the namespaces of other accounts, but it needs the node process.
-      read("status").catch(() => read("self")),
+      // With too many namespaces, it has only their sum.
+      read("status").then(
+        (status) => (status.namespaces[0]?.id === "" ? read("self") : status),
+        () => read("self"),
+      ),
     ]);
     const titles = new Map(namespaces.map(({ id, title }) => [id, shown(title)]));
     const titleOf = (id) => titles.get(id) ?? id.slice(0, 8);

@@ -27,7 +27,9 @@ EXPIRES_AT_MAX: Final = 2**53 - 1
 EXPIRES_IN_MAX: Final = EXPIRES_AT_MAX // 2
 CACHE_TTL_SECONDS_MIN: Final = 30
 NAMESPACE_TITLE_CHARS_MAX: Final = 512
-NAMESPACES_PER_ACCOUNT_MAX: Final = 1_000
+NAMESPACES_PER_ACCOUNT_DEFAULT: Final = 1_000  # as at Cloudflare
+NAMESPACES_PER_ACCOUNT_MAX: Final = 20_000  # of a quota: one for each of EDGES_MAX sites
+LISTED_NAMESPACES_MAX: Final = 1_000  # in one page of their list, and in a status
 # A deleted namespace is hidden for this long. Guess: a mistake is noticed within a week.
 KEEP_DELETED_S: Final = 7 * 86_400
 KEEP_DELETED_S_MAX: Final = 365 * 86_400  # guess: longer than any useful setting

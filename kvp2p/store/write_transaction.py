@@ -84,7 +84,7 @@ class WriteCache:
     """
 
     facts: dict[bytes, Any] = field(default_factory=dict)
-    totals: dict[NamespaceId, NamespaceTotals] | None = None  # in byte order
+    totals: dict[NamespaceId, NamespaceTotals] | None = None
     tail: Tail | None = None
     state_hash: int = 0  # the sum of the hashes in `totals`
 
@@ -527,7 +527,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         return self._all_totals().get(namespace)
 
     def all_totals(self) -> Iterator[tuple[NamespaceId, NamespaceTotals]]:
-        return iter(self._all_totals().items())
+        return iter(sorted(self._all_totals().items()))
 
     @property
     def state_hash(self) -> int:
@@ -544,8 +544,6 @@ class StoreWriteTransaction(StoreReadTransaction):
             everything.pop(namespace, None)
         else:
             everything[namespace] = totals
-            if before is None:
-                cache.totals = dict(sorted(everything.items()))
         self._changed_totals[namespace] = None
 
     def set_usage(self, account: AccountId, usage: Usage) -> None:

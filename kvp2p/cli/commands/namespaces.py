@@ -470,7 +470,7 @@ def change_quota(
     default for an hour. A lower quota removes nothing.
 
     The word `default` restores a default: no limit of bytes and keys, 500 tokens, and 1000
-    namespaces.
+    namespaces. The quota of namespaces can be raised to 20000.
 
     Examples:
       kvp2p account quota shop --bytes 10GiB --keys 1000000

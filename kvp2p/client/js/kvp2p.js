@@ -303,7 +303,14 @@ export class Client {
   }
 
   async namespaces({ linearizable, signal } = {}) {
-    return (await this.#json({ path: "/v1", linearizable }, signal)).namespaces;
+    const listed = [];
+    let cursor;
+    do {
+      const page = await this.#json({ path: "/v1", query: { cursor }, linearizable }, signal);
+      listed.push(...page.namespaces);
+      ({ cursor } = page);
+    } while (cursor);
+    return listed;
   }
 
   async createNamespace(title, { signal } = {}) {

@@ -30,7 +30,8 @@ export function keysPage(root, signal, title) {
   fill(root, heading(1, path, size, actions), problem.element, content);
 
   async function load() {
-    const { namespaces } = await admin("GET", "self", { signal });
+    const target = `self?title=${encodeURIComponent(title)}`;
+    const { namespaces } = await admin("GET", target, { signal });
     const namespace = namespaces.find((listed) => listed.title === title);
     size.textContent = namespace ? count(namespace.keys, "key") : "";
     if ((namespace?.id ?? null) === shownId) return;

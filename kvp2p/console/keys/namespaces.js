@@ -13,6 +13,7 @@ import { editKey } from "./key_editor.js";
 
 const POLL_MS = 5_000;
 const ROWS_WITHOUT_FILTER_MAX = 12;
+const ROWS_MAX = 500; // a browser takes seconds to draw 20 000
 
 export function namespacesPage(root, signal) {
   const { client, may } = session;
@@ -55,7 +56,7 @@ export function namespacesPage(root, signal) {
     };
     const hint = may.create_namespaces && "Each key belongs to a namespace. Create the first one.";
     const none = wanted ? empty("No title matches") : empty("This token sees no namespaces", hint);
-    patch(list, rows.length ? table("Namespaces", rows, columns) : none);
+    patch(list, rows.length ? firstRows("Namespaces", rows, columns) : none);
     drawDeleted(deleted.filter(matches));
   }
 
@@ -73,7 +74,7 @@ export function namespacesPage(root, signal) {
     };
     const section = [
       heading(2, "Deleted namespaces", note("They take disk space while they are kept.")),
-      table("Deleted namespaces", rows, columns),
+      firstRows("Deleted namespaces", rows, columns),
     ];
     patch(deletedList, rows.length ? section : []);
   }
@@ -137,6 +138,11 @@ export function namespacesPage(root, signal) {
     if (isBack) toast("Undeleted.");
     refresh();
   }
+}
+
+function firstRows(name, rows, columns) {
+  const more = `These are ${ROWS_MAX} of ${number(rows.length)}. The filter finds the others.`;
+  return [table(name, rows.slice(0, ROWS_MAX), columns), rows.length > ROWS_MAX && note(more)];
 }
 
 function storageOf({ bucket_threshold: threshold, is_moving: isMoving }) {

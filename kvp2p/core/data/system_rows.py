@@ -54,7 +54,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.limits import (
     KEEP_DELETED_S,
     KEEP_DELETED_S_MAX,
-    NAMESPACES_PER_ACCOUNT_MAX,
+    NAMESPACES_PER_ACCOUNT_DEFAULT,
     REPLACE_VOTER_S,
     TOKENS_PER_ACCOUNT_DEFAULT,
     VOTERS_DEFAULT,
@@ -117,7 +117,7 @@ class Quota(MapStruct, frozen=True, omit_defaults=True):
     bytes: int | None = field(name="bytes", default=None)
     keys: int | None = field(name="keys", default=None)
     tokens: int = field(name="tokens", default=TOKENS_PER_ACCOUNT_DEFAULT)
-    namespaces: int = field(name="namespaces", default=NAMESPACES_PER_ACCOUNT_MAX)
+    namespaces: int = field(name="namespaces", default=NAMESPACES_PER_ACCOUNT_DEFAULT)
 
 
 DEFAULT_QUOTA: Final = Quota()

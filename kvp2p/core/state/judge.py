@@ -18,7 +18,7 @@ In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 from functools import lru_cache
 from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
@@ -90,12 +90,12 @@ from kvp2p.core.limits import (
     ENTRY_BYTES_MAX,
     GROUP_FLAG_BYTES_MAX,
     MEMBERS_MAX,
-    NAMESPACES_PER_ACCOUNT_MAX,
     SMALL_FLAG_WRITE_BYTES,
 )
 from kvp2p.core.state.apply_purge import plan_purge
 from kvp2p.core.state.batches import PurgeLimits
 from kvp2p.core.state.lost_ranges import is_lost
+from kvp2p.core.state.namespace_table import NamespaceCache
 from kvp2p.core.state.quotas import QuotaJudge, is_system_put
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
 
@@ -106,6 +106,7 @@ _REVOKED: Final = (
         "last_admin_token", "another admin token was just revoked, so this may be the last one"
     ),
 )
+_DISPLACED_MAX: Final = 1_000  # hidden namespaces that one delete removes; they fit into an entry
 _TOO_MANY_MEMBERS: Final = refused(
     "member_limit",
     f"the cluster has {MEMBERS_MAX} members, which is the limit. Join as an edge, with a token "
@@ -163,13 +164,19 @@ class Judgement(NamedTuple):
     entries: tuple[LogEntry, ...]
 
 
-def judge(txn: ReadTransaction, group: WriteGroup) -> Judgement:
-    """Judge a group. The store may have applied a part of the group's tail meanwhile."""
-    return _Judge(txn, group).judge()
+def judge(
+    txn: ReadTransaction, group: WriteGroup, cache: NamespaceCache | None = None
+) -> Judgement:
+    """Judge a group. The store may have applied a part of the group's tail meanwhile.
+
+    Without a `cache` that the caller keeps, each change of a namespace reads all of them.
+    """
+    return _Judge(txn, group, cache or NamespaceCache()).judge()
 
 
 class _Judge:
-    def __init__(self, txn: ReadTransaction, group: WriteGroup) -> None:
+    def __init__(self, txn: ReadTransaction, group: WriteGroup, cache: NamespaceCache) -> None:
+        self._cache = cache
         self._txn = txn.ignoring_losses()  # `_refusal` checks them
         self._group = group
         # The leader has begun its term with an entry, which has the nonce.
@@ -235,7 +242,7 @@ class _Judge:
         namespace, created = None, False  # the result of the last CreateNamespace
         for operation in operations:
             if isinstance(operation, CreateNamespace):
-                current = self._namespaces_of(operation.account).get(operation.title)
+                current = self._holder_of(operation.account, operation.title)
                 created = current is None
                 namespace = operation.namespace if current is None else current[0]
                 if current is not None:
@@ -478,10 +485,9 @@ class _Judge:
                     return _no_namespace(namespace)
                 return _NOT_EMPTY if operation.if_empty and self._has_keys(namespace) else None
             case CreateNamespace(namespace=namespace, account=account, title=title):
-                titles = self._namespaces_of(account)
-                if title in titles:
+                if self._holder_of(account, title) is not None:
                     return None
-                if (refusal := self._count_refusal(account, len(titles))) is not None:
+                if (refusal := self._quotas.namespace_refusal(account)) is not None:
                     return refusal
                 row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
                 if row is not None or namespace == SYSTEM_NAMESPACE:
@@ -505,20 +511,11 @@ class _Judge:
                 count += (stored is None or is_tombstone(stored)) - is_tombstone(row)
         return count > 0 or any(lost.namespace == namespace for lost in self._txn.lost_ranges)
 
-    def _count_refusal(self, account: AccountId, count: int) -> Outcome | None:
-        """Refuse one more namespace if an account that has `count` of them is at its limit."""
-        limit = min(self._quotas.quota(account).namespaces, NAMESPACES_PER_ACCOUNT_MAX)
-        if count < limit:
-            return None
-        return refused(
-            "namespace_limit", f"the account has {count} namespaces; the limit is {limit}"
-        )
-
     def _rename_refusal(self, operation: RenameNamespace) -> Outcome | None:
         current = self._namespace(operation.namespace)
         if current is None or not self._is_live(operation.namespace):
             return _no_namespace(operation.namespace)
-        holder = self._namespaces_of(current.account).get(operation.title)
+        holder = self._holder_of(current.account, operation.title)
         if holder is None or holder[0] == operation.namespace:
             return None
         return _title_taken(holder[0])
@@ -529,10 +526,9 @@ class _Judge:
         if current is None or not self._is_hidden(namespace):
             message = f"there is no deleted namespace {namespace.hex()}"
             return refused("namespace_not_found", message)
-        titles = self._namespaces_of(current.account)
-        if operation.title in titles:
-            return _title_taken(titles[operation.title][0])
-        refusal = self._count_refusal(current.account, len(titles))
+        if (holder := self._holder_of(current.account, operation.title)) is not None:
+            return _title_taken(holder[0])
+        refusal = self._quotas.namespace_refusal(current.account)
         return refusal or self._quotas.undelete_refusal(current.account, namespace)
 
     def _hidden_until_s(self, operation: DeleteNamespace) -> int:
@@ -549,13 +545,23 @@ class _Judge:
             return []
         current = self._namespace(operation.namespace)
         assert current is not None, "only a valid namespace is hidden"
-        owned = self._owned_by(current.account, system_rows.hides_namespace)
-        older = sorted([(version, record.namespace) for version, record in owned], reverse=True)
-        hidden = [operation.namespace, *(namespace for _, namespace in older)]
-        kept = max(1, self._quotas.count_kept(current.account, hidden))
-        return [
-            DeleteNamespace(namespace) for namespace in hidden[kept:][:NAMESPACES_PER_ACCOUNT_MAX]
+        stored = self._cache.table(self._txn).hidden.values()
+        ahead = self._namespaces_ahead()
+        owned = [
+            record.namespace
+            for record in stored
+            if record.account == current.account and record.namespace not in ahead
         ]
+        owned += [
+            namespace
+            for namespace, (record, row) in ahead.items()
+            if record and record.account == current.account and system_rows.hides_namespace(row)
+        ]
+        if self._quotas.keeps_all(current.account, 1 + len(owned)):
+            return []
+        hidden = [operation.namespace, *sorted(owned, key=self._version_of, reverse=True)]
+        kept = max(1, self._quotas.count_kept(current.account, hidden))
+        return [DeleteNamespace(namespace) for namespace in hidden[kept:][:_DISPLACED_MAX]]
 
     def _chunks_refusal(self, operation: Put) -> Outcome | None:
         if not operation.is_chunked:
@@ -662,18 +668,28 @@ class _Judge:
         key = system_rows.namespace_key(namespace)
         return _decode_if_valid(key, self._row(SYSTEM_NAMESPACE, key) or b"")
 
-    def _owned_by(
-        self, account: AccountId, selects: Callable[[bytes], bool]
-    ) -> Iterator[tuple[Version, system_rows.StoredNamespace]]:
-        """Yield the namespaces of an account whose system rows are selected, with the versions."""
-        for key, row in self._system_rows(system_rows.NAMESPACE_PREFIX).items():
-            namespace = _decode_if_valid(key, row) if selects(row) else None
-            if namespace is not None and namespace.account == account:
-                yield row_version(row), namespace
+    def _namespaces_ahead(
+        self,
+    ) -> dict[NamespaceId, tuple[system_rows.StoredNamespace | None, bytes]]:
+        """Return the namespaces that the tail or this group has changed, with their rows."""
+        return {
+            namespace: (_decode_if_valid(key, row), row)
+            for (owner, key), row in self._rows.items()
+            if owner == SYSTEM_NAMESPACE and (namespace := system_rows.namespace_of_key(key))
+        }
 
-    def _namespaces_of(self, account: AccountId) -> dict[str, tuple[NamespaceId, Version]]:
-        shown = self._owned_by(account, system_rows.shows_namespace)
-        return {record.title: (record.namespace, version) for version, record in shown}
+    def _version_of(self, namespace: NamespaceId) -> Version:
+        return row_version(self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace)) or b"")
+
+    def _holder_of(self, account: AccountId, title: str) -> tuple[NamespaceId, Version] | None:
+        """Return the namespace that has a title, and the version of its row."""
+        ahead = self._namespaces_ahead()
+        for namespace, (record, row) in ahead.items():
+            is_named = record is not None and (record.account, record.title) == (account, title)
+            if is_named and system_rows.shows_namespace(row):
+                return namespace, row_version(row)
+        stored = self._cache.table(self._txn).titles.get((account, title))
+        return None if stored is None or stored in ahead else (stored, self._version_of(stored))
 
 
 def _must_be_alone(operation: Operation) -> bool:
@@ -721,6 +737,7 @@ def _seconds_after(wall_ms: int, seconds: int) -> int:
     return -(-wall_ms // 1000) + seconds
 
 
+@lru_cache(ACCESS_CACHED_MAX)
 def _decode_if_valid(key: bytes, row: bytes) -> system_rows.StoredNamespace | None:
     """Return the namespace that a system row describes; None for a tombstone or an invalid row.
 

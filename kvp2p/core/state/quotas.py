@@ -285,7 +285,24 @@ class QuotaJudge:
             if namespace == SYSTEM_NAMESPACE:
                 yield from owner_changes(self._txn, key, self._txn.row(namespace, key), row)
 
-    # --- hidden namespaces
+    # --- namespaces
+
+    def namespace_refusal(self, account: AccountId) -> Outcome | None:
+        """Refuse one more namespace if an account is at its limit."""
+        count = self._txn.usage(account).namespaces
+        count += sum(more.namespaces for owner, more in self._system_changes() if owner == account)
+        limit = min(self.quota(account).namespaces, NAMESPACES_PER_ACCOUNT_MAX)
+        if count < limit:
+            return None
+        advice = f". Delete one, {_RAISE}" if limit < NAMESPACES_PER_ACCOUNT_MAX else ""
+        message = f"the account has {count} namespaces; the limit is {limit}{advice}"
+        return refused("namespace_limit", message)
+
+    def keeps_all(self, account: AccountId, hidden: int) -> bool:
+        """Return whether so many hidden namespaces fit into the quota, whatever they contain."""
+        quota = self.quota(account)
+        fits = hidden <= min(quota.namespaces, NAMESPACES_PER_ACCOUNT_MAX)
+        return fits and quota.bytes is None and quota.keys is None
 
     def count_kept(self, account: AccountId, hidden: Sequence[NamespaceId]) -> int:
         """Return how many of these namespaces, from the first on, fit into the account's quota."""

@@ -11,6 +11,7 @@ Cloudflare.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -20,8 +21,8 @@ from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
-from kvp2p.core.data.system_rows import Permission
+from kvp2p.client.admin_documents import NodeStatus
+from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.edges.arrival import ArrivalJudge
 from kvp2p.core.edges.shown import Shown, shown_by_member
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
@@ -35,7 +36,7 @@ from kvp2p.http.api.admin.cluster import AdminCluster
 from kvp2p.http.api.admin.edges import AdminEdges, EdgeSurvey
 from kvp2p.http.api.admin.join_tokens import AdminJoinTokens
 from kvp2p.http.api.admin.journal import JournalRoutes
-from kvp2p.http.api.admin.namespaces import AdminNamespaces
+from kvp2p.http.api.admin.namespaces import AdminNamespaces, namespace_statuses
 from kvp2p.http.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.admin.sites import AdminSites
@@ -287,37 +288,20 @@ class Api:
     async def status(self, request: Request) -> Response:
         """Return the node's status, and the totals of each namespace."""
         token = self._permissions.require_for_node(request, Permission.ADMIN)
-        status = await self._status()
+        seen = None
         if self._replica.is_edge:
             with self._permissions.view_for_any_token(request) as (view, _):
-                seen = {
-                    namespace.namespace.hex()
-                    for namespace in self._permissions.namespaces(view, token)
-                }
-            status.namespaces = [
-                namespace for namespace in status.namespaces if namespace.id in seen
-            ]
-        return json_response(status)
+                seen = self._permissions.namespaces(view, token)
+        return json_response(await self._status(seen))
 
-    async def _status(self) -> NodeStatus:
+    async def _status(self, seen: Sequence[StoredNamespace] | None = None) -> NodeStatus:
         status = await self._query_node("status", NodeStatus)
-        known = self._replica.namespaces()
+        known = self._replica.namespaces() if seen is None else seen
         status.bucket = bucket_status(self._replica)
         with self._replica.view() as view:
             status.archive = archive_status(view.transaction)
             status.accounts = [account_info(view, account) for account in all_accounts(view)]
-            for namespace in known:
-                totals = view.transaction.totals(namespace.namespace)
-                status.namespaces.append(
-                    NamespaceStatus(
-                        id=namespace.namespace.hex(),
-                        title=namespace.title,
-                        account=namespace.account.hex(),
-                        keys=0 if totals is None else totals.live,
-                        rows=0 if totals is None else totals.rows,
-                        state_hash=f"{0 if totals is None else totals.state_hash:032x}",
-                    )
-                )
+            status.namespaces = namespace_statuses(view.transaction, known)
         status.certificate_expires_at = self._earliest_expiry(status.certificate_expires_at)
         status.certificate_problem = self._certificate.problem
         for port in self._config.namespace_ports:

@@ -114,5 +114,7 @@ def _ever_shorter(status: NodeStatus) -> Iterator[NodeStatus]:
         keys=sum(namespace.keys for namespace in status.namespaces),
         rows=sum(namespace.rows for namespace in status.namespaces),
     )
+    if len(status.namespaces) == 1:  # it may be a sum already
+        total = status.namespaces[0]
     yield structs.replace(status, namespaces=[total])
     yield structs.replace(status, namespaces=[total], accounts=[])

@@ -29,22 +29,20 @@ from kvp2p.core.data.operations import Tokens
 from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.system_rows import (
     ALL_KEYS,
-    NAMESPACE_PREFIX,
     TOKEN_PREFIX,
     Permission,
     StoredNamespace,
     Token,
     account_key,
-    decode_namespace,
     decode_quota,
     decode_token,
     hash_token,
-    shows_namespace,
     token_key,
 )
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.core.ids import LOOKS_LIKE_ID, SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import ACCESS_CACHED_MAX
+from kvp2p.core.state.namespace_table import NamespaceTable
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 from kvp2p.runtime.tokens.url_tokens import IN_URL, StreamTokenClaims, parse_url_token
@@ -87,12 +85,11 @@ class TokenChecker:
         self._holders: dict[bytes, Holder] = {}  # cached for some of `_tokens`
         self._only_flags: dict[bytes, NamespaceId | None] = {}  # likewise
         self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
-        self._namespaces: dict[NamespaceId, StoredNamespace] | None = None
-        self._titles: dict[tuple[AccountId, str], NamespaceId] = {}
+        self._namespaces = NamespaceTable()
+        self._is_table_current = False
         self._write_only: dict[NamespaceId, StoredNamespace] = {}  # of an edge; not in the table
+        self._write_only_titles: dict[tuple[AccountId, str], NamespaceId] = {}
         self.with_flags: set[NamespaceId] = set()  # valid after a namespace was authorized
-        self._unreadable_rows = 0  # how many rows of namespaces are invalid
-        self._decoded: dict[bytes, StoredNamespace] = {}
         # The namespaces for which a permission was granted, by the Authorization header, the raw
         # namespace in the URL, the permission, and for the REST API the account. Requests to a port
         # that was started with --bind-namespace need no header; they have None in its place.
@@ -109,7 +106,7 @@ class TokenChecker:
         if generation != self._system_generation:
             self._system_generation = generation
             self._clear()
-            self._namespaces = None
+            self._is_table_current = False
             self.is_edge = view.is_edge
             self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
         if not self._is_bootstrapped:
@@ -250,9 +247,9 @@ class TokenChecker:
 
         Raises StoreCorrupt if the row of a namespace is invalid.
         """
-        table = self._table(view)
+        self._table(view)
         self._require_readable()
-        seen = [namespace for namespace in table.values() if _sees(token, namespace)]
+        seen = [namespace for namespace in self._namespaces.ordered if _sees(token, namespace)]
         return _permitting(token, Permission.READ, seen) if token.only_in else seen
 
     def only_namespace_of_flags(self, view: View, authorization: bytes) -> NamespaceId | None:
@@ -314,15 +311,12 @@ class TokenChecker:
     def _find_namespace(self, view: View, account: AccountId, text: str) -> StoredNamespace | None:
         table = self._table(view)
         ids = [NamespaceId(bytes.fromhex(text))] if LOOKS_LIKE_ID.fullmatch(text) else []
-        for namespace in filter(None, (*ids, self._titles.get((account, text)))):
+        title = (account, text)
+        by_title = self._namespaces.titles.get(title) or self._write_only_titles.get(title)
+        for namespace in filter(None, (*ids, by_title)):
             if found := table.get(namespace) or self._write_only.get(namespace):
                 return found
         return None
-
-    def is_write_only(self, view: View, account: AccountId, segment: bytes) -> bool:
-        """Return whether a raw path segment names a namespace that this edge can only write."""
-        found = self._find_namespace(view, account, decode_name(segment))
-        return found is not None and found.namespace in self._write_only
 
     def is_free_title(self, view: View, account: AccountId, segment: bytes) -> bool:
         """Return whether a raw path segment is a title that no namespace of an account has."""
@@ -389,37 +383,26 @@ class TokenChecker:
         )
 
     def _require_readable(self) -> None:
-        if self._unreadable_rows:
-            raise StoreCorrupt(f"the rows of {self._unreadable_rows} namespaces are damaged")
+        if invalid := self._namespaces.invalid:
+            raise StoreCorrupt(f"the rows of {len(invalid)} namespaces are damaged")
 
     def _table(self, view: View) -> dict[NamespaceId, StoredNamespace]:
-        """Return all namespaces. Decode only the rows that have changed."""
-        if self._namespaces is None:
-            known, self._decoded = self._decoded, {}
-            table: dict[NamespaceId, StoredNamespace] = {}
-            self._titles.clear()
-            self._unreadable_rows = 0
-            for key, row in system_rows_under(view.transaction, NAMESPACE_PREFIX):
-                if not shows_namespace(row):
-                    continue
-                try:
-                    namespace = known.get(key + row) or decode_namespace(key, row_body(row))
-                except RemoteProtocolError as error:
-                    # Skip the invalid row, so that the other namespaces can still be served.
-                    _LOG.error("namespace_row_unreadable", reason=str(error))
-                    self._unreadable_rows += 1
-                    continue
-                self._decoded[key + row] = namespace
-                table[namespace.namespace] = namespace
-                self._titles[namespace.account, namespace.title] = namespace.namespace
-            self._namespaces = table
-            self._write_only = {}
-            for namespace in write_only_namespaces(view.transaction):
-                self._write_only[namespace.namespace] = namespace
-                self._titles.setdefault((namespace.account, namespace.title), namespace.namespace)
-            every = (*table.values(), *self._write_only.values())
-            self.with_flags = {namespace.namespace for namespace in every if namespace.has_flags}
-        return self._namespaces
+        """Return all namespaces. An invalid row is skipped, so that the others are still served."""
+        if not self._is_table_current:
+            before = self._namespaces
+            table = self._namespaces = before.following(view.transaction)
+            self._is_table_current = True
+            for key in table.invalid - before.invalid:
+                reason = f"the system row {key[:80]!r} is not a namespace"
+                _LOG.error("namespace_row_unreadable", reason=reason)
+            write_only = write_only_namespaces(view.transaction)
+            self._write_only = {record.namespace: record for record in write_only}
+            self._write_only_titles = {
+                (record.account, record.title): record.namespace for record in write_only
+            }
+            every = (*table.shown.values(), *write_only)
+            self.with_flags = {record.namespace for record in every if record.has_flags}
+        return self._namespaces.shown
 
 
 def require_keys(token: Token, keys: Iterable[bytes]) -> None:

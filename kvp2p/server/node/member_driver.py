@@ -84,6 +84,7 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch, summarize
 from kvp2p.core.state.batches import Batch, BatchResult
 from kvp2p.core.state.judge import judge
+from kvp2p.core.state.namespace_table import NamespaceCache
 from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from kvp2p.core.state.store_port import ReadTransaction
@@ -162,6 +163,7 @@ class MemberDriver:
         self._slept_ns = 0
         self._me = me
         self._seeds = seeds
+        self._namespaces = NamespaceCache()
         self._inbox: deque[Event] = deque()
         self._inbox_counts: dict[NodeId, int] = {}  # messages in the inbox, for each peer
         self._arrivals = trio.lowlevel.ParkingLot()
@@ -479,7 +481,7 @@ class MemberDriver:
             case Judge(group=group):
                 self.on_judging()
                 with self.store.read() as txn:
-                    self._inbox.append(Judged(group, judge(txn, group)))
+                    self._inbox.append(Judged(group, judge(txn, group, self._namespaces)))
             case Reply(request=request, outcome=outcome):
                 self._callbacks.pop(request)(outcome)
             case SetTimer():

@@ -52,10 +52,7 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.data.system_rows import (
-    NAMESPACE_PREFIX,
     StoredNamespace,
-    decode_namespace,
-    shows_namespace,
 )
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError, ValueUnavailable
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
@@ -68,7 +65,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.state.chunk_rows import shown_row
-from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
@@ -76,16 +73,14 @@ from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.arriving_values import readable_row, wait_until_arrived
 from kvp2p.store.reads.cached_values import needs_cache, read_cached_value
+from kvp2p.store.reads.known_namespaces import KnownNamespaces
 from kvp2p.store.reads.large_values import OpenValue, read_whole_value
 from kvp2p.store.reads.listing import (
     Page,
     is_hidden,
     is_missing_namespace,
     metadata_of,
-    missing_namespace,
     page_of,
-    still_loading,
-    write_only_namespaces,
 )
 from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
 from kvp2p.store.tables import meta
@@ -296,7 +291,7 @@ class Replica:
         self._nothing_lost = b""  # a stored record that lists no lost ranges
         self._whole_transaction = -1  # the last one that is known to have no lost ranges
         self.checked_transaction = -1  # the last one that `follow_commit` has read
-        self._known = _Known(-1, 0, b"", KnownNamespaces((), {}, {}))
+        self._known = _Known(-1, 0, b"", KnownNamespaces())
         self._hot = (self._known.transaction, self._known.names.ids)
         self._edge_generation = (-1, b"")  # with the number of its transaction
         try:
@@ -554,7 +549,7 @@ class Replica:
 
     def namespaces(self) -> tuple[StoredNamespace, ...]:
         """Return the namespaces of all accounts, ordered by id."""
-        return self._current().names.namespaces
+        return self._current().names.table.ordered
 
     def resolve(self, namespace: str | bytes) -> NamespaceId:
         """Return the id of a namespace. Raises RequestError `namespace_not_found`."""
@@ -622,7 +617,7 @@ class Replica:
         names = known.names
         if known.transaction < 0 or known.generation != generation:
             reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
-            names = KnownNamespaces.read(reader, self._account or reader.identity.account)
+            names = names.following(reader, self._account or reader.identity.account)
         known = self._known = _Known(number, offset_ms, generation, names)
         self._hot = (number, names.ids)
         return known
@@ -634,57 +629,6 @@ def _raise(error: StoreError, *_: object) -> NoReturn:
 
 _replicas: WeakSet[Replica] = WeakSet()
 os.register_at_fork(after_in_child=Replica._open_all_again)  # noqa: SLF001
-
-
-@dataclass(frozen=True, slots=True)
-class KnownNamespaces:
-    """All namespaces, ordered by id. This object never changes, so threads can share it."""
-
-    namespaces: tuple[StoredNamespace, ...]
-    ids: dict[str | bytes, NamespaceId]  # by 16 bytes, by 32 hex digits, by title
-    thresholds: dict[NamespaceId, int]  # of the namespaces that store values in the bucket
-    is_edge: bool = False
-    # The names of the namespaces that an edge is still receiving, or None if it has no data yet.
-    loading: frozenset[str | bytes] | None = frozenset()
-
-    @classmethod
-    def read(cls, transaction: ReadTransaction, account: AccountId) -> KnownNamespaces:
-        """Read the namespaces. Only those of `account` can be found by their titles."""
-        namespaces = tuple(
-            decode_namespace(key, row_body(row))
-            for key, row in system_rows_under(transaction, NAMESPACE_PREFIX)
-            if shows_namespace(row)
-        )
-        ids: dict[str | bytes, NamespaceId] = {
-            record.title: record.namespace for record in namespaces if record.account == account
-        }
-        for record in namespaces:  # after the titles, so that an id wins over a title
-            ids[record.namespace.hex()] = ids[bytes(record.namespace)] = record.namespace
-        thresholds = {
-            record.namespace: record.bucket_threshold
-            for record in (*namespaces, *write_only_namespaces(transaction))
-            if record.bucket_threshold
-        }
-        if transaction.enrolment is None:
-            return cls(namespaces, ids, thresholds)
-        if not transaction.bootstrapped:
-            return cls(namespaces, {}, {}, True, None)
-        loading = transaction.edge_progress.loading
-        whole = {name: namespace for name, namespace in ids.items() if namespace not in loading}
-        return cls(namespaces, whole, thresholds, True, frozenset(ids.keys() - whole.keys()))
-
-    def find(self, namespace: str | bytes) -> NamespaceId:
-        """Return the id of a namespace. Raises RequestError `namespace_not_found`."""
-        found = self.ids.get(namespace)
-        if found is None and isinstance(namespace, str) and len(namespace) == 32:
-            # An id may be given with upper-case digits. A title cannot look like an id.
-            found = self.ids.get(namespace.lower())
-        if found is None:
-            shown = namespace if isinstance(namespace, str) else namespace.hex()
-            if self.loading is None or not self.loading.isdisjoint((namespace, shown.lower())):
-                raise still_loading(shown)
-            raise missing_namespace(shown, is_edge=self.is_edge)
-        return found
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,7 @@ def shop(index: int) -> NamespaceId:
     return NamespaceId(b"shop%12d" % index)
 
 
-class _CountingTransaction:
+class CountingTransaction:
     """Counts the rows and the positions that are read."""
 
     def __init__(self, txn: Any, work: Work) -> None:
@@ -88,7 +88,7 @@ class Chain:
 
     def handle(self, event: events.PublisherEvent) -> list[events.Transmit]:
         with self.world.store.read() as txn:
-            counting: Any = _CountingTransaction(txn, self.work)
+            counting: Any = CountingTransaction(txn, self.work)
             effects = self.machine.handle(event, Now(self.now_ns, 0), counting)
         return [effect for effect in effects if isinstance(effect, events.Transmit)]
 

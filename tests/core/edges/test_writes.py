@@ -138,7 +138,7 @@ def test_token_is_never_wider_at_an_edge_than_at_a_member() -> None:
     assert reduced.only_in == {Permission.WRITE: frozenset()}
     assert reduced.allows(Permission.READ, MENU, None)
     assert not reduced.allows(Permission.WRITE, MENU, None)
-    counter = Put(MENU, b"n", encode_amount(0), is_increment=True)
+    counter = Put(MENU, b"n", encode_amount(0), is_atomic=True, is_increment=True)
     assert edge.outcome(edge.write(PUT, token=b"reads")).code == "forbidden"
     assert edge.outcome(edge.write(counter, token=b"writes")).code == "forbidden"
     assert not world.member.submitted

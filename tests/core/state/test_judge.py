@@ -33,7 +33,7 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
-from kvp2p.core.limits import ENTRY_BYTES_MAX, MEMBERS_MAX, NAMESPACES_PER_ACCOUNT_MAX
+from kvp2p.core.limits import ENTRY_BYTES_MAX, MEMBERS_MAX, NAMESPACES_PER_ACCOUNT_DEFAULT
 from kvp2p.core.state.batches import AppendBatch
 from kvp2p.core.state.judge import Judgement, WriteGroup, judge
 from kvp2p.core.state.system_state import occasion_for_new_signing_key
@@ -248,7 +248,7 @@ def test_number_of_namespaces_is_limited_and_ignores_invalid_rows() -> None:
     log.write(put(system_rows.namespace_key(OTHER), b"not JSON"))
     made = (
         system_rows.StoredNamespace(NamespaceId(n.to_bytes(16, "big")), ACCOUNT, f"{n}", 1)
-        for n in range(2, NAMESPACES_PER_ACCOUNT_MAX)
+        for n in range(2, NAMESPACES_PER_ACCOUNT_DEFAULT)
     )
     log.write(*(put(*system_rows.encode_namespace(record)) for record in made))
     more = [(CreateNamespace(NamespaceId(name.encode() * 16), ACCOUNT, name),) for name in "YZ"]

@@ -162,7 +162,7 @@ def test_judge_agrees_with_a_model_whatever_part_of_the_tail_is_applied(seed: in
 
 def test_number_of_namespaces_has_a_quota() -> None:
     outcome = shop(namespaces=2).outcome(CreateNamespace(NamespaceId(b"N" * 16), SHOP, "third"))
-    assert outcome.message == "the account has 2 namespaces; the limit is 2"
+    assert outcome.message.startswith("the account has 2 namespaces; the limit is 2. Delete one")
 
 
 def by(log: Log, caller: str, *operations: Operation, **fields: Any) -> list[str]:

@@ -23,7 +23,9 @@ SECTIONS: Final = {
         "CACHE_TTL_SECONDS_MIN": "`cacheTtl`",
     },
     "Namespaces, accounts and tokens": {
-        "NAMESPACES_PER_ACCOUNT_MAX": "namespaces of one account",
+        "NAMESPACES_PER_ACCOUNT_DEFAULT": "namespaces of one account, by default",
+        "NAMESPACES_PER_ACCOUNT_MAX": "the same with the greatest quota",
+        "LISTED_NAMESPACES_MAX": "namespaces in one page of their list, or in a status",
         "NAMESPACE_TITLE_CHARS_MAX": "the title of a namespace",
         "KEEP_DELETED_S_MAX": "the time for which a deleted namespace is kept",
         "QUOTA_MAX": "a quota of keys or bytes",

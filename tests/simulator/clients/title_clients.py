@@ -28,7 +28,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import ID_BYTES, NamespaceId
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.store.reads.replica import KnownNamespaces
+from kvp2p.store.reads.known_namespaces import KnownNamespaces
 from tests.simulator.world.cluster import Cluster
 from tests.simulator.world.host import Host
 
@@ -39,8 +39,8 @@ SPARE_TITLE: Final = "spare"  # a namespace has it during a swap
 def titles_in(txn: ReadTransaction) -> dict[str, NamespaceId]:
     """Return the namespaces that the gateways of a store find by their titles."""
     with suppress(StoreCorrupt):
-        known = KnownNamespaces.read(txn, txn.identity.account)
-        return {stored.title: stored.namespace for stored in known.namespaces}
+        known = KnownNamespaces().following(txn, txn.identity.account)
+        return {stored.title: stored.namespace for stored in known.table.ordered}
     return {}
 
 

@@ -53,6 +53,7 @@ from kvp2p.core.state.apply import summarize
 from kvp2p.core.state.batches import Batch, BatchResult
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.judge import Judgement, WriteGroup, judge
+from kvp2p.core.state.namespace_table import NamespaceCache
 from kvp2p.core.state.serving.requests import serve
 from kvp2p.core.state.serving.snapshots import next_snapshot_request
 from kvp2p.core.state.store_port import ReadTransaction
@@ -161,6 +162,7 @@ class Host:
         self.settings = settings
         self.random = random
         self.seeds = seeds
+        self._namespaces = NamespaceCache()
         self.clock_offset_ms = 0
         self.oscillator = Oscillator()
         self.chunk_part_bytes = CHUNK_PART_BYTES
@@ -410,7 +412,7 @@ class Host:
 
     def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
         """Judge a group of writes. `txn` is an open transaction."""
-        return judge(txn, group)
+        return judge(txn, group, self._namespaces)
 
     def _serve(self, peer: NodeId, request: Pull | SnapshotRequest | ChunkPull) -> None:
         link = self.world.network.link_number(self, peer)

@@ -300,9 +300,8 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
         listed = [chunk for chunk in row_chunks(txn.row(*row_key) or b"-") if chunk in missing]
         wanted += [(row_key, chunk) for chunk in listed]
         missing.difference_update(listed)
-    held = [namespace for namespace, _ in txn.all_totals() if namespace != SYSTEM_NAMESPACE]
     to_pull = chunks_to_pull(txn)
-    digest = state_digest(txn, held)
+    digest = (txn.state_hash - state_digest(txn, [SYSTEM_NAMESPACE])) % 2**63  # of all others
     return EdgeStoreState(
         epoch=txn.epoch,
         position=txn.position,

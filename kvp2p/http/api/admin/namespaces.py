@@ -6,7 +6,7 @@ Keeps true: a deleted namespace is listed until a Purge has removed it [I7].
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 import trio
@@ -14,7 +14,12 @@ from msgspec import UNSET, structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import DeletedNamespace, DeletedNamespaceList, NamespaceFlags
+from kvp2p.client.admin_documents import (
+    DeletedNamespace,
+    DeletedNamespaceList,
+    NamespaceFlags,
+    NamespaceStatus,
+)
 from kvp2p.client.admin_requests import FlagsRequest, TitleRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.flags import why_not_a_flag
@@ -28,6 +33,7 @@ from kvp2p.core.data.row import (
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, version_ms
+from kvp2p.core.limits import LISTED_NAMESPACES_MAX
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
 from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
@@ -126,6 +132,33 @@ class AdminNamespaces:
         guarded(request).version = outcome.version
         document = {"id": operation.namespace.hex(), "title": title}
         return json_response(document | {"version": outcome.version.hex()})
+
+
+def namespace_statuses(
+    txn: ReadTransaction, namespaces: Sequence[StoredNamespace]
+) -> list[NamespaceStatus]:
+    """Return the totals of each namespace for a status. If they are too many, return their sum."""
+    totals = [txn.totals(record.namespace) or NO_TOTALS for record in namespaces]
+    if len(namespaces) > LISTED_NAMESPACES_MAX:
+        return [
+            NamespaceStatus(
+                title=f"all {len(namespaces)} namespaces",
+                keys=sum(each.live for each in totals),
+                rows=sum(each.rows for each in totals),
+                state_hash=f"{sum(each.state_hash for each in totals) % 2**128:032x}",
+            )
+        ]
+    return [
+        NamespaceStatus(
+            id=record.namespace.hex(),
+            title=record.title,
+            account=record.account.hex(),
+            keys=own.live,
+            rows=own.rows,
+            state_hash=f"{own.state_hash:032x}",
+        )
+        for record, own in zip(namespaces, totals, strict=True)
+    ]
 
 
 def _require_admin(token: Token) -> None:

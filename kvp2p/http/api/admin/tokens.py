@@ -403,13 +403,17 @@ def _find_namespaces(
 def describe_token(permissions: ClusterPermissions, request: Request) -> dict[str, object]:
     """Return the token of a request, its account, its rights, and the namespaces that it may list.
 
-    The console uses this to show only pages and buttons that work with the token.
+    The console uses this to show only pages and buttons that work with the token. `?title=` selects
+    one namespace.
     """
     with permissions.view_for_any_token(request) as (view, token):
         is_admin = Permission.ADMIN in token.permissions
         may_read = is_admin or Permission.READ in token.permissions
         namespaces = []
+        title = request.query_params.get("title")
         for namespace in permissions.namespaces(view, token) if may_read else ():
+            if title not in (None, namespace.title):
+                continue
             totals = view.transaction.totals(namespace.namespace)
             keys = 0 if totals is None else totals.live
             storage = {

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 from starlette.requests import ClientDisconnect, Request
@@ -36,6 +36,7 @@ from kvp2p.runtime.tokens.fair_shares import Holder, Shares
 from kvp2p.runtime.tokens.token_check import TokenChecker
 from kvp2p.store.reads.replica import Replica, View
 
+_T = TypeVar("_T")
 _PAGE_DEFAULT: Final = 20
 _PAGE_MAX: Final = 1_000  # wrangler requests pages of this size
 # The time limit for a body is HTTP_BODY_TIMEOUT_SECONDS, plus one second for each
@@ -56,7 +57,9 @@ class Call:
         """Raise RequestError if the client asks for a linearizable read, which this API lacks."""
         require_local(self.request.headers.get("kv-consistency", "local").encode("latin-1"))
 
-    def page_response(self, items: Sequence[object]) -> Response:
+    def page_response(
+        self, items: Sequence[_T], as_json: Callable[[_T], object] = lambda item: item
+    ) -> Response:
         """Return the page of `items` that the query requests. Raises RequestError `bad_query`.
 
         A request for page 9 of 3 gets an empty page, and no error. Some clients read pages until
@@ -81,7 +84,7 @@ class Call:
             "total_count": len(items),
             "total_pages": -(-len(items) // per_page),
         }
-        return result_response(shown, info)
+        return result_response(list(map(as_json, shown)), info)
 
     def not_routed(self) -> CloudflareError:
         """Return the error for a path that names nothing."""

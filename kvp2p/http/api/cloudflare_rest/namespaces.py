@@ -48,7 +48,7 @@ class Namespaces:
             raise RequestError("bad_query", "order must be id or title")
         if order == b"title":
             found.sort(key=lambda namespace: namespace.title)
-        return call.page_response([_as_json(namespace) for namespace in found])
+        return call.page_response(found, _as_json)
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
         with self._credentials.replica.view() as view:

@@ -125,7 +125,7 @@ class Tokens:
             tokens = self._tokens(view, call)
         if call.query.get(b"include_expired") != b"true":
             tokens = [token for token in tokens if not 0 < token.expires_at <= time.time()]
-        return call.page_response([_as_json(token) for token in tokens])
+        return call.page_response(tokens, _as_json)
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
         with self._credentials.replica.view() as view:

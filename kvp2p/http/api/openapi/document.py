@@ -122,7 +122,7 @@ _NATIVE: Final = {
     "DELETE /v1/{namespace}": RequestForm("Delete namespace", **_WRITE)._replace(
         parameters="recursive KV-Acknowledge"
     ),
-    "GET /v1": RequestForm("List namespaces", schemas.NAMESPACES, None, f"name {_READ}"),
+    "GET /v1": RequestForm("List namespaces", schemas.NAMESPACES, None, f"name cursor {_READ}"),
     "GET /wait": RequestForm(
         "Wait for arrival", Arrival, None, "namespace.wait version.wait site.wait timeout"
     ),
@@ -130,7 +130,7 @@ _NATIVE: Final = {
 }
 # The paths are below /admin/v1/.
 _ADMIN: Final = {
-    "GET self": RequestForm("Get own rights", schemas.RIGHTS),
+    "GET self": RequestForm("Get own rights", schemas.RIGHTS, None, "title"),
     "GET status": RequestForm("Get status", admin.NodeStatus),
     "GET cluster": RequestForm("Get cluster", schemas.CLUSTER),
     "GET traffic": RequestForm("Get traffic", schemas.TRAFFIC, None, "after.time"),

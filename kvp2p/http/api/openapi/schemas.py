@@ -107,6 +107,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
         _number(0, limits.WAIT_SECONDS_MAX),
         "Seconds to wait until the arrival is `complete`. By default, the node answers at once.",
     ),
+    "title": (str, "Only the namespace with this title."),
     "search": (str, "A part of a name or a site."),
     "limit.edges": (_number(0, 999_999), "Edges that need attention come first."),
     "granted_by": (_TOKEN_ID, "Only what this token or its descendants have granted."),
@@ -250,7 +251,7 @@ NAMESPACE: Final = record(
         "has_flags": bool,
     },
 )
-NAMESPACES: Final = record("NamespaceList", {"namespaces": _list(NAMESPACE)})
+NAMESPACES: Final = record("NamespaceList", {"namespaces": _list(NAMESPACE)}, {"cursor": str})
 
 # --- administration
 

@@ -9,19 +9,22 @@ The handlers raise RequestError and StoreError.
 from __future__ import annotations
 
 from binascii import hexlify
+from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final
 from urllib.parse import quote
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import is_value, row_body, row_version
-from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import VERSION_ZERO, NamespaceId
+from kvp2p.core.ids import LOOKS_LIKE_ID, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import (
     LIST_KEYS_MAX,
     LIST_VALUES_BYTES_MAX,
+    LISTED_NAMESPACES_MAX,
     PENDING_VERSIONS_MAX,
 )
 from kvp2p.http.gateway.current_view import READ, CurrentView
@@ -167,11 +170,13 @@ class GetHandler:
         """Answer GET of /v1: the namespaces that the token may read, in the order of their ids.
 
         `?name=` selects one by its title or id. A token that may only write can do that, too.
+        A page that is not the last has a `cursor`.
         """
         token = self.view.token(exchange.authorization)
         view = self.view.open()
         checker = self.view.token_checker
-        name = parse_query(exchange.query, frozenset({b"name"})).get(b"name")
+        query = parse_query(exchange.query, frozenset({b"name", b"cursor"}))
+        name, rest = query.get(b"name"), {}
         if name is not None:
             segment = quote(name, safe="").encode("ascii")
             try:
@@ -181,7 +186,10 @@ class GetHandler:
                     raise
                 seen = [checker.namespace(view, token, segment, Permission.WRITE, keys=())]
         elif token.has(READ):
-            seen = checker.namespaces(view, token)
+            seen = _after_cursor(checker.namespaces(view, token), query.get(b"cursor"))
+            if len(seen) > LISTED_NAMESPACES_MAX:
+                del seen[LISTED_NAMESPACES_MAX:]
+                rest = {"cursor": seen[-1].namespace.hex()}
         else:
             raise RequestError(
                 "forbidden", f"the token {token.name!r} does not have the permission read"
@@ -196,7 +204,8 @@ class GetHandler:
             | ({"has_flags": True} if namespace.has_flags else {})
             for namespace in seen
         ]
-        return self.values.document(exchange, json_response(ascii_json({"namespaces": listed})))
+        document = {"namespaces": listed, **rest}
+        return self.values.document(exchange, json_response(ascii_json(document)))
 
     def why_incomplete(self, exchange: Exchange) -> str:
         """Return why this read could see a write without all earlier ones, or "" if it cannot."""
@@ -220,6 +229,14 @@ class GetHandler:
             if is_listed or count == PENDING_VERSIONS_MAX:
                 return "it is still receiving a large value that the list may contain"
         return ""
+
+
+def _after_cursor(namespaces: list[StoredNamespace], cursor: bytes | None) -> list[StoredNamespace]:
+    if not cursor:
+        return namespaces
+    if not LOOKS_LIKE_ID.fullmatch(text := cursor.decode("latin-1")):
+        raise RequestError("bad_cursor", "the cursor is not from a list of namespaces")
+    return namespaces[bisect_right(namespaces, bytes.fromhex(text), key=attrgetter("namespace")) :]
 
 
 def _preview_of(query: dict[bytes, bytes]) -> int | None:

@@ -72,7 +72,7 @@ async def test_title_is_unique_and_has_at_most_512_characters(short_tmp_path: Pa
 async def test_namespaces_of_an_account_are_limited(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvp2p.core.state.judge.NAMESPACES_PER_ACCOUNT_MAX", 2)
+    monkeypatch.setattr("kvp2p.core.state.quotas.NAMESPACES_PER_ACCOUNT_MAX", 2)
     async with serving_rest(short_tmp_path) as rest:
         await rest.result("POST", rest.namespaces, json={"title": "second"})
         refusal = await rest.refusal("POST", rest.namespaces, json={"title": "third"})
