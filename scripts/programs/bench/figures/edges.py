@@ -28,7 +28,7 @@ from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench import thin_line
 from scripts.programs.bench.bare_edges import BareEdges, admission
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.figures import edge_costs, waits
+from scripts.programs.bench.figures import edge_costs, own_namespaces, waits
 from scripts.programs.bench.fill_keys import NAMESPACE, fill
 from scripts.programs.bench.measured_cluster import Cluster, cluster, node_client
 from scripts.programs.bench.peers.templates import VALUE_BYTES
@@ -112,6 +112,8 @@ def measure(effort: Effort, edges: int = EDGES) -> Figure:
         "They share pages: `anonymous` counts each page once (Pss_Anon), and `sum of processes` "
         "counts it in each of them (RssAnon)."
     )
+    rows += own_namespaces.measure_rows(effort, edges)
+    method += f" {own_namespaces.METHOD}"
     rows += edge_costs.measure_rows(effort)
     method += f" {edge_costs.METHOD}"
     rows += waits.measure_rows(effort, edges)

@@ -1,0 +1,250 @@
+"""Measures one member whose sites each hold a namespace of their own, and a common one.
+
+Each site is then a stream. These are rows of the figure `edges`.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import random
+import re
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import closing
+from multiprocessing import get_context
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+import trio
+
+from kvp2p.core.data.operations import Ending
+from kvp2p.core.edges.edge.broadcast_tree import STALE_NS
+from kvp2p.core.limits import NAMESPACES_PER_ACCOUNT_MAX, WRITE_DEADLINE_MS
+from kvp2p.runtime.config import PIDS_FILE
+from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
+from scripts.programs.bench.bare_edges import BareEdges, admission
+from scripts.programs.bench.effort import Effort
+from scripts.programs.bench.measured_cluster import Cluster, cluster, node_client
+from scripts.programs.bench.peers.templates import VALUE_BYTES
+from scripts.programs.bench.results import (
+    CannotMeasure,
+    Row,
+    Spread,
+    at_most,
+    quantiles_ms,
+    run_async,
+)
+from scripts.programs.cluster.start_nodes import add_edges
+from scripts.programs.cluster.state_file import read_state
+from scripts.programs.process_usage import cpu_seconds
+
+SITES = 1_000
+COMMON = "common"
+WRITES_PER_S = 50  # one of them is common
+CREATIONS_PER_S = 5  # of tokens, of namespaces and of sites
+WAIT_SECONDS = 60.0
+# The goals.
+OWN_MS_MAX = 100
+COMMON_MS_MAX = 1_000
+
+METHOD = (
+    "Own namespaces: one member, and sites of one edge, which each hold their own namespace and a "
+    f"common one. A process sends {WRITES_PER_S} PUTs a second, one of them to the common "
+    "namespace. The times count from the sending of the PUT until the last edge has it. The edges "
+    "verify their signatures afterwards. Then the same, while each second an administrator creates "
+    f"{CREATIONS_PER_S} tokens, one of them for all namespaces, and as many namespaces and sites. "
+    f"An edge counts as changing its upstream if its link ends, or is silent for {STALE_NS / 1e9:g}"
+    " s. One further edge is real, and counts its changes itself."
+)
+
+_DIALS_AT_ONCE = 100
+_WRITERS = 8  # so that a slow PUT does not delay the next ones
+
+
+class _Put(NamedTuple):
+    """A write, with its start by `time.monotonic()`, which all processes share."""
+
+    key: bytes
+    is_common: bool
+    began: float
+
+
+class _Run(NamedTuple):
+    own_ms: list[float]
+    common_ms: list[float]
+    upstream_changes: int
+    longest_silence_ms: float
+    publisher_percent: float
+
+
+class _Http:
+    """A connection to a node."""
+
+    def __init__(self, url: str, token: str) -> None:
+        self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=WAIT_SECONDS)
+        self._headers = {"Authorization": f"Bearer {token}"}
+
+    def ask(self, method: str, path: str, body: bytes | dict[str, object] = b"") -> bytes:
+        content = body if isinstance(body, bytes) else json.dumps(body).encode()
+        self._connection.request(method, path, content, self._headers)
+        response = self._connection.getresponse()
+        answer = response.read()
+        if response.status >= 300:
+            raise CannotMeasure(f"{method} {path} has failed: {answer!r}")
+        return answer
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+def _shop(number: int) -> str:
+    return f"shop-{number}"
+
+
+def measure_rows(effort: Effort, sites: int = SITES) -> tuple[Row, ...]:
+    """Return the rows. A repetition of each of the two cases takes ten times `effort.seconds`."""
+    raise_open_files_limit()
+    with cluster(1) as running, ProcessPoolExecutor(1, get_context("spawn")) as writer:
+        with closing(_Http(running.leader.data_url, running.token)) as member:
+            account = read_state(running.directory).account_id
+            quota = {"namespaces": NAMESPACES_PER_ACCOUNT_MAX}
+            member.ask("PUT", f"/admin/v1/accounts/{account}/quota", {**quota})
+            for title in (COMMON, *map(_shop, range(sites + 1))):
+                member.ask("PUT", f"/v1/{title}")
+        (edge,) = add_edges(running.directory, 1, [COMMON, _shop(sites)])
+        calm, busy = run_async(_measure, running, edge.data_url, writer, sites, effort)
+    costs = ("upstream_changes", "longest_silence_ms", "publisher_percent")
+    calm_costs, busy_costs = (
+        {name: Spread.of([getattr(run, name) for run in runs]) for name in costs}
+        for runs in (calm, busy)
+    )
+    busy_costs["upstream_changes"] = Spread.of([sum(run.upstream_changes for run in busy)])
+    return (
+        Row(
+            f"{sites} sites with own namespaces: a site's write",
+            quantiles_ms([run.own_ms for run in calm]),
+            (at_most(OWN_MS_MAX, "p99_ms"),),
+        ),
+        Row(
+            "a common write",
+            quantiles_ms([run.common_ms for run in calm]),
+            (at_most(COMMON_MS_MAX, "p99_ms"),),
+        ),
+        Row("these sites meanwhile", calm_costs),
+        Row(
+            "while tokens, namespaces and sites are created",
+            busy_costs,
+            (at_most(0, "upstream_changes"),),
+        ),
+        Row("a site's write meanwhile", quantiles_ms([run.own_ms for run in busy])),
+        Row("a common write meanwhile", quantiles_ms([run.common_ms for run in busy])),
+    )
+
+
+async def _measure(
+    running: Cluster, edge_url: str, writer: Executor, sites: int, effort: Effort
+) -> tuple[list[_Run], list[_Run]]:
+    member = running.leader
+    patterns = {_shop(number): [COMMON, _shop(number)] for number in range(sites)}
+    async with node_client(member) as node:
+        for name, own in patterns.items():
+            outcome = await node.submit(admission(name, own), WRITE_DEADLINE_MS)
+            if outcome.ending is not Ending.ACKED:
+                raise CannotMeasure(f"the edges were not admitted: {outcome.message}")
+    publisher = json.loads((member.directory / PIDS_FILE).read_text())["publisher"]
+    mesh_url = f"wss://127.0.0.1:{read_state(running.directory).node(member.name).mesh_port}"
+    seconds = max(1, round(10 * effort.seconds))
+
+    def real_changes() -> int:
+        with closing(_Http(edge_url, running.token)) as edge:
+            metrics = edge.ask("GET", "/metrics")
+        return int(re.findall(rb"\nkvp2p_edge_upstream_changes_total\S* (\d+)", metrics)[0])
+
+    async def measure_once(crowd: BareEdges, name: str, *, creates: bool) -> _Run:
+        changes = await trio.to_thread.run_sync(real_changes)
+        for edge in crowd.edges:
+            edge.silence_s = 0
+        began, used_s = time.monotonic(), cpu_seconds([publisher])
+        load = writer.submit(_load, member.data_url, running.token, name, sites, seconds, creates)
+        puts = await trio.to_thread.run_sync(load.result, abandon_on_cancel=True)
+        arrivals = crowd.arrivals
+        await _until(
+            lambda: all(
+                arrivals.get(put.key, (0,))[0] == (sites if put.is_common else 1) for put in puts
+            ),
+            "not each edge has got each of its writes once",
+        )
+        share = (cpu_seconds([publisher]) - used_s) / (time.monotonic() - began)
+        changes = await trio.to_thread.run_sync(real_changes) - changes
+        changes += sum(bool(edge.ending) or edge.silence_s > STALE_NS / 1e9 for edge in crowd.edges)
+        own_ms, common_ms = (
+            [(arrivals[put.key][1] - put.began) * 1e3 for put in puts if put.is_common == kind]
+            for kind in (False, True)
+        )
+        silence_ms = 1e3 * max(edge.silence_s for edge in crowd.edges)
+        return _Run(own_ms, common_ms, changes, silence_ms, 100 * share)
+
+    calm, busy = [], []
+    async with trio.open_nursery() as nursery:
+        crowd = BareEdges(nursery, member.directory, mesh_url, [COMMON])
+        names = list(patterns)
+        for at in range(0, sites, _DIALS_AT_ONCE):
+            for name in names[at : at + _DIALS_AT_ONCE]:
+                crowd.dial(name, patterns[name])
+            await _until(lambda: all(edge.head for edge in crowd.edges), "edges got no link")
+        nursery.start_soon(crowd.report_regularly)
+        for number in range(effort.repetitions):
+            effort.show(f"edges: {sites} streams, repetition {number + 1} of {effort.repetitions}")
+            calm.append(await measure_once(crowd, f"calm-{number}", creates=False))
+            busy.append(await measure_once(crowd, f"busy-{number}", creates=True))
+        nursery.cancel_scope.cancel()
+    crowd.verify_own_streams()
+    return calm, busy
+
+
+async def _until(condition: Callable[[], bool], failure: str) -> None:
+    with trio.move_on_after(WAIT_SECONDS):
+        while not condition():  # noqa: ASYNC110 - a thousand links change the condition
+            await trio.sleep(0.05)
+        return
+    raise CannotMeasure(f"{failure} within {WAIT_SECONDS:g} s")
+
+
+def _load(url: str, token: str, name: str, sites: int, seconds: int, creates: bool) -> list[_Put]:
+    """Send the requests. This runs in a process of its own, so the edges do not delay its clock."""
+    start = time.monotonic()
+
+    def write(numbers: Sequence[int]) -> list[_Put]:
+        puts = []
+        with closing(_Http(url, token)) as member:
+            for number in numbers:
+                _sleep_until(start + (number + random.random()) / WRITES_PER_S)
+                put = _Put(f"{name}/{number}".encode(), not number % WRITES_PER_S, time.monotonic())
+                title = COMMON if put.is_common else _shop(random.randrange(sites))
+                member.ask("PUT", f"/v1/{title}/{put.key.decode()}", b"v" * VALUE_BYTES)
+                puts.append(put)
+        return puts
+
+    def create() -> None:
+        with closing(_Http(url, token)) as member:
+            for number in range(seconds * CREATIONS_PER_S):
+                _sleep_until(start + (number + random.random()) / CREATIONS_PER_S)
+                title = f"{name}-{number}"
+                member.ask("PUT", f"/v1/{title}")
+                member.ask("PUT", f"/admin/v1/sites/{title}", {"read": [COMMON], "write": [title]})
+                own = [_shop(random.randrange(sites))] if number % CREATIONS_PER_S else None
+                wanted = {"name": title, "permissions": ["read"], "namespaces": own}
+                member.ask("POST", "/admin/v1/tokens", {**wanted})
+
+    numbers = range(seconds * WRITES_PER_S)
+    with ThreadPoolExecutor(_WRITERS + 1) as threads:
+        creating = threads.submit(create if creates else lambda: None)
+        written = threads.map(write, [numbers[first::_WRITERS] for first in range(_WRITERS)])
+        creating.result()
+        return [put for puts in written for put in puts]
+
+
+def _sleep_until(moment: float) -> None:
+    time.sleep(max(0, moment - time.monotonic()))
