@@ -238,10 +238,11 @@ class LmdbStore:
             is_open = True
             try:
                 # LMDB numbers commits without gaps. Use the cache only if it is from the last
-                # commit: otherwise another process may have written.
+                # commit: otherwise another process may have written. A transaction without changes
+                # leaves its number to the next one.
                 number = transaction.id()
                 last, self._cache = self._cache, None
-                cache = last[1] if last is not None and last[0] == number - 1 else None
+                cache = last[1] if last is not None and number - last[0] in (0, 1) else None
                 tables = self.tables(transaction)
                 if isinstance(tables, EncryptedTables):
                     tables.begin_writing()

@@ -16,7 +16,7 @@ from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.errors import StoreError, StoreFormatError, StoreFull
 from kvp2p.core.ids import NamespaceId, NodeId
 from kvp2p.core.limits import STORE_RESERVE_BYTES
-from kvp2p.core.state.store_port import Identity, TermVote
+from kvp2p.core.state.store_port import Identity, NamespaceTotals, TermVote
 from kvp2p.store import full_disk
 from kvp2p.store.full_disk import DISK_FULL_BYTES
 from kvp2p.store.lmdb_environment import translate
@@ -536,3 +536,16 @@ def test_transaction_translates_a_real_lmdb_error(directory: Path) -> None:
         assert isinstance(caught.value.__cause__, lmdb.BadValsizeError)
         assert handle.info()["num_readers"] >= 0
     gc.collect()
+
+
+def test_write_without_changes_keeps_the_decoded_totals(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    totals = NamespaceTotals(1, 1, 1)
+    with LmdbStore.open(directory) as store:
+        with store.write() as txn:
+            txn.set_totals(SPACE, totals)
+        monkeypatch.delattr("kvp2p.store.tables.layout.decode_totals")
+        for _ in range(2):
+            with store.write() as txn:
+                assert txn.totals(SPACE) == totals

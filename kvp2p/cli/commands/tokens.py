@@ -110,7 +110,7 @@ def create(
     admin     all of this, and namespaces, tokens and status
 
     --permission grants one of these in the whole account. The other options grant them in single
-    namespaces. A token with --admin has no other namespaces, and cannot administer the cluster.
+    namespaces. A token that is limited to namespaces cannot administer the cluster.
 
     Your own token becomes the parent. The new token inherits its expiry, addresses and rates,
     and can only narrow them. A parent and all its descendants share the parent's rates.

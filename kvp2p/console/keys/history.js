@@ -3,7 +3,7 @@
 import { ask, inform } from "../dialogs.js";
 import { el, fill, patch } from "../dom.js";
 import { dateTime, size } from "../format.js";
-import { rightsIn, session } from "../rightsIn, session.js";
+import { rightsIn, session } from "../session.js";
 import { badge, button, heading, note, segments, table, toast } from "../widgets.js";
 import { diffView } from "./diff.js";
 import { valueView } from "./value_view.js";

@@ -5,7 +5,7 @@ import { download, el, fill, patch } from "../dom.js";
 import { shown } from "../format.js";
 import { refresher, watch } from "../live.js";
 import { problemArea } from "../problems.js";
-import { rightsIn, session } from "../rightsIn, session.js";
+import { rightsIn, session } from "../session.js";
 import { button, empty, heading, toast } from "../widgets.js";
 import { restoreKeys } from "./bulk_actions.js";
 import { historyView } from "./history.js";

@@ -229,9 +229,8 @@ def apply_edge_batch(
             if any(keyed_row[0] == SYSTEM_NAMESPACE for keyed_row in batch.delta.writes):
                 follow_patterns(txn, txn.edge_progress.caching.patterns)
         case HashBatch():
-            runs = hash_runs(
-                rows_after(txn, (namespace for namespace, _ in txn.all_totals()), batch.after)
-            )
+            filled = (namespace for namespace, totals in txn.all_totals() if totals.rows)
+            runs = hash_runs(rows_after(txn, filled, batch.after))
         case PartBatch():
             rest, changed_rows = _apply_part(txn, rows, batch)
             if batch.part.after is None or batch.part.after[0] == SYSTEM_NAMESPACE:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Final, TypeVar
 
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches
@@ -63,6 +64,9 @@ class Holdings:
         self._token_topics: dict[bytes, Collection[Topic]] = {}
         self._tokens: dict[Topic, dict[bytes, None]] = {}
         self._revoked_topics: dict[bytes, Collection[Topic]] = {}  # of the last update
+        # With 20 000 namespaces, the system rows fill 70 parts. They share one list of keys.
+        self._listed_holding: Holding | None = None
+        self._listed: list[tuple[bytes, bytes]] = []
 
     def open(self, stream: StreamId, rights: Rights, first: AccountId) -> Holding:
         """Add a stream, and return its holding. `first` is the first account."""
@@ -108,6 +112,7 @@ class Holdings:
             stored = (key for key, _ in system_rows_under(txn, TOKEN_PREFIX))
             keys = sorted({*keys, *stored, *self._token_topics})
         self._revoked_topics = {}
+        self._listed_holding = None
         changed: dict[StreamId, None] = {}
         for key in keys:
             if key.startswith(TOKEN_PREFIX):
@@ -162,18 +167,21 @@ class Holdings:
         """Iterate over the system rows of a stream after a key, in the order of their keys."""
         if after is not None and after[0] != SYSTEM_NAMESPACE:
             return
-        tokens = {key for topic in _topics_of(holding) for key in self._tokens.get(topic, ())}
-        revocations = (key for key, _ in system_rows_under(txn, REVOKED_PREFIX))
-        # The keys at members, by the keys that the stream has.
-        stored = {
-            key: key for key in (*map(namespace_key, holding.namespaces), *revocations, *tokens)
-        }
-        stored |= {write_only_key(key): key for key in map(namespace_key, holding.write_only)}
-        keys = sorted(stored)
-        for key in map(stored.__getitem__, keys[bisect_right(keys, after[1]) if after else 0 :]):
+        if holding is not self._listed_holding:
+            self._listed_holding, self._listed = holding, self._list_keys(txn, holding)
+        start = bisect_right(self._listed, after[1], key=itemgetter(0)) if after else 0
+        for _, key in self._listed[start:]:
             row = txn.row(SYSTEM_NAMESPACE, key)
             if row and is_value(row) and (sent := system_row_of(holding, key, row)) is not None:
                 yield sent
+
+    def _list_keys(self, txn: ReadTransaction, holding: Holding) -> list[tuple[bytes, bytes]]:
+        """Return the keys of the system rows that a stream may have, each with that at members."""
+        tokens = {key for topic in _topics_of(holding) for key in self._tokens.get(topic, ())}
+        revocations = (key for key, _ in system_rows_under(txn, REVOKED_PREFIX))
+        same = (*map(namespace_key, holding.namespaces), *revocations, *tokens)
+        renamed = [(write_only_key(key), key) for key in map(namespace_key, holding.write_only)]
+        return sorted([*((key, key) for key in same), *renamed])
 
 
 def system_topic(namespace: NamespaceId) -> Topic:
