@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Iterable, Iterator, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Final, NamedTuple
@@ -30,8 +31,10 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.data.sites import Rights, decode_revocation, write_only_key
 from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
     TOKEN_PREFIX,
     StoredNamespace,
+    Token,
     decode_token,
     encode_token,
     namespace_of_key,
@@ -56,6 +59,7 @@ from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction
 
 _ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack
 _TOKEN_ID_KEY_BYTES: Final = len(TOKEN_PREFIX) + 16
+_TOKENS_CACHED: Final = 64  # a new token may go to thousands of streams in a row; guess
 _NAMESPACE_ID: Final = re.compile("[0-9a-f]{32}")
 _Write = tuple[NamespaceId, bytes, bytes, Version | None]
 
@@ -100,7 +104,7 @@ def system_row_of(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
     if key.startswith(REVOKED_PREFIX):
         stream, _ = decode_revocation(key)
         return (SYSTEM_NAMESPACE, key, row) if stream in (None, holding.stream) else None
-    namespace = namespace_of_key(key)
+    namespace = namespace_of_key(key) if key.startswith(NAMESPACE_PREFIX) else None
     if namespace in holding.namespaces:
         return SYSTEM_NAMESPACE, key, row
     if namespace in holding.write_only:
@@ -110,16 +114,25 @@ def system_row_of(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
     if is_tombstone(row):
         # A tombstone does not say which namespaces the token concerned. So send only its id.
         return SYSTEM_NAMESPACE, key[:_TOKEN_ID_KEY_BYTES], row
-    try:
-        token = decode_token(key, row_body(row))
-    except RemoteProtocolError:
+    token = _valid_token(key, row)
+    if token is None or token.account not in holding.accounts:
         return None
+    if token.namespaces is None and not token.only_in:
+        return SYSTEM_NAMESPACE, key, row
     token = token.within(holding.namespaces, holding.write_only)
-    if token.account not in holding.accounts or token.namespaces == frozenset():
+    if token.namespaces == frozenset():
         return None
     _, value = encode_token(token)
     reduced = encode_row(Kind.VALUE, value, None, row_expires_at(row), row_version(row))
     return SYSTEM_NAMESPACE, key, reduced
+
+
+@lru_cache(_TOKENS_CACHED)
+def _valid_token(key: bytes, row: bytes) -> Token | None:
+    try:
+        return decode_token(key, row_body(row))
+    except RemoteProtocolError:
+        return None
 
 
 def sent_bytes(key: bytes, row: bytes) -> int:
