@@ -91,7 +91,7 @@ def test_edge_gets_only_the_tokens_that_concern_its_namespaces(way: str) -> None
     world.write(Put(SYSTEM_NAMESPACE, b"token/invalid", b"{"))
     both, revoked = world.add_token("both", MENU, SECRETS), world.add_token("revoked")
     foreign = [world.add_token("a", SECRETS), world.add_token("b", account=OTHER_ACCOUNT)]
-    foreign.append(world.add_token("c", MENU, account=OTHER_ACCOUNT))
+    foreign += [world.add_token("c", MENU, account=OTHER_ACCOUNT), world.add_token("d", SECRETS)]
     world.run(0.1 if way == "push" else 0)
     world.write(Delete(SYSTEM_NAMESPACE, revoked), Delete(SYSTEM_NAMESPACE, foreign[0]))
     if way == "graft":

@@ -51,7 +51,7 @@ def test_error_names_each_wrong_field_and_never_its_value(kind: type[AdminReques
     ("kind", "name", "value", "valid", "limit"),
     [
         (bodies.TokenRequest, "name", "", "a string of 1 to 128 characters", 128),
-        (bodies.QuotaRequest, "namespaces", 1.0, "a whole number from 0 to 1000, or null", 1000),
+        (bodies.QuotaRequest, "namespaces", 1.0, "a whole number from 0 to 20000, or null", 20_000),
         (bodies.ArchiveRequest, "key", "a" * 64 + "\n", "64 hex digits", None),
         (bodies.StorageRequest, "storage", "\ud800", "one of bucket, local", None),
         (bodies.FlagsRequest, "has_flags", 1, "true or false", None),
