@@ -34,10 +34,12 @@ from kvp2p.core.data.sites import Rights, SiteRow, site_key
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import REPORT_NS, dialler_context, listener_context
+from kvp2p.core.edges.link_flow import LinkFlow
 from kvp2p.core.edges.messages import Delta, EdgeMessage
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
 from kvp2p.core.errors import TlsFailed
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
+from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX
 from kvp2p.net.edges.tunnels import open_way
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import edge_client_context
@@ -66,6 +68,7 @@ class BareEdge:
     name: str
     key: PrivateKey
     stream: TcpStream = field(init=False)
+    flow: LinkFlow = field(default_factory=LinkFlow)  # only for receiving
     unread: bytes = b""
     tls_key: bytes = b""
     head: Version | None = None
@@ -117,7 +120,10 @@ class BareEdges:
 
     def send(self, edge: BareEdge, message: EdgeMessage) -> None:
         """Send a message. This blocks while the kernel has no room."""
-        frame = self._framer.send(BytesMessage(messages.encode(message)))
+        self._send_payload(edge, messages.encode(message))
+
+    def _send_payload(self, edge: BareEdge, payload: bytes) -> None:
+        frame = self._framer.send(BytesMessage(payload))
         while frame:
             try:
                 frame = frame[edge.stream.socket.send(frame) :]
@@ -199,12 +205,15 @@ class BareEdges:
             end = start + (data[1] if start == 2 else int.from_bytes(data[2:start]))
             if len(data) < end:
                 break
-            message, data = messages.decode_message(data[start:end]), data[end:]
+            message = edge.flow.receive(data[start:end], EDGE_MESSAGE_BYTES_MAX, 0)
+            data = data[end:]
             if isinstance(message, messages.Push):
                 self._on_delta(edge, message.signed)
-            else:
+            elif message is not None:
                 self._on_message(edge, message)
         edge.unread = data
+        for confirmation in edge.flow.take(0):
+            self._send_payload(edge, confirmation)
 
     def _on_message(self, edge: BareEdge, message: EdgeMessage) -> None:
         edge.inbox.append(message)
