@@ -90,15 +90,17 @@ def test_json_log_has_one_object_per_line() -> None:
 # Runs a node. Only its first search for its own address gets an answer from the name server.
 SILENT_NAME_SERVER = """import pathlib, socket, sys, time
 from kvp2p.server.supervisor.__main__ import main
-look_up, searches = socket.getaddrinfo, []
-def hang(host, *arguments, **options):
-    if host != "member.example":
-        return look_up(host, *arguments, **options)
-    if options.get("type") == socket.SOCK_DGRAM:
-        if searches:
-            pathlib.Path("searching").touch()
-            time.sleep(40)
-        searches.append(host)
+from kvp2p.runtime import own_address
+own_address._LOOK_UP = "import time; time.sleep(40)"
+own_address.LOOK_UP_SECONDS = 0.2
+own_address._ELSEWHERE = ()  # as without a default route
+look_up = socket.getaddrinfo
+def hang(host, port, family=0, type=0, proto=0, flags=0):
+    if host not in ("member.example", b"member.example") or flags & socket.AI_NUMERICHOST:
+        return look_up(host, port, family, type, proto, flags)
+    if port == 0:  # the search for this machine's address, not a dial
+        pathlib.Path("searching").touch()
+        time.sleep(40)
     raise socket.gaierror(socket.EAI_AGAIN, "no answer")
 socket.getaddrinfo = hang
 sys.exit(main())

@@ -13,7 +13,13 @@ from kvp2p.core.data.messages import SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Put
 from kvp2p.core.data.row import row_chunks
 from kvp2p.core.data.system_rows import namespace_key
-from kvp2p.core.errors import RowsLost, StoreBeyondRepair, StoreCorrupt, StoreFormatError
+from kvp2p.core.errors import (
+    RowsLost,
+    StoreBeyondRepair,
+    StoreCorrupt,
+    StoreFormatError,
+    ValueArriving,
+)
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId
 from kvp2p.core.state.batches import ChunkBatch, RepairBatch
 from kvp2p.core.state.serving.requests import serve
@@ -58,6 +64,18 @@ def copy_of(store: LmdbStore, directory: Path) -> Path:
     return shutil.copytree(store.directory.parent, directory) / "store"
 
 
+@pytest.fixture(autouse=True)
+def no_wait_for_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.store.reads.arriving_values.ARRIVING_WAIT_SECONDS", 0)
+
+
+def answer_of(replica: Replica, namespace: bytes, key: bytes) -> object:
+    try:
+        return replica.find(namespace, key)
+    except ValueArriving:
+        return "arriving"
+
+
 def assert_no_wrong_answer(path: Path, healthy: LmdbStore) -> None:
     with healthy.read() as txn:
         keys = sorted({key for _, key, _ in txn.all_rows()})
@@ -69,7 +87,7 @@ def assert_no_wrong_answer(path: Path, healthy: LmdbStore) -> None:
         for namespace in [stored.namespace for stored in right.namespaces()]:
             for key in keys:
                 with suppress(StoreCorrupt):
-                    assert replica.find(namespace, key) == right.find(namespace, key)
+                    assert answer_of(replica, namespace, key) == answer_of(right, namespace, key)
 
 
 def repair_from(peer: LmdbStore, store: LmdbStore) -> None:
