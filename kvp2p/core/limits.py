@@ -329,15 +329,14 @@ NOT_SENT_BYTES_MAX: Final = 16 * 1024
 # Bytes of data that may share a payload with control messages. A control message waits for them no
 # longer than for the unsent bytes in the kernel.
 SHARED_PAYLOAD_BYTES_MAX: Final = 16 * 1024
-# A peer that sends no whole message for 5 s counts as silent, unless this many bytes of an
-# unfinished message have arrived. So the slowest usable line has 26 kbit/s and needs 80 s for the
-# largest message. Guess.
+# A peer that sends no whole payload for 5 s counts as silent, unless this many bytes of an
+# unfinished one have arrived. Payloads are so long only if the line was faster before. Guess.
 LINK_PROGRESS_BYTES_MIN: Final = 16 * 1024
 
 # --- Questions to a member, such as for its status
 
-QUESTION_MS_MAX: Final = 2_000  # a healthy member answers within a few round trips; guess
-# The questions that a node remembers, each for QUESTION_MS_MAX. Guess: in the largest cluster, 16
+QUESTION_MS_MAX: Final = 4_000  # a member behind a full line of 32 kbit/s needs about 3 s
+# The questions that a node remembers, each for QUESTION_MS_MAX. Guess: in the largest cluster, 8
 # calls of `status` in a second.
 QUESTIONS_MAX: Final = 1_024
 WAITS_MAX: Final = 64  # requests of `kvp2p wait` at one member; guess
@@ -510,6 +509,9 @@ LOCAL_CHUNKS_QUEUED_MAX: Final = 256  # chunks of one local process that are not
 # node's memory for each gateway. Guess.
 LOCAL_CHUNKS_IN_FLIGHT_MAX: Final = 16
 CHUNK_STORE_TIMEOUT_MS: Final = 30_000  # the time to store a chunk; guess: the disk may stall
+# A gateway waits this long for the node's answer to a chunk, which may cross a thin line first:
+# eight chunks at 32 kbit/s.
+CHUNK_ANSWER_TIMEOUT_MS: Final = 600_000
 # Uploaded chunks that are queued for fsync at the node: 128 of the largest. If the gateways send
 # more, the node rejects some of them as `overloaded`. Guess.
 UPLOAD_BYTES_WAITING_MAX: Final = 32 * 1024 * 1024
@@ -656,8 +658,6 @@ WAIT_SECONDS_MAX: Final = 30  # of one request. Proxies often end a request afte
 WAIT_LISTED_MAX: Final = 1_000  # the missing nodes that a wait names; guess
 EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certificates for void
 EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; guess
-# The time of a chunk from a gateway to a member, while bytes flow: eight chunks at 32 kbit/s
-EDGE_CHUNK_TIMEOUT_MS: Final = 600_000
 EDGE_WRITE_BYTES_PER_SECOND: Final = 3_000  # a write gets a second more for so many; 32 kbit/s
 EDGE_WRITE_SECONDS_MAX: Final = (WRITE_TIMEOUT_MS_MAX - WRITE_DEADLINE_MS) // 1_000  # but no more
 EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at a member

@@ -57,8 +57,8 @@ DRAINING: Final = refused(
 )
 CLIENT_FINISHED: Final = refused(
     "overloaded",
-    "the client closed its side of the connection while the value was waiting for other values; "
-    "nothing was stored; retry later",
+    "the client closed its side of the connection while the value was waiting for other values, "
+    "or for a slow line; nothing was stored; retry later",
 )
 
 
@@ -95,10 +95,13 @@ class Upload:
         # The error with which the upload fails instead of waiting for others. None: it may wait.
         self._wait_refusal: Outcome | None = None
         self._is_closed = False
+        self._is_for_bucket = False
         self._number: int | None = None  # the upload's number at the node, once it has begun
         self._chunk_ids: list[ChunkId] = []
         self._staged_bytes = 0
         self._unanswered = 0  # how many sent chunks the node has not answered for
+        self._asked_at = 0.0  # since when the next answer is awaited, in monotonic seconds
+        self._node_seconds = 0.0  # how long the earlier answers took together
         self.value_bytes = 0
         self.failure: Outcome | None = None
         self.is_finished = False
@@ -157,6 +160,7 @@ class Upload:
 
         Call this before `begin`.
         """
+        self._is_for_bucket = True
         self._large_writes = bucket_writes
         self._uploads_max = uploads_max
 
@@ -230,12 +234,16 @@ class Upload:
                 return
             self._staged_bytes += len(content)
             del self._buffer[:CHUNK_BYTES]
+            if not self._unanswered:
+                self._asked_at = monotonic()
             self._unanswered += 1  # the buffer stays taken until the node has answered
             self._has_buffer = self._needs_buffer and self._memory.take_buffer(self._holder)
             name = chunk_id(content)
             self._chunk_ids.append(name)
             assert self._number is not None, "an upload with a buffer has begun"
-            self._node.stage_nowait(self._number, name, content, self._take_outcome)
+            self._node.stage_nowait(
+                self._number, name, content, self._take_outcome, is_for_bucket=self._is_for_bucket
+            )
 
     @property
     def _needs_buffer(self) -> bool:
@@ -254,6 +262,10 @@ class Upload:
             # told that nothing was written.
             code = outcome.code if outcome.ending is Ending.REFUSED else "unavailable"
             self.fail(refused(code, outcome.message))
+        asked_at, self._asked_at = self._asked_at, monotonic()
+        self._node_seconds += self._asked_at - asked_at
+        if self._node_seconds > WRITE_DEADLINE_MS / 1_000:
+            self._may_wait()  # a slow line is a wait too: the client may have given up [I10]
         self._on_change()
 
     def submit(

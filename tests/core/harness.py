@@ -532,8 +532,11 @@ class Node:
         """Upload and write a large value, as a gateway does. Return the request number of the
         write.
 
-        The upload has the same number as the write.
+        The upload has the same number as the write. All links count as fast, so the leader pulls
+        the chunks after it has got the write.
         """
+        for peer in self.machine.shared.peers.values():
+            peer.upload_bytes_per_ms = 1e9
         upload = self.next_request + len(chunks_of_value(value))
         staged = [self.stage(upload, content) for content in chunks_of_value(value)]
         assert all(self.replies[request].ending == Ending.ACKED for request in staged)

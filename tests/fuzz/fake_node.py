@@ -55,7 +55,13 @@ class FakeNode(NodeClient):
         return 1
 
     def stage_nowait(
-        self, upload: int, chunk: ChunkId, content: bytes, callback: OutcomeCallback
+        self,
+        upload: int,
+        chunk: ChunkId,
+        content: bytes,
+        callback: OutcomeCallback,
+        *,
+        is_for_bucket: bool = False,
     ) -> None:
         self._nursery.start_soon(self._answer, callback)
 

@@ -27,6 +27,8 @@ from kvp2p.core.data.messages import (
     Forward,
     ForwardOutcome,
     Heartbeat,
+    Lane,
+    LaneFragment,
     Member,
     MemberAnswer,
     Message,
@@ -407,6 +409,8 @@ class MessageGenerator(ValueGenerator):
         if content is None or self.chance(0.15):
             wrong: tuple[Message, ...] = (
                 ChunkMissing(chunk),
+                LaneFragment(self.one_of(Lane.DATA, Lane.CHUNKS), self.chance(0.8), b"x"),
+                StageChunks(self.one_of(1, 2), (chunk,), is_upload=True),
                 ChunkPart(chunk, 0, 3, b"bad"),
                 ChunkPart(chunk, 0, 600, b"x" * 9),
             )

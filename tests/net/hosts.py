@@ -12,7 +12,7 @@ from random import Random
 
 import trio
 
-from kvp2p.core.data.messages import Message, Pull
+from kvp2p.core.data.messages import LaneFragment, Message, Pull
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, NodeId, with_stamp
 from kvp2p.net.link_security import EdgeHandover, LinkSecurity
 from kvp2p.net.members.link import Link
@@ -93,17 +93,19 @@ class RecordingHost:
         assert peer in self.up
         if self.gate is not None:
             await self.gate.wait()
+        self._keep(peer, messages)
+
+    def _keep(self, peer: NodeId, messages: Sequence[Message]) -> None:
         for message in messages:
-            self.messages.append(message)
-            self._note("message", peer)
+            if not isinstance(message, LaneFragment):
+                self.messages.append(message)
+                self._note("message", peer)
 
     def offer_messages(self, peer: NodeId, messages: Sequence[Message]) -> bool:
         assert peer in self.up
         if self.gate is not None:
             return False
-        for message in messages:
-            self.messages.append(message)
-            self._note("message", peer)
+        self._keep(peer, messages)
         return True
 
     def _note(self, word: str, peer: NodeId) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import trio
 
-from kvp2p.core.data.messages import Message
+from kvp2p.core.data.messages import LaneFragment, Message
 from kvp2p.core.errors import LinkClosed
 from kvp2p.net.members.link import Link
 from kvp2p.net.websocket_transport import CODE_NORMAL
@@ -77,13 +77,14 @@ def pipe_pair() -> tuple[MemoryPipe, MemoryPipe]:
 
 
 class Consumer:
-    """Receives the messages of a link one by one."""
+    """Receives the whole messages of a link one by one."""
 
     def __init__(self, link: Link) -> None:
         self._link = link
         self._waiting: deque[Message] = deque()
 
     async def receive(self) -> Message:
-        if not self._waiting:
-            self._waiting.extend(await self._link.receive())
+        while not self._waiting:
+            messages = await self._link.receive()
+            self._waiting.extend(part for part in messages if not isinstance(part, LaneFragment))
         return self._waiting.popleft()

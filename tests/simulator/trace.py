@@ -174,6 +174,9 @@ _MESSAGES: dict[type, Callable[[Any], str]] = {
         f"ChunkPart {part.chunk.hex()[:4]} {part.offset} + {len(part.data)} of {part.total_bytes}"
     ),
     messages.ChunkMissing: lambda missing: f"ChunkMissing {missing.chunk.hex()[:4]}",
+    messages.LaneFragment: lambda fragment: (
+        f"LaneFragment of {len(fragment.data)} bytes{' last' if fragment.is_last else ''}"
+    ),
     messages.Question: lambda question: (
         f"Question {question.number:x} to {_show_id(question.member)}"
     ),

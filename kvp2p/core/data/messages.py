@@ -3,7 +3,7 @@
 Decides: which messages exist, and the tag, the fields and the limits of each.
 Keeps true: no message contains a secret. Only `Append` and `TailEntry` contain rows that may not
 be committed [I5].
-In and out: `Message` is the union of all messages. `LANE_OF` gives the lane of each.
+In and out: `Message` is the union of all messages. `lane_of` gives the lane of each.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ _Url = Annotated[str, length(0, limits.URL_CHARS_MAX)]
 _RowKey = tuple[NamespaceField, Annotated[bytes, length(0, limits.KEY_BYTES_MAX)]]
 _Chunk = tuple[ChunkField, Annotated[bytes, length(1, limits.CHUNK_BYTES)]]
 _ChunkOffset = Annotated[int, between(0, limits.CHUNK_BYTES - 1)]
+FIRST_REPAIR: Final = 1 << 32  # repairs number their requests from here, and snapshots from 1
 _CHUNKS_PER_PART_MAX: Final = limits.MESH_MESSAGE_BYTES_MAX // 64
 
 
@@ -56,7 +57,8 @@ class Lane(IntEnum):
 
     CONTROL = 0
     DATA = 1
-    CHUNKS = 2
+    SNAPSHOTS = 2
+    CHUNKS = 3
 
 
 # --- elections and commits, between the voters
@@ -159,10 +161,14 @@ class StageChunks(ArrayStruct, frozen=True, tag=19):
     """The leader asks a voter to pull and keep the chunks of a write, before its row is appended.
 
     The voter answers with ChunksStaged, and keeps them until ReleaseChunks or the end of the link.
+
+    With `is_upload`, a member asks its next hop to do the same, before it forwards the write. These
+    chunks are kept for a while after the end of the link.
     """
 
     request: Unsigned
     chunks: Annotated[tuple[ChunkField, ...], length(1, limits.CHUNKS_PER_WRITE_MAX)]
+    is_upload: bool = False
 
     def check(self) -> None:
         """Check that the chunks differ."""
@@ -171,9 +177,10 @@ class StageChunks(ArrayStruct, frozen=True, tag=19):
 
 
 class ChunksStaged(ArrayStruct, frozen=True, tag=20):
-    """All chunks of a StageChunks are on the sender's disk."""
+    """The answer to a StageChunks. With `is_stored`, all chunks are on the sender's disk."""
 
     request: Unsigned
+    is_stored: bool = True
 
 
 class ReleaseChunks(ArrayStruct, frozen=True, tag=21):
@@ -518,6 +525,24 @@ class ChunkMissing(ArrayStruct, frozen=True, tag=12):
     chunk: ChunkField
 
 
+class LaneFragment(ArrayStruct, frozen=True, tag=31):
+    """The next bytes of an encoded message of `lane`, which a link has cut.
+
+    Only links send fragments. The receiving link delivers each one, and the whole message after the
+    last. So the machine knows that a message is still arriving. A last fragment without data
+    cancels its message.
+    """
+
+    lane: Lane
+    is_last: bool
+    data: Annotated[bytes, length(0, limits.MESH_MESSAGE_BYTES_MAX)]
+
+    def check(self) -> None:
+        """Check the lane."""
+        if self.lane is Lane.CONTROL:
+            raise RemoteProtocolError("the control lane has no fragments")
+
+
 LANE_OF: dict[type, Lane] = {
     RequestVote: Lane.CONTROL,
     Vote: Lane.CONTROL,
@@ -536,7 +561,7 @@ LANE_OF: dict[type, Lane] = {
     Pull: Lane.CONTROL,
     PullEnd: Lane.DATA,  # so that it arrives after the entries
     SnapshotRequest: Lane.CONTROL,
-    SnapshotPart: Lane.DATA,
+    SnapshotPart: Lane.SNAPSHOTS,
     Forward: Lane.DATA,
     ForwardOutcome: Lane.CONTROL,
     Roster: Lane.CONTROL,
@@ -574,7 +599,18 @@ Message = (
     | ChunkPull
     | ChunkPart
     | ChunkMissing
+    | LaneFragment
 )
+
+
+def lane_of(message: object) -> Lane:
+    """Return the lane of a message. Messages about a link itself belong to the control lane."""
+    if type(message) is LaneFragment:
+        return message.lane
+    if type(message) is SnapshotPart and message.snapshot >= FIRST_REPAIR:
+        return Lane.DATA  # it would be useless if a Purge overtook it
+    return LANE_OF.get(type(message), Lane.CONTROL)
+
 
 # The host may drop these when a link has no room, because the receiver gets their content later,
 # or stops waiting for it.

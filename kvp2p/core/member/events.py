@@ -11,6 +11,8 @@ What the host promises
   `PersistFailed`, in the same order.
 * `PeerUp` and `PeerDown` of a peer alternate. `Received` comes only while the link is up.
 * Messages of one lane arrive in order. When a link ends, the last messages may be lost.
+* A link on a slow line cuts messages, and delivers each `LaneFragment`. It may also leave out a
+  digest or a heartbeat when a newer one is waiting.
 * When a link's queue is full, the host may drop the messages of `messages.DROPPABLE`. A Forward
   goes back to the machine as `SendFailed`. For any other message, the host closes the link.
 * It answers `Judge` with one `Judged`, from `state/judge.py` and a new read transaction.
@@ -127,12 +129,17 @@ class Write:
 
 @fast_dataclass
 class StageChunk:
-    """A chunk of a large value from a local client. Its Reply comes when the chunk is durable."""
+    """A chunk of a large value from a local client. Its Reply comes when the chunk is durable.
+
+    Over a slow line, the Reply also waits until the next hop has the chunk. The leader needs no
+    chunk that `is_for_bucket`.
+    """
 
     request: int
     upload: int
     chunk: ChunkId
     content: bytes
+    is_for_bucket: bool = False
 
 
 @fast_dataclass
@@ -276,7 +283,7 @@ Event = (
 
 @fast_dataclass
 class Send:
-    """Send a message. Its type decides the lane (`messages.LANE_OF`)."""
+    """Send a message. `messages.lane_of` decides its lane."""
 
     peer: NodeId
     message: Message

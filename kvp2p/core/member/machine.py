@@ -128,6 +128,8 @@ class MemberMachine:
             Timer.QUESTION: self.questions.on_timeout,
             Timer.LARGE_WRITE: self.large_values.writes.on_timer,
             Timer.RELEASE: self.large_values.references.release_unused,
+            Timer.UPLOAD: self.large_values.transfers.on_timeout,
+            Timer.LOST_UPLOAD: self.large_values.stagings.end,
             Timer.CHUNK: pulls.on_timeout,
             Timer.CHUNK_RETRY: pulls.on_retry,
             Timer.CHUNK_SLOT: lambda _: pulls.on_slot_pause_over(),
@@ -147,6 +149,7 @@ class MemberMachine:
             for write in self.forwarder.pop_waiting():
                 self._on_write(write)
         self.large_values.writes.advance()
+        self.large_values.transfers.advance()
         self.election.advance()
         self.anti_entropy.advance()
         if shared.is_digest_due:
@@ -281,10 +284,14 @@ class MemberMachine:
             self.questions.on_question(peer, message)
         elif isinstance(message, messages.MemberAnswer):
             self.questions.on_answer(peer, message.number, message.document)
+        elif isinstance(message, messages.LaneFragment):
+            state.on_fragment(message, self.shared.now)
         elif state.digest is not None:  # the peer has shown that it has this node's epoch
             self._on_vote_or_append(peer, message)
         elif isinstance(message, messages.ChunkPull):  # it is never repeated without an answer
             self.shared.send(peer, messages.ChunkMissing(message.chunk))
+        elif isinstance(message, messages.StageChunks):  # nor is this
+            self.shared.send(peer, messages.ChunksStaged(message.request, is_stored=False))
 
     def _on_vote_or_append(self, peer: NodeId, message: Message) -> None:
         election = self.election
@@ -317,7 +324,10 @@ class MemberMachine:
                 self.election.accepts_term(version_term(message.position))
                 if not self.shared.leads:  # a leader has all committed entries
                     self.anti_entropy.on_entry(peer, message)
-            case messages.Pull() | messages.SnapshotRequest() | messages.ChunkPull():
+            case messages.Pull() | messages.SnapshotRequest():
+                self.shared.emit(Serve(peer, message))
+            case messages.ChunkPull():
+                large.transfers.on_pull(peer, message)
                 self.shared.emit(Serve(peer, message))
             case messages.PullEnd():
                 self.anti_entropy.on_pull_end(peer, message)
@@ -334,6 +344,7 @@ class MemberMachine:
                 large.stagings.on_request(peer, message)
             case messages.ChunksStaged():
                 large.writes.on_chunks_staged(peer, message)
+                large.transfers.on_chunks_staged(peer, message)
             case messages.ReleaseChunks():
                 large.stagings.on_release(peer, message)
             case messages.TailPull():
@@ -359,6 +370,7 @@ class MemberMachine:
             shared.clock.add_reading(digest.clock_ms, shared.now, digest.clock_term)
         self.log.on_digest(digest)
         if is_first:
+            self.large_values.stagings.on_peer_returned(peer)
             self.anti_entropy.pull()
         self.repair.on_digest(peer, digest, is_first=is_first)
         self.readiness.on_digest(peer, digest)

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol, TypeVar
 
-from kvp2p.core.data.messages import Digest, Member, Message
+from kvp2p.core.data.messages import Digest, Lane, LaneFragment, Member, Message
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.ids import DISK_BYTES, VERSION_ZERO, DiskId, NodeId, Now, Version, version_term
 from kvp2p.core.limits import LEADER_CLOCK_MS_MAX
@@ -59,6 +59,8 @@ class Timer(Enum):
     QUESTION = auto()  # key: the number of a question; forget it
     LARGE_WRITE = auto()  # deadlines of writes that wait for chunks
     RELEASE = auto()  # release chunks again
+    UPLOAD = auto()  # key: an upload; stop waiting for a next hop
+    LOST_UPLOAD = auto()  # key: a staging; release the chunks of an upload whose link has closed
     CHUNK = auto()  # key: a chunk; ask another peer
     CHUNK_RETRY = auto()
     CHUNK_SLOT = auto()  # key: a number; end the pause after a pull
@@ -86,6 +88,29 @@ class Peer:
     diverged: bool = False
     is_refused: bool = False  # the link is being closed; ignore what still arrives
     is_ahead_reported: bool = False  # its stamps are far in the future, and the log says so
+    incomplete: set[Lane] = field(default_factory=set)  # lanes with only a part of a message
+    fragment_ns: dict[Lane, int] = field(default_factory=dict)  # each lane's last fragment
+    # the rate at which it has last pulled an upload of this node; 0 if unknown
+    upload_bytes_per_ms: float = 0.0
+
+    def on_fragment(self, fragment: LaneFragment, now: Now) -> None:
+        """Record that a part of a message has arrived."""
+        self.fragment_ns[fragment.lane] = now.mono_ns
+        if fragment.is_last:
+            self.incomplete.discard(fragment.lane)
+        else:
+            self.incomplete.add(fragment.lane)
+
+    def silent_ms(self, lane: Lane, since_ns: int, now: Now) -> int:
+        """Return for how long an answer in `lane` has made no progress since `since_ns`.
+
+        Fragments of this lane and of more urgent ones are progress: the answer may be behind them.
+        An incomplete message needs no timeout, because its link ends if it stands still.
+        """
+        if any(busy <= lane for busy in self.incomplete):
+            return 0
+        times_ns = [at_ns for busy, at_ns in self.fragment_ns.items() if busy <= lane]
+        return (now.mono_ns - max([since_ns, *times_ns])) // MS
 
     def skew_ms(self, now: Now) -> int | None:
         """Return the peer's wall clock minus this node's, or None before the first digest.
@@ -157,6 +182,16 @@ class SharedState:
 
     def choose(self, items: Sequence[Item]) -> Item:
         return items[int(self.random.random() * len(items))]
+
+    def choose_source(self, peers: Sequence[NodeId], avoid: NodeId | None = None) -> NodeId:
+        """Choose the peer to ask for data: the upstream if possible, and `avoid` only if necessary.
+
+        The upstream sends the new entries too. So one link carries everything, and its priorities
+        hold. Any other peer might be behind a thin line.
+        """
+        others = [peer for peer in peers if peer != avoid] or peers
+        upstream = self.upstream
+        return upstream if upstream is not None and upstream in others else self.choose(others)
 
     # --- effects
 
@@ -388,10 +423,19 @@ class SharedState:
             if node in self.peers:
                 self.send(node, message)
 
+    @property
+    def upstream(self) -> NodeId | None:
+        """Return the node that sends new entries here: the transit peer, or else the leader."""
+        return self.transit_peer or self.leader
+
+    def upstream_peer(self) -> Peer | None:
+        """Return the link to the upstream, if it is open."""
+        node = self.upstream
+        return None if node is None else self.peers.get(node)
+
     def upstream_digest(self) -> Digest | None:
         """Return the latest digest of the transit peer, or else of the leader if it is a peer."""
-        node = self.transit_peer or self.leader
-        peer = None if node is None else self.peers.get(node)
+        peer = self.upstream_peer()
         return None if peer is None else peer.digest
 
     def leader_has_room(self) -> bool:

@@ -38,6 +38,7 @@ _CHECKED_BEFORE: Final = frozenset(
         Forward,
         ForwardOutcome,
         messages.ChunkPart,
+        messages.LaneFragment,
     )
 )
 

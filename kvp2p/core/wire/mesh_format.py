@@ -34,7 +34,7 @@ class Pong(ArrayStruct, frozen=True, tag=33):
 class Credit(ArrayStruct, frozen=True, tag=34):
     """The receiver has consumed `taken_bytes` of a lane, so the sender may send as many more.
 
-    Only the lanes DATA and CHUNKS have credit. It limits their bytes that are not consumed [I9].
+    All lanes except CONTROL have credit. It limits their bytes that are not consumed [I9].
     """
 
     lane: Lane
@@ -46,7 +46,15 @@ class Credit(ArrayStruct, frozen=True, tag=34):
             raise RemoteProtocolError("the control lane has no credit")
 
 
+class ReceiptRequest(ArrayStruct, frozen=True, tag=35):
+    """Request a Receipt as soon as this payload has arrived."""
+
+
+class Receipt(ArrayStruct, frozen=True, tag=36):
+    """The answer to the oldest open ReceiptRequest. The sender learns the rate of the line."""
+
+
 # Messages about a link itself. They use the control lane, and only `net/members/link.py` handles
 # them.
-LinkMessage = Ping | Pong | Credit
-LINK_MESSAGES: Final = (Ping, Pong, Credit)
+LinkMessage = Ping | Pong | Credit | ReceiptRequest | Receipt
+LINK_MESSAGES: Final = (Ping, Pong, Credit, ReceiptRequest, Receipt)

@@ -232,7 +232,7 @@ METRIC_HELP: Final = {
         " peer asks for these writes later."
     ),
     "kvp2p_node_mesh_sent_messages_total": (
-        "Messages sent to peers, by lane: control, data or chunks."
+        "Messages sent to peers, by lane: control, data, snapshots or chunks."
     ),
     "kvp2p_node_mesh_sent_bytes_total": "Bytes sent to peers, by lane.",
     "kvp2p_node_mesh_received_messages_total": "Messages received from peers, by lane.",

@@ -231,7 +231,8 @@ class Dialler:
             raise refusal(Refusal.TOO_MANY_LINKS, node)
         host, port = parse_mesh_url(target.url)  # valid: `Mesh.connect` rejects other URLs
         try:
-            stream = await self._sockets.dial(host, port, self._settings.dial_from)
+            with trio.fail_after(self._settings.handshake_timeout_ms / 1_000):
+                stream = await self._sockets.dial(host, port, self._settings.dial_from)
         except (OSError, UnicodeError) as error:
             # The URL may come from a peer. An impossible host name in it (UnicodeError) must end
             # only this attempt, not the node process.

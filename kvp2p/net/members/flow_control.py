@@ -1,18 +1,21 @@
-"""The message queues of a link: priorities, limits and credit, without I/O.
+"""The message queues of a link: priorities, limits, fragments and credit, without I/O.
 
-Decides: the sending order (control, then data, then chunks), which messages share a payload, and
-how many more bytes may be sent to the peer now (the credit).
+Decides: the sending order (that of `Lane`), which messages share a payload, where a message is cut,
+and how many more bytes the peer has room for (the credit). `pacing.py` decides how many the line
+has room for.
 Keeps true:
-* I9. The queued bytes of each lane are limited. In the lanes for data and for chunks, at most
+* I9. The queued bytes of each lane are limited. In each lane except control, at most
   CREDIT_BYTES_MAX bytes are sent before the peer's host has processed them. A sender waits at this
   limit, and a receiver ends the link when the peer exceeds it.
-* I10. A forwarded write whose deadline passes in the queue is never sent.
+* I10. A forwarded write whose deadline passes in the queue is never sent completely.
+* On a slow line, a payload ends inside a message whenever more of its lane is waiting. So the peer
+  knows that more is on its way, and does not ask for it again.
 In and out: encoded messages and payloads. `link.py` has the tasks that use these queues.
 
 A payload is one websocket message that holds several messages of kvp2p, because each websocket
 message costs much processor time. It has control messages first, then messages of at most one other
-lane. Both nodes count the whole payload against the credit of that other lane. Payloads with chunks
-are shorter than others, because all later messages wait until the payload is sent.
+lane. Both nodes count the whole payload against the credit of that other lane. All later messages
+wait until the payload is sent. So payloads are short on a thin line, and those with chunks always.
 
 Each time the receiver's host has processed an eighth of CREDIT_BYTES_MAX, the receiver returns
 credit: it allows the sender to send as many bytes again. So the receiver never keeps back more than
@@ -28,7 +31,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvp2p.core.data.messages import LANE_OF, Lane, Message
+from kvp2p.core.data.messages import (
+    DROPPABLE,
+    Digest,
+    Forward,
+    Heartbeat,
+    Lane,
+    LaneFragment,
+    Message,
+    lane_of,
+)
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.limits import (
     CHUNK_CREDIT_BYTES_MAX,
@@ -41,39 +53,77 @@ from kvp2p.core.limits import (
     QUEUE_RESERVE_BYTES,
     SHARED_PAYLOAD_BYTES_MAX,
 )
-from kvp2p.core.wire.mesh_codec import pack
-from kvp2p.core.wire.mesh_format import PACK_HEAD_BYTES, Credit, LinkMessage
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
+from kvp2p.core.wire.mesh_format import (
+    ELEMENT_BYTES_MAX,
+    LINK_MESSAGES,
+    PACK_HEAD_BYTES,
+    Credit,
+    LinkMessage,
+    ReceiptRequest,
+)
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
+from kvp2p.net.members.pacing import FAST_PAYLOAD_BYTES, Pace
 
-QUEUE_BYTES_MAX: Final = {
-    Lane.CONTROL: CONTROL_QUEUE_BYTES_MAX,
-    Lane.DATA: DATA_QUEUE_BYTES_MAX,
-    Lane.CHUNKS: DATA_QUEUE_BYTES_MAX,
+QUEUE_BYTES_MAX: Final = dict.fromkeys(Lane, DATA_QUEUE_BYTES_MAX) | {
+    Lane.CONTROL: CONTROL_QUEUE_BYTES_MAX
 }
 # The limit for chunks is small, because messages that are sent later wait behind the chunks that
 # are still on their way.
-CREDIT_BYTES_MAX: Final = {Lane.DATA: DATA_CREDIT_BYTES_MAX, Lane.CHUNKS: CHUNK_CREDIT_BYTES_MAX}
-PAYLOAD_BYTES_MAX: Final = {Lane.DATA: MESH_MESSAGE_BYTES_MAX, Lane.CHUNKS: CHUNK_PAYLOAD_BYTES_MAX}
+CREDIT_BYTES_MAX: Final = {
+    Lane.DATA: DATA_CREDIT_BYTES_MAX,
+    Lane.SNAPSHOTS: DATA_CREDIT_BYTES_MAX,
+    Lane.CHUNKS: CHUNK_CREDIT_BYTES_MAX,
+}
+PAYLOAD_BYTES_MAX: Final = {
+    Lane.DATA: MESH_MESSAGE_BYTES_MAX,
+    Lane.SNAPSHOTS: MESH_MESSAGE_BYTES_MAX,
+    Lane.CHUNKS: CHUNK_PAYLOAD_BYTES_MAX,
+}
 # The memory that a queued message needs besides its own bytes. The queue limits count it too.
 # Otherwise a queue could hold millions of tiny messages.
 MESSAGE_OVERHEAD_BYTES: Final = 100
+# Of these messages, the latest says all that earlier ones have said. So a slow link sends only the
+# latest, and not sooner than this after the one before. At their usual rate, the digests of three
+# peers would fill a line of 32 kbit/s.
+_REPEATED_PAUSE_NS: Final[dict[type, int]] = {Heartbeat: 0, Digest: 900_000_000}
+_RECEIPT_REQUEST: Final = encode_message(ReceiptRequest())
+_HEAD_BYTES: Final = PACK_HEAD_BYTES + len(_RECEIPT_REQUEST)  # a payload keeps room for both
+_FRAGMENT_HEAD_BYTES: Final = 10
+_MAY_FAIL: Final = (Forward, *DROPPABLE)
 
 
-def lane_of(message: Message | LinkMessage) -> Lane:
-    """Return the lane of a message. Pings, pongs and credit belong to the control lane."""
-    return LANE_OF.get(type(message), Lane.CONTROL)
+def may_fail(message: Message | LinkMessage) -> bool:
+    """Return whether a full lane may reject a message. The loss of any other must end the link."""
+    return isinstance(message, _MAY_FAIL)
 
 
 class SendLanes:
     """Encoded messages that wait to be sent."""
 
-    __slots__ = ("_clock", "_in_flight", "_queues", "_waiting")
+    __slots__ = (
+        "_clock",
+        "_cut_at",
+        "_in_flight",
+        "_latest",
+        "_link_messages",
+        "_pace",
+        "_queues",
+        "_repeated_ns",
+        "_waiting",
+    )
 
     def __init__(self, clock: MonotonicClock = MONOTONIC_CLOCK) -> None:
         self._clock = clock
+        self._pace = Pace()
         self._queues: dict[Lane, deque[tuple[bytes, int | None]]] = {lane: deque() for lane in Lane}
+        self._link_messages: list[bytes] = []  # they do not wait for the window: they open it
+        self._latest: dict[type, bytes] = {}  # repeated messages that a slow link holds back
+        self._repeated_ns: dict[type, int] = {}  # when it has let the last of each kind go
         self._waiting = dict.fromkeys(Lane, 0)
-        self._in_flight = {Lane.DATA: 0, Lane.CHUNKS: 0}  # sent, but not yet processed by the peer
+        self._cut_at = dict.fromkeys(Lane, 0)  # the bytes of the first message that are sent
+        # sent, but not yet processed by the peer
+        self._in_flight = dict.fromkeys(CREDIT_BYTES_MAX, 0)
 
     @property
     def is_empty(self) -> bool:
@@ -83,61 +133,133 @@ class SendLanes:
         """Return the bytes that wait in a lane, including the overhead of each message."""
         return self._waiting[lane]
 
-    def push(
-        self,
-        lane: Lane,
-        element: bytes,
-        expires_ns: int | None = None,
-        *,
-        may_use_reserve: bool = True,
-    ) -> bool:
-        """Queue an encoded message. Return False when the lane is full.
+    def push(self, message: Message | LinkMessage, element: bytes) -> bool:
+        """Queue a message, which is encoded as `element`. Return False when its lane is full.
 
-        A message that is still queued when CLOCK_MONOTONIC reaches `expires_ns` is never sent.
-        Without `may_use_reserve`, the lane is full QUEUE_RESERVE_BYTES earlier.
+        For a message that `may_fail`, the lane is full QUEUE_RESERVE_BYTES earlier.
         """
+        kind = type(message)
+        if kind in _REPEATED_PAUSE_NS:
+            if self._pace.is_slow(self._clock.mono_ns()):
+                self._latest[kind] = element
+                return True
+            self._latest.pop(kind, None)
+        lane = lane_of(message)
         more = len(element) + MESSAGE_OVERHEAD_BYTES
-        reserve = 0 if may_use_reserve else QUEUE_RESERVE_BYTES
+        reserve = QUEUE_RESERVE_BYTES if may_fail(message) else 0
         if self._waiting[lane] + more > QUEUE_BYTES_MAX[lane] - reserve:
             return False
-        self._queues[lane].append((element, expires_ns))
         self._waiting[lane] += more
+        if kind in LINK_MESSAGES:
+            self._link_messages.append(element)
+        else:
+            expires_ns = message.deadline_ns if type(message) is Forward else None
+            self._queues[lane].append((element, expires_ns))
         return True
 
     def next_payload(self) -> tuple[Lane, int, bytes] | None:
         """Take messages from the queues and pack them into one payload. Return its lane, the number
-        of its messages, and its bytes.
+        of its messages and fragments, and its bytes.
 
-        Returns None when the queues are empty, or when the credit does not allow another message.
+        Returns None when the queues are empty, or when the window or the credit has no room.
         """
-        elements = self._take(Lane.CONTROL, MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES)
-        spent = PACK_HEAD_BYTES + sum(map(len, elements))
+        now_ns = self._clock.mono_ns()
+        elements = self._take_link_messages() if self._link_messages else []
+        own_count = len(elements)
+        room = self._pace.room(now_ns)
+        lane = self._add_messages(elements, room, now_ns) if room else Lane.CONTROL
+        if not elements:
+            return None
+        size = sum(map(len, elements))
+        if len(elements) > own_count and self._pace.on_sending(size, room, now_ns):
+            elements.insert(0, _RECEIPT_REQUEST)
+        payload = pack(elements)
+        if lane is not Lane.CONTROL:
+            self._in_flight[lane] += len(payload)
+        return lane, len(elements), payload
+
+    def _take_link_messages(self) -> list[bytes]:
+        """Take all of them. They are so short that a full lane of them fits into a payload."""
+        elements, self._link_messages = self._link_messages, []
+        overhead_bytes = len(elements) * MESSAGE_OVERHEAD_BYTES
+        self._waiting[Lane.CONTROL] -= sum(map(len, elements)) + overhead_bytes
+        return elements
+
+    def _add_messages(self, elements: list[bytes], room: int, now_ns: int) -> Lane:
+        """Add the control messages to a payload, and fill it up to `room`. Return its lane."""
+        if self._latest:
+            self._queue_repeated(now_ns)
+        spent = _HEAD_BYTES + sum(map(len, elements))
+        if self._waiting[Lane.CONTROL]:
+            elements += self._take(Lane.CONTROL, MESH_MESSAGE_BYTES_MAX - spent, now_ns)
+            spent = _HEAD_BYTES + sum(map(len, elements))
         for lane, in_flight in self._in_flight.items():
             if not self._waiting[lane]:
                 continue
-            payload_bytes_max = SHARED_PAYLOAD_BYTES_MAX if elements else PAYLOAD_BYTES_MAX[lane]
-            more = self._take(
-                lane, min(payload_bytes_max, CREDIT_BYTES_MAX[lane] - in_flight) - spent
-            )
+            payload_bytes_max = min(room, PAYLOAD_BYTES_MAX[lane])
+            shared_bytes_max = SHARED_PAYLOAD_BYTES_MAX if elements else payload_bytes_max
+            left = min(payload_bytes_max, shared_bytes_max, CREDIT_BYTES_MAX[lane] - in_flight)
+            left -= spent + 2 * _FRAGMENT_HEAD_BYTES  # a message may end, and another one begin
+            more = self._take(lane, left, now_ns)
+            if self._must_cut(lane, payload_bytes_max, now_ns):
+                more += self._cut(lane, left - sum(map(len, more)))
             if more:
-                payload = pack(elements + more)
-                self._in_flight[lane] = in_flight + len(payload)
-                return lane, len(elements) + len(more), payload
-        return (Lane.CONTROL, len(elements), pack(elements)) if elements else None
+                elements += more
+                return lane
+        return Lane.CONTROL
 
-    def _take(self, lane: Lane, room: int) -> list[bytes]:
+    def _queue_repeated(self, now_ns: int) -> None:
+        for kind in list(self._latest):
+            last_ns = self._repeated_ns.get(kind)
+            if last_ns is None or now_ns >= last_ns + _REPEATED_PAUSE_NS[kind]:
+                self._repeated_ns[kind] = now_ns
+                element = self._latest.pop(kind)
+                self._queues[Lane.CONTROL].append((element, None))
+                self._waiting[Lane.CONTROL] += len(element) + MESSAGE_OVERHEAD_BYTES
+
+    def _take(self, lane: Lane, room: int, now_ns: int) -> list[bytes]:
+        """Take the first messages of a lane that fit, or the rest of one that was cut."""
         queue = self._queues[lane]
         elements: list[bytes] = []
-        while queue:
+        while queue and room >= 0:
             element, expires_ns = queue[0]
-            if len(element) > room:
+            cut_at = self._cut_at[lane]
+            is_expired = expires_ns is not None and now_ns >= expires_ns
+            size = 0 if is_expired else len(element) - cut_at
+            if size > room:
                 break
             queue.popleft()
             self._waiting[lane] -= len(element) + MESSAGE_OVERHEAD_BYTES
-            if expires_ns is None or self._clock.mono_ns() < expires_ns:
-                room -= len(element)
+            room -= size
+            if cut_at:
+                self._cut_at[lane] = 0
+                rest = element[cut_at : cut_at + size]
+                elements.append(encode_message(LaneFragment(lane, True, rest)))
+            elif not is_expired:
                 elements.append(element)
         return elements
+
+    def _must_cut(self, lane: Lane, payload_bytes_max: int, now_ns: int) -> bool:
+        """Return whether to cut the next message. A fast link cuts only what fits no payload."""
+        queue = self._queues[lane]
+        return bool(queue) and (
+            len(queue[0][0]) + _HEAD_BYTES + 2 * _FRAGMENT_HEAD_BYTES > payload_bytes_max
+            or payload_bytes_max < FAST_PAYLOAD_BYTES
+            or self._pace.is_slow(now_ns)
+        )
+
+    def _cut(self, lane: Lane, room: int) -> list[bytes]:
+        """Take the next bytes of the first message, which is longer than `room`."""
+        if room <= 0:
+            return []
+        start = self._cut_at[lane]
+        self._cut_at[lane] = start + room
+        data = self._queues[lane][0][0][start : start + room]
+        return [encode_message(LaneFragment(lane, False, data))]
+
+    def on_confirmed(self) -> None:
+        """Handle a Receipt. Raises RemoteProtocolError if none was requested."""
+        self._pace.on_confirmed(self._clock.mono_ns())
 
     def restore_credit(self, credit: Credit) -> None:
         """Record that the peer has processed some bytes. This node may then send as many more.
@@ -151,6 +273,37 @@ class SendLanes:
                 f" but {in_flight} are in flight"
             )
         self._in_flight[credit.lane] = in_flight - credit.taken_bytes
+
+
+class FragmentJoiner:
+    """Joins the fragments that a link receives. Each lane has one incomplete message at most."""
+
+    __slots__ = ("_begun",)
+
+    def __init__(self) -> None:
+        self._begun: dict[Lane, bytearray] = {}
+
+    def add(self, fragment: LaneFragment) -> list[Message]:
+        """Return what the host gets: the fragment, and the message that it completes.
+
+        Raises RemoteProtocolError if that message is too long, invalid, or of another lane.
+        """
+        begun = self._begun.setdefault(fragment.lane, bytearray())
+        begun += fragment.data
+        if len(begun) > ELEMENT_BYTES_MAX:
+            raise RemoteProtocolError(f"a message in fragments is over {ELEMENT_BYTES_MAX} bytes")
+        if not fragment.is_last:
+            return [fragment]
+        del self._begun[fragment.lane]
+        if not fragment.data:
+            return [fragment]
+        (message,) = unpack_link(pack([bytes(begun)]))
+        if (
+            isinstance(message, (LaneFragment, *LINK_MESSAGES))
+            or lane_of(message) is not fragment.lane
+        ):
+            raise RemoteProtocolError("fragments contain a message of another lane")
+        return [fragment, message]
 
 
 @dataclass(slots=True, eq=False)
@@ -223,7 +376,7 @@ class ReceiveLanes:
     def credit_due(self) -> list[Credit]:
         """Return the credit messages for the peer. Send them all: they are not repeated."""
         due: list[Credit] = []
-        for lane in (Lane.DATA, Lane.CHUNKS):
+        for lane in CREDIT_BYTES_MAX:
             incoming = self._lanes[lane]
             if incoming.processed >= CREDIT_BYTES_MAX[lane] // CREDITS_PER_WINDOW:
                 due.append(Credit(lane, incoming.processed))

@@ -1,4 +1,4 @@
-"""A link: an open, authenticated connection to a peer, with three lanes, credit and a heartbeat.
+"""A link: an open, authenticated connection to a peer, with lanes, credit and a heartbeat.
 
 Decides: when a message is sent, when a peer counts as dead, when the link ends, and how a deadline
 of the peer is translated to the local clock.
@@ -8,7 +8,7 @@ Keeps true:
 * I10. After its end, a link gives the host no more messages, not even those that had arrived
   before. Otherwise a forwarded write could be applied after its sender has reported *unknown*.
 In and out: `Message` values in both directions, in order within a lane. When the link ends, the
-last messages may be lost.
+last messages may be lost. The host also gets the fragments of a message that the peer has cut.
 
 `run` has three tasks:
 
@@ -37,14 +37,27 @@ from typing import Final, Protocol
 import trio
 from msgspec import structs
 
-from kvp2p.core.data.messages import DROPPABLE, Forward, Lane, Message
+from kvp2p.core.data.messages import Forward, Lane, LaneFragment, Message, lane_of
 from kvp2p.core.errors import LinkClosed, RemoteProtocolError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import LINK_PROGRESS_BYTES_MIN, MESH_MESSAGE_BYTES_MAX
 from kvp2p.core.wire.mesh_codec import encode_message, unpack_link
-from kvp2p.core.wire.mesh_format import LINK_MESSAGES, Credit, LinkMessage, Ping, Pong
+from kvp2p.core.wire.mesh_format import (
+    LINK_MESSAGES,
+    Credit,
+    LinkMessage,
+    Ping,
+    Pong,
+    Receipt,
+    ReceiptRequest,
+)
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, Reading
-from kvp2p.net.members.flow_control import ReceiveLanes, SendLanes, lane_of
+from kvp2p.net.members.flow_control import (
+    FragmentJoiner,
+    ReceiveLanes,
+    SendLanes,
+    may_fail,
+)
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.websocket_transport import CLOSE_GRACE_SECONDS, CODE_NORMAL, CODE_PROTOCOL_ERROR
 
@@ -145,6 +158,7 @@ class Link:
         self._monotonic_clock = clock
         self._outgoing = SendLanes(clock)
         self._incoming = ReceiveLanes()
+        self._fragments = FragmentJoiner()
         self._begun: bytes | None = None  # the payload that the writer must complete
         # the writer waits here until something may be sent
         self._can_send = trio.lowlevel.ParkingLot()
@@ -221,15 +235,13 @@ class Link:
         is dropped.
         """
         element = self._encoder.encode(message)
-        lane = lane_of(message)
         if self.reason is not None:
             return False
         self._use()
-        expires_ns = message.deadline_ns if isinstance(message, Forward) else None
-        may_fail = expires_ns is not None or isinstance(message, DROPPABLE)
-        if not self._outgoing.push(lane, element, expires_ns, may_use_reserve=not may_fail):
+        if not self._outgoing.push(message, element):
+            lane = lane_of(message)
             self.traffic[lane].dropped_messages += 1
-            if not may_fail:
+            if not may_fail(message):
                 self.close(f"the peer reads {lane.name.lower()} messages too slowly")
             return False
         return True
@@ -255,7 +267,7 @@ class Link:
         if self.reason is not None:
             raise LinkClosed(self.reason)
         self._use()
-        is_queued = self._outgoing.push(lane, element)
+        is_queued = self._outgoing.push(message, element)
         assert is_queued, "`send` has waited until the lane has room for any message"
         self._can_send.unpark()
 
@@ -321,6 +333,8 @@ class Link:
                 self._process_link_message(message)
             elif own_lane is Lane.CONTROL:
                 control.append(message)
+            elif type(message) is LaneFragment:
+                others += self._fragments.add(message)
             else:
                 others.append(message)
         if not (control or others):
@@ -349,6 +363,11 @@ class Link:
                 self._process_pong(serial, clock_ns)
             case Credit():
                 self._outgoing.restore_credit(message)
+                self._can_send.unpark()
+            case ReceiptRequest():
+                self._push_control(Receipt())
+            case Receipt():
+                self._outgoing.on_confirmed()
                 self._can_send.unpark()
 
     async def _write(self) -> None:
@@ -453,7 +472,7 @@ class Link:
             self._arrival.unpark()
 
     def _push_control(self, message: LinkMessage) -> None:
-        if self._outgoing.push(Lane.CONTROL, encode_message(message)):
+        if self._outgoing.push(message, encode_message(message)):
             self._can_send.unpark()
         else:
             self.close("the peer reads control messages too slowly")

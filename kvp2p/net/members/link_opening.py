@@ -1,7 +1,7 @@
 """Opens links: runs the handshake on a new connection, and registers the link when it succeeds.
 
 Decides: which connections become links. A connection that has not become a link within
-`handshake_timeout_ms` is closed.
+`handshake_timeout_ms` is closed. A member has three times as long, once it is connected.
 Keeps true: a failed handshake ends only its own connection.
 In and out: in, a function that makes the connection; out, an `Opening` with the session, or with
 the reason why it failed.
@@ -57,6 +57,9 @@ _QUIET: Final = {
 # processes, and the peer that has refused this node for that reason, or None if this node refused.
 CopyCallback = Callable[[NodeId, tuple[str, str], NodeId | None], Awaitable[bool]]
 
+# The handshake of a member takes six round trips, each up to 2 s on a full, thin line.
+_MEMBER_FACTOR = 3
+
 _log = structlog.get_logger("kvp2p.mesh")
 
 
@@ -109,9 +112,14 @@ class LinkOpener:
         # For each node that this node is dialling: an event that is set when the handshake is over.
         self._own_dials: dict[NodeId, trio.Event] = {}
 
-    async def accept(self, connect: Callable[[], Awaitable[Transport]], remote: str) -> Opening:
-        """Open a link on a connection that a peer, or any other program, has made to this node."""
-        return await self._open(connect, remote, None)
+    async def accept(
+        self, connect: Callable[[], Awaitable[Transport]], remote: str, *, is_member: bool
+    ) -> Opening:
+        """Open a link on a connection that a peer, or any other program, has made to this node.
+
+        `is_member` says that it has named the protocol of this cluster's members.
+        """
+        return await self._open(connect, remote, None, is_member=is_member)
 
     async def dial(
         self,
@@ -145,7 +153,9 @@ class LinkOpener:
         dialled: NodeId | None = None,
         *,
         has_failed: bool = False,
+        is_member: bool = True,
     ) -> Opening:
+        timeout_ms = self._settings.handshake_timeout_ms * (_MEMBER_FACTOR if is_member else 1)
         is_dialled = own_dial is not None
         handshake = Handshake(
             self._identity, is_dialled, self._token_bytes(NONCE_BYTES), self._is_copy
@@ -153,7 +163,7 @@ class LinkOpener:
         transport: Transport | None = None
         versions = None
         try:
-            with trio.fail_after(self._settings.handshake_timeout_ms / 1_000) as time_limit:
+            with trio.fail_after(timeout_ms / 1_000) as time_limit:
                 transport = await connect()
                 if (
                     self._security is not None

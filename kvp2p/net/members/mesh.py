@@ -247,7 +247,10 @@ class Mesh:
             return
         async with trio.open_nursery() as nursery:
             with place_in(places, address) as place:
-                opening = await self._opener.accept(partial(self._upgrade, nursery, stream), remote)
+                upgrade = partial(self._upgrade, nursery, stream)
+                opening = await self._opener.accept(
+                    upgrade, remote, is_member=places is self._members
+                )
             if place.cancelled_caught:
                 self._warnings.warn("handshake_refused", "too_many_unproven", remote=remote)
             else:

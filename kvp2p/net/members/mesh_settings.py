@@ -20,7 +20,9 @@ class MeshSettings:
     ping_interval_ms: int = 1_000
     #: A link is closed when the peer was silent for this long: at least two pings.
     link_timeout_ms: int = 5_000
-    handshake_timeout_ms: int = 5_000  #: Time for connecting and the handshake together.
+    #: Time for connecting and the handshake together. Two members that have connected in this
+    #: time have three times as long.
+    handshake_timeout_ms: int = 5_000
     backoff_ms_min: int = 100  #: The wait before the second dial. It doubles with each dial.
     #: The longest wait between dials. At most 10 s, because a report about a copied node ends 15 s
     #: after the latest dial.

@@ -23,7 +23,6 @@ from kvp2p.core.data.operations import (
     goes_to_bucket,
 )
 from kvp2p.core.limits import (
-    EDGE_CHUNK_TIMEOUT_MS,
     EDGE_WRITE_BYTES_PER_SECOND,
     EDGE_WRITE_SECONDS_MAX,
 )
@@ -40,9 +39,7 @@ def client_for_writes(path: str, role: str, *, is_edge: bool) -> NodeClient:
 
 
 class EdgeClient(NodeClient):
-    """Gives chunks and large writes the time to cross a thin line."""
-
-    chunk_timeout_ms = EDGE_CHUNK_TIMEOUT_MS
+    """Gives large writes the time to cross a thin line."""
 
     def _write(
         self,

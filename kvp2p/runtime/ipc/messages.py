@@ -92,6 +92,7 @@ class LocalStageChunk(ArrayStruct, frozen=True, tag=3):
     upload: Unsigned
     chunk: ChunkField
     content: Annotated[bytes, length(1, CHUNK_BYTES)]
+    is_for_bucket: bool = False  # so the leader does not need it
 
 
 class LocalEndUpload(ArrayStruct, frozen=True, tag=4):

@@ -46,7 +46,7 @@ from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError
 from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import (
-    CHUNK_STORE_TIMEOUT_MS,
+    CHUNK_ANSWER_TIMEOUT_MS,
     FORWARDS_IN_FLIGHT_MAX,
     HELD_REPLY_MS,
     LOCAL_CHUNKS_IN_FLIGHT_MAX,
@@ -132,8 +132,6 @@ class NodeClient:
     `path` is the path of the node's socket. Pass a relative path, because the system allows at most
     107 bytes. `role` says what the local process is, such as `gateway` or `api`.
     """
-
-    chunk_timeout_ms = CHUNK_STORE_TIMEOUT_MS
 
     def __init__(self, path: str, role: str) -> None:
         self._path = path
@@ -252,15 +250,21 @@ class NodeClient:
         return number
 
     def stage_nowait(
-        self, upload: int, chunk: ChunkId, content: bytes, callback: OutcomeCallback
+        self,
+        upload: int,
+        chunk: ChunkId,
+        content: bytes,
+        callback: OutcomeCallback,
+        *,
+        is_for_bucket: bool = False,
     ) -> None:
         """Store a chunk at the node. `callback(outcome)` is called as in `submit_nowait`.
 
         The outcome is *acked* when the chunk is durable at the node, and *refused* in all other
         cases.
         """
-        message = LocalStageChunk(self._number(), upload, chunk, content)
-        deadline_ns = time.monotonic_ns() + self.chunk_timeout_ms * MS
+        message = LocalStageChunk(self._number(), upload, chunk, content, is_for_bucket)
+        deadline_ns = time.monotonic_ns() + CHUNK_ANSWER_TIMEOUT_MS * MS
         request = PendingRequest(message, deadline_ns, WAIT_GRACE_MS, len(content), callback)
         if self._chunks.push(request, upload) and self._stream is not None:
             self._schedule_timeout(request)

@@ -122,10 +122,17 @@ class EdgeDriver:
         self._inbox.append(Await(self._register(callback), version, deadline_ns))
 
     async def stage_chunk(  # async is required by Driver
-        self, upload: int, chunk: ChunkId, content: bytes, callback: OutcomeCallback
+        self,
+        upload: int,
+        chunk: ChunkId,
+        content: bytes,
+        callback: OutcomeCallback,
+        *,
+        is_for_bucket: bool = False,
     ) -> None:
         """Pass on a chunk of a client's value."""
-        self._inbox.append(StageChunk(self._register(callback), upload, chunk, content))
+        request = self._register(callback)
+        self._inbox.append(StageChunk(request, upload, chunk, content, is_for_bucket))
 
     def new_upload(self) -> int:
         """Return an upload number that this process has not used before."""

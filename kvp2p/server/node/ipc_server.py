@@ -128,7 +128,13 @@ class Driver(Protocol):
     ) -> None: ...
 
     async def stage_chunk(
-        self, upload: int, chunk: ChunkId, content: bytes, callback: OutcomeCallback
+        self,
+        upload: int,
+        chunk: ChunkId,
+        content: bytes,
+        callback: OutcomeCallback,
+        *,
+        is_for_bucket: bool = False,
     ) -> None: ...
 
     def new_upload(self) -> int: ...
@@ -252,7 +258,10 @@ class LocalServer(Generic[_D]):
                 )
             case LocalStageChunk(request=request, upload=upload, chunk=chunk, content=content):
                 number = self._upload(connection, upload)
-                await self._driver.stage_chunk(number, chunk, content, connection.answer(request))
+                answer = connection.answer(request)
+                await self._driver.stage_chunk(
+                    number, chunk, content, answer, is_for_bucket=message.is_for_bucket
+                )
             case LocalEndUpload(upload=upload):
                 if upload in connection.uploads:
                     self._driver.end_upload(connection.uploads.pop(upload))

@@ -222,13 +222,20 @@ class MemberDriver:
         self._inbox.append(Await(self._register(callback), version, deadline_ns))
 
     async def stage_chunk(
-        self, upload: int, chunk: ChunkId, content: bytes, callback: OutcomeCallback
+        self,
+        upload: int,
+        chunk: ChunkId,
+        content: bytes,
+        callback: OutcomeCallback,
+        *,
+        is_for_bucket: bool = False,
     ) -> None:
         """Store a chunk of a local client's value. `callback` is called when the chunk is durable
         or refused.
         """
         await self._wait_for_room()
-        self._inbox.append(StageChunk(self._register(callback), upload, chunk, content))
+        request = self._register(callback)
+        self._inbox.append(StageChunk(request, upload, chunk, content, is_for_bucket))
 
     async def rejoin(self, peer: NodeId, callback: OutcomeCallback) -> None:
         """Change to the epoch of a peer. `callback` is called with the outcome."""

@@ -18,6 +18,7 @@ from kvp2p.core.data.messages import (
     ForwardOutcome,
     Heartbeat,
     Lane,
+    LaneFragment,
     Member,
     MemberAnswer,
     Message,
@@ -79,7 +80,7 @@ from kvp2p.core.limits import (
     STAMP_MAX,
     WALL_MS_MAX,
 )
-from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong
+from kvp2p.core.wire.mesh_format import Credit, LinkMessage, Ping, Pong, Receipt, ReceiptRequest
 from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     Hello,
@@ -295,6 +296,7 @@ def chunk_parts(draw: st.DrawFn) -> ChunkPart:
     return ChunkPart(draw(chunk_ids), offset, total, data)
 
 
+credited_lanes = st.sampled_from([Lane.DATA, Lane.SNAPSHOTS, Lane.CHUNKS])
 messages: st.SearchStrategy[Message] = st.one_of(
     entries(),
     appends(),
@@ -305,7 +307,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(Vote, u32, disks, st.booleans()),
     st.builds(TimeoutNow, u32),
     st.builds(StageChunks, u64, st.lists(chunk_ids, min_size=1, unique=True).map(tuple)),
-    st.builds(ChunksStaged, u64),
+    st.builds(ChunksStaged, u64, st.booleans()),
     st.builds(ReleaseChunks, u64),
     st.builds(TailPull),
     st.builds(Question, u63, nodes, st.text(max_size=64), st.lists(nodes, max_size=9).map(tuple)),
@@ -330,11 +332,14 @@ messages: st.SearchStrategy[Message] = st.one_of(
     ),
     chunk_parts(),
     st.builds(ChunkMissing, chunk_ids),
+    st.builds(LaneFragment, credited_lanes, st.booleans(), st.binary(max_size=99)),
 )
 link_messages: st.SearchStrategy[LinkMessage] = st.one_of(
     st.builds(Ping, u64),
     st.builds(Pong, u64, u63),
-    st.builds(Credit, st.sampled_from([Lane.DATA, Lane.CHUNKS]), st.integers(1, (1 << 32) - 1)),
+    st.builds(Credit, credited_lanes, st.integers(1, (1 << 32) - 1)),
+    st.builds(ReceiptRequest),
+    st.builds(Receipt),
 )
 local_messages: st.SearchStrategy[LocalMessage] = st.one_of(
     st.builds(Hello, texts, u32),

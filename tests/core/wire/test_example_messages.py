@@ -17,6 +17,8 @@ from kvp2p.core.data.messages import (
     Forward,
     ForwardOutcome,
     Heartbeat,
+    Lane,
+    LaneFragment,
     Member,
     MemberAnswer,
     Message,
@@ -170,6 +172,7 @@ MESH_MESSAGES: list[Message] = [
     ChunkPull(CHUNK, 1, 256),
     ChunkPart(CHUNK, 1, 9, b"part"),
     ChunkMissing(CHUNK),
+    LaneFragment(Lane.DATA, True, b"rest"),
 ]
 
 
@@ -187,7 +190,7 @@ def test_local_message_is_decoded_when_its_last_byte_arrives(message: LocalMessa
 
 
 def test_every_kind_of_mesh_message_has_an_example() -> None:
-    assert {type(message) for message in MESH_MESSAGES} == LANE_OF.keys()
+    assert {type(message) for message in MESH_MESSAGES} == {*LANE_OF, LaneFragment}
 
 
 @pytest.mark.parametrize("message", MESH_MESSAGES, ids=lambda message: type(message).__name__)
@@ -198,6 +201,11 @@ def test_decoded_mesh_message_is_equal(message: Message) -> None:
 def test_mesh_payload_with_a_link_message_is_rejected() -> None:
     with pytest.raises(RemoteProtocolError, match="a Ping is not allowed here"):
         unpack(pack([encode_message(Ping(1))]))
+
+
+def test_fragment_of_the_control_lane_is_rejected() -> None:
+    with pytest.raises(RemoteProtocolError, match="the control lane has no fragments"):
+        unpack(pack([encode_message(LaneFragment(Lane.CONTROL, True, b""))]))
 
 
 def test_operations_that_are_not_an_array_are_rejected() -> None:

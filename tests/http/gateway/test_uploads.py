@@ -2,6 +2,7 @@
 
 import os
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -759,6 +760,28 @@ async def test_buffer_is_not_given_to_a_client_that_left(short_tmp_path: Path) -
         assert (await first.reply()).status == 200
         await until(lambda: len(r.gateway._connections) == 1)
         await no_upload_is_left(r, 4)
+
+
+@pytest.mark.parametrize("value_bytes", [INLINE_VALUE_BYTES_MAX + 1, 2 * CHUNK_BYTES, 600_000])
+async def test_upload_over_a_slow_line_is_not_written_after_its_client_has_left(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value_bytes: int
+) -> None:
+    monkeypatch.setattr("kvp2p.http.uploads.WRITE_DEADLINE_MS", 0)
+    async with rig(short_tmp_path) as r, await r.connect() as leaving:
+
+        def has_chunk_or_has_ended(count: int) -> bool:
+            return len(r.node.staged) > count or bool(r.node.ended_uploads)
+
+        r.node.stage_answer = lambda _: None
+        await leaving.send(request("PUT", "/v1/words/k", os.urandom(value_bytes)))
+        await leaving.stream.send_eof()
+        for count in range(-(-value_bytes // CHUNK_BYTES)):
+            await trio.sleep(0.05)  # the line
+            await until(partial(has_chunk_or_has_ended, count))
+            for staged in r.node.staged[count : count + 1]:
+                await r.node._send(r.node._streams[0], LocalOutcome(staged.request, ACKED))
+        reply = await leaving.reply()
+        assert (reply.status, reply.error["applied"], submitted(r)) == (429, "no", [])
 
 
 @pytest.mark.parametrize("value_bytes", [INLINE_VALUE_BYTES_MAX + 1, 150_000])

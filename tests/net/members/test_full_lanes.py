@@ -78,6 +78,7 @@ async def test_other_data_messages_use_the_reserve_and_then_end_the_link(message
         assert a.reason == "the peer reads data messages too slowly"
 
 
+@pytest.mark.usefixtures("fast_line")
 async def test_longest_tail_arrives_in_order_although_it_exceeds_the_credit() -> None:
     count = (TAIL_BYTES_MAX + GROUP_BYTES_MAX) // 100_000 + 1
     sent: list[Message] = [STAGE, *map(append, range(1, count + 1)), ReleaseChunks(1)]

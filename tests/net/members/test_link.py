@@ -27,6 +27,8 @@ from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.websocket_transport import CODE_NORMAL, CODE_PROTOCOL_ERROR
 from tests.net.pipes import Consumer, MemoryPipe, pipe_pair
 
+pytestmark = pytest.mark.usefixtures("fast_line")
+
 PEER = NodeId(b"p" * 16)
 NAMESPACE = NamespaceId(b"n" * 16)
 CONTROL = Pull(VERSION_ZERO, 1)

@@ -128,6 +128,7 @@ async def test_lost_link_is_dialled_again() -> None:
         assert a.host.reasons == ["closed by the peer: test"] * 3
 
 
+@pytest.mark.usefixtures("fast_line")
 async def test_traffic_counters_keep_the_bytes_of_closed_links() -> None:
     a, b = Node("a"), Node("b")
     async with running(a, b):
@@ -137,13 +138,8 @@ async def test_traffic_counters_keep_the_bytes_of_closed_links() -> None:
             await a.host.until_up(B)
             assert a.mesh.try_send(B, big(round_number))
             await b.host.until_messages(round_number)
-            await until(
-                lambda count=round_number: (  # type: ignore[misc]
-                    a.mesh.traffic.sums()[Lane.DATA].sent_messages == count
-                )
-            )
             sent, received = (node.mesh.traffic.sums()[Lane.DATA] for node in (a, b))
-            assert received.received_messages == round_number
+            assert sent.sent_messages == received.received_messages >= round_number
             assert sent.sent_bytes == received.received_bytes > round_number * 190_000
             b.mesh.disconnect(A, "test")
             await b.host.until_down(A)

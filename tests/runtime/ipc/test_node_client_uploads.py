@@ -205,7 +205,7 @@ async def test_upload_ends_with_its_connection(
 async def test_chunk_that_is_not_stored_in_time_is_refused(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_client.NodeClient, "chunk_timeout_ms", 200)
+    monkeypatch.setattr(node_client, "CHUNK_ANSWER_TIMEOUT_MS", 200)
     monkeypatch.setattr(node_client, "WAIT_GRACE_MS", 40)
     monkeypatch.setattr(node_client, "LOCAL_CHUNKS_IN_FLIGHT_MAX", 1)
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)

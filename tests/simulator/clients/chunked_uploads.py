@@ -59,6 +59,7 @@ class Upload:
         write: Callable[[tuple[Operation, ...], Callable[[Outcome | None], None]], None],
         on_outcome: Callable[[Outcome | None], None],
         gives_up_after: int | None,
+        upload_ms_max: int = UPLOAD_MS_MAX,
     ) -> None:
         """Start to send the chunks.
 
@@ -75,7 +76,7 @@ class Upload:
         self._operations = tuple(operation for operation, _ in split)
         self._chunks = [chunk for _, chunks in split for chunk in chunks]
         self._sent = 0
-        self._ends_ns = host.world.schedule.now_ns + UPLOAD_MS_MAX * MS
+        self._ends_ns = host.world.schedule.now_ns + upload_ms_max * MS
         self._gives_up_after = len(self._chunks) + 1 if gives_up_after is None else gives_up_after
         self._send_next()
 

@@ -83,7 +83,9 @@ class ByteNetwork(Network):
         if self._cuts.get(way.pair):
             way.held_back.append(segment_bytes)
             return
-        arrival_ns = max(self.schedule.now_ns + int(self._delay_ms() * MS), way.last_arrival_ns)
+        line, now_ns = self.line_of(*way.pair), self.schedule.now_ns
+        passed_ns = now_ns if line is None else line.carry(segment_bytes, now_ns)
+        arrival_ns = max(passed_ns + int(self._delay_ms() * MS), way.last_arrival_ns)
         # The bytes of all lanes share one connection.
         slow_ms = self._slow_ms.get((way.pair, Lane.CONTROL))
         if slow_ms:

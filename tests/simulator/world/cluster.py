@@ -77,6 +77,7 @@ class ClusterPlan:
     hidden_s: int = 0
     joining: int = 0
     sync_ms: float = 2.0
+    chunk_part_bytes: int = PART_BYTES
     history_bytes_max: int = HISTORY_BYTES_DEFAULT
     clock_offsets_ms: tuple[int, ...] = ()
     drifts_ppm: tuple[int, ...] = ()
@@ -139,7 +140,7 @@ class Cluster:
         host = self._host_type(
             self._world, member, disk, plan.settings, own.random("machine"), join
         )
-        host.chunk_part_bytes = PART_BYTES
+        host.chunk_part_bytes = plan.chunk_part_bytes
         if index < len(plan.clock_offsets_ms):
             host.clock_offset_ms = plan.clock_offsets_ms[index]
         if index < len(plan.drifts_ppm):
@@ -236,6 +237,7 @@ class Cluster:
         on_outcome: Callable[[Outcome | None], None] | None = None,
         deadline_ms: int = WRITE_DEADLINE_MS,
         gives_up_after: int | None = None,
+        upload_ms_max: int = UPLOAD_MS_MAX,
     ) -> int:
         """Let a client send a write to `host`, whose process must be running. Return the number
         that the write has in the history.
@@ -249,7 +251,7 @@ class Cluster:
         number = self._writes
         self.readers.on_invoked(operations)
         has_chunks = any(map(is_chunked, operations))
-        latest_ms = deadline_ms + (UPLOAD_MS_MAX if has_chunks else 0)
+        latest_ms = deadline_ms + (upload_ms_max if has_chunks else 0)
         self.recorder.on_invoked(number, session, host, operations, latest_ms)
 
         def ended(outcome: Outcome | None) -> None:
@@ -263,7 +265,7 @@ class Cluster:
             host.request(lambda request: Write(request, sent, deadline_ns), reply)
 
         if has_chunks:
-            Upload(host, number, operations, write, ended, gives_up_after)
+            Upload(host, number, operations, write, ended, gives_up_after, upload_ms_max)
         else:
             write(operations, ended)
         return number

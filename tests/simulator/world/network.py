@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -24,22 +25,23 @@ from msgspec import structs
 
 from kvp2p.core.data.messages import (
     DROPPABLE,
-    LANE_OF,
     ChunkMissing,
     ChunkPart,
     ChunkPull,
     ChunksStaged,
     Forward,
     Lane,
+    LaneFragment,
     Message,
     ReleaseChunks,
     StageChunks,
+    lane_of,
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.member.events import Event, PeerDown, PeerUp, Received, SendFailed
 from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
-from kvp2p.core.wire.mesh_format import Credit, Ping, Pong
+from kvp2p.core.wire.mesh_format import LINK_MESSAGES
 from tests.simulator.world.network_links import (
     QUEUE_RESERVE,
     Datagrams,
@@ -51,6 +53,7 @@ from tests.simulator.world.network_links import (
     Pair,
     pair_of,
 )
+from tests.simulator.world.thin_lines import Line, PacedWay
 from tests.simulator.world.virtual_time import MS, SECOND, Schedule
 
 _STALL_MS: Final = 1_000  # a link that holds up a message for longer has a fault
@@ -59,6 +62,7 @@ _STALL_MS: Final = 1_000  # a link that holds up a message for longer has a faul
 # [I10].
 _NEVER_STRAYED: Final = (
     Forward,
+    LaneFragment,
     ChunkPull,
     ChunkPart,
     ChunkMissing,
@@ -73,7 +77,7 @@ def unpack(payload: bytes) -> list[Message]:
     """Decode a payload that must not contain link messages. Raises RemoteProtocolError."""
     messages: list[Message] = []
     for message in unpack_link(payload):
-        if isinstance(message, Ping | Pong | Credit):
+        if isinstance(message, LINK_MESSAGES):
             raise RemoteProtocolError(f"a {type(message).__name__} is not allowed here")
         messages.append(message)
     return messages
@@ -113,6 +117,9 @@ class Network:
         )
         self.datagrams: Datagrams | None = None
         self.distances_ms: dict[Direction, float] = {}  # added to the delays of the profile
+        # The nodes behind thin lines, with the line from each and the line to it.
+        self.lines: dict[NodeId, tuple[Line, Line]] = {}
+        self._ways: dict[int, dict[NodeId, PacedWay]] = {}  # over these, by link and sender
         self._note = note
         self._links: dict[Pair, Link] = {}
         # (node, URL) -> `life` of the process that dials
@@ -210,18 +217,51 @@ class Network:
             return
         self.counts["sent"] += 1
         to = link.ends[peer]
-        lane = LANE_OF[type(message)]
+        lane = lane_of(message)
         queued = len(to.queues[lane]) + 1
         # As on real links, the end of a queue is kept for messages whose loss would end the link.
         may_fail = isinstance(message, (Forward, *DROPPABLE))
-        is_full = queued > host.queue_messages_max + (0 if may_fail else QUEUE_RESERVE)
+        way = self._way(link, host.node, peer)
+        is_full = not way and queued > host.queue_messages_max + (0 if may_fail else QUEUE_RESERVE)
         if is_full:
             self.counts["overflowed"] += 1
         is_dropped = is_full or (self.drop_chance > 0 and self.random.random() < self.drop_chance)
         if is_dropped and self._drop(link, host, peer, message, is_full=is_full):
             return
-        if may_fail:
-            self.counts["queued_max"] = max(queued, self.counts["queued_max"])
+        if way is None:
+            if may_fail:
+                self.counts["queued_max"] = max(queued, self.counts["queued_max"])
+            self._pass_on(link, to, message)
+        elif not way.send(message):
+            self.counts["overflowed"] += 1
+            self._drop(link, host, peer, message, is_full=True)
+
+    def line_of(self, sender: NodeId, receiver: NodeId) -> Line | None:
+        """Return the thin line that bytes pass on their way, if there is one."""
+        if receiver in self.lines:
+            return self.lines[receiver][1]
+        return self.lines[sender][0] if sender in self.lines else None
+
+    def _way(self, link: Link, sender: NodeId, receiver: NodeId) -> PacedWay | None:
+        """Return the sender's side of a link over a thin line, or None for another link."""
+        if self.line_of(sender, receiver) is None:
+            return None
+        if link.number not in self._ways:
+            there, back = self._new_way(link, sender), self._new_way(link, receiver)
+            there.back, back.back = back, there
+            self._ways[link.number] = {sender: there, receiver: back}
+        return self._ways[link.number][sender]
+
+    def _new_way(self, link: Link, sender: NodeId) -> PacedWay:
+        to = link.other(sender)
+        line = self.line_of(sender, to.host.node)
+        assert line is not None, "a line has two directions"
+        deliver = partial(self._pass_on, link, to)
+        host = link.ends[sender].host
+        return PacedWay(self.schedule, host, line, lambda: not link.is_broken, deliver)
+
+    def _pass_on(self, link: Link, to: LinkEnd, message: Message) -> None:
+        lane = lane_of(message)
         payload = pack([encode_message(message)]) if self.profile.is_encoded else message
         copies = (
             1
@@ -235,10 +275,11 @@ class Network:
     def has_room(self, host: Endpoint, peer: NodeId, message: Message) -> bool:
         """Return whether the queue for a message to a peer has room."""
         link = self._links.get(pair_of(host.node, peer))
-        return (
-            link is None
-            or len(link.ends[peer].queues[LANE_OF[type(message)]]) < host.queue_messages_max
-        )
+        if link is None:
+            return True
+        if (way := self._way(link, host.node, peer)) is not None:
+            return way.has_room(message)
+        return len(link.ends[peer].queues[lane_of(message)]) < host.queue_messages_max
 
     def _stray(self, link: Link, to: LinkEnd, payload: Message | bytes) -> int:
         """Treat a message as a datagram: it may be lost, doubled or delivered out of order. Return
@@ -297,7 +338,9 @@ class Network:
         if self._cuts.get((sender, to.host.node)):
             self._hold_back(to, lane)
             return
-        delay_ms = self._delay_ms() + self.distances_ms.get((sender, to.host.node), 0.0)
+        # The messages that have crossed a thin line in one payload arrive together.
+        delay_ms = self.profile.delay_ms if link.number in self._ways else self._delay_ms()
+        delay_ms += self.distances_ms.get((sender, to.host.node), 0.0)
         arrival_ns = self.schedule.now_ns + int(delay_ms * MS)
         if delay_ms > _STALL_MS:
             link.stalled_until_ns = max(link.stalled_until_ns, arrival_ns)
@@ -431,6 +474,7 @@ class Network:
 
     def _end_link(self, pair: Pair, link: Link) -> None:
         del self._links[pair]
+        self._ways.pop(link.number, None)
         for end in link.ends.values():
             other = link.other(end.host.node).host
             if self._wanted.get((end.host.node, other.url)) == end.host.life:
@@ -491,7 +535,8 @@ class Network:
         """
         link = self._links.get(pair)  # a network of real nodes has other links
         is_stalled = link is not None and link.stalled_until_ns > self.schedule.now_ns
-        return bool(is_stalled or self.drop_chance or self.datagrams) or any(
+        is_thin = self.line_of(*pair) is not None
+        return bool(is_stalled or is_thin or self.drop_chance or self.datagrams) or any(
             direction in self._cuts or self._slow_ms.get((direction, lane))
             for direction in (pair, pair[::-1])
             for lane in (Lane.CONTROL, Lane.DATA)

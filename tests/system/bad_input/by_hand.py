@@ -21,13 +21,13 @@ from trio_websocket import (
     wrap_server_stream,
 )
 
-from kvp2p.core.data.messages import Digest, Message
+from kvp2p.core.data.messages import Digest, LaneFragment, Message, lane_of
 from kvp2p.core.errors import HandshakeRefused
 from kvp2p.core.wire.cbor import CborValue, decode
 from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
-from kvp2p.core.wire.mesh_format import LinkMessage, Ping, Pong
+from kvp2p.core.wire.mesh_format import LinkMessage, Ping, Pong, Receipt, ReceiptRequest
 from kvp2p.net.link_security import secure_outgoing
-from kvp2p.net.members.flow_control import lane_of
+from kvp2p.net.members.flow_control import FragmentJoiner
 from kvp2p.net.members.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import joining_context
@@ -183,7 +183,7 @@ async def shake_hands(link: Socket, who: LocalIdentity, sent: list[bytes] | None
 @dataclass
 class Member:
     """This client's end of an open link, which tests use to break the rules. It answers pings
-    unless `is_mute`.
+    and requests for receipts, unless `is_mute`.
     """
 
     link: Socket
@@ -193,15 +193,22 @@ class Member:
     ended: trio.Event = field(default_factory=trio.Event)
 
     async def listen(self) -> None:
+        fragments = FragmentJoiner()
         try:
             while True:
                 payload = await self.link.connection.get_message()
                 assert isinstance(payload, bytes)
                 for message in unpack_link(payload):
-                    if not isinstance(message, Ping):
+                    if isinstance(message, LaneFragment):
+                        self.heard += fragments.add(message)
+                    elif not isinstance(message, Ping | ReceiptRequest):
                         self.heard.append(message)
-                    elif not self.is_mute:
+                    elif self.is_mute:
+                        pass
+                    elif isinstance(message, Ping):
                         await self.say(Pong(message.number, time.monotonic_ns()))
+                    else:
+                        await self.say(Receipt())
         except ConnectionClosed as error:
             self.reason = (
                 "lost" if error.reason is None else error.reason.reason or str(error.reason.code)

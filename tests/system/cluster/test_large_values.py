@@ -145,6 +145,32 @@ async def test_replica_stops_pulling_a_value_that_was_replaced(cluster: Cluster)
         assert received < 10 * MIB // 2
 
 
+@pytest.mark.long
+async def test_member_behind_a_thin_line_gets_and_writes_large_values(cluster: Cluster) -> None:
+    """Each value needs 10 s, which is longer than a write and than a pull may be silent."""
+    down, up = os.urandom(300_000), os.urandom(300_000)
+    log = cluster.node("n3").directory / "log"
+    async with clients(cluster) as nodes, clients_of(cluster, SPACE) as uploaders:
+        await in_thread(cluster.let_lead, "n1")
+        for peer in ("n1", "n2"):
+            await in_thread(cluster.set_link, peer, "n3", rate_kbps=256, delay_ms=300)
+            await in_thread(cluster.set_link, "n3", peer, rate_kbps=256, delay_ms=300)
+        await forget_rate(cluster, nodes["n3"], "n3")
+        closed = log.read_text().count("link_down")
+        before = cluster.metric("n3", "kvp2p_node_chunk_received_bytes_total")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(put, uploaders["n3"], "up", up)
+            await put(nodes["n1"], "down", down)
+            await trio.sleep(2)
+            await put(nodes["n3"], "small", b"passes")  # within its deadline
+            assert await value_of(nodes["n1"], "up") is None
+        await until(lambda: cluster.stored("n3", SPACE).pending == 0)
+        assert await value_of(nodes["n3"], "down") == down
+        assert await value_of(nodes["n1"], "up") == up
+        received = cluster.metric("n3", "kvp2p_node_chunk_received_bytes_total") - before
+        assert (received, log.read_text().count("link_down")) == (len(down), closed)
+
+
 # --- processes that are killed during an upload
 
 
@@ -207,6 +233,15 @@ async def test_upload_leaves_no_chunk_when_its_process_is_killed(
         await assert_missing(nodes, "key")
 
 
+async def forget_rate(cluster: Cluster, client: OutcomeClient, name: str) -> None:
+    """Give a member a new link to the leader. The old one may have proved fast."""
+    log = cluster.node(name).directory / "log"
+    links = log.read_text().count("link_up")
+    await in_thread(cluster.run, "link", "n1", name, "--reset", "--both")
+    await until(lambda: log.read_text().count("link_up") > links)
+    await until_leading(client)
+
+
 async def outcome_when_killed(cluster: Cluster, client: OutcomeClient, victim: str) -> WriteOutcome:
     """Write a large value through n2, and kill the node `victim` while the leader pulls the chunks.
 
@@ -218,6 +253,7 @@ async def outcome_when_killed(cluster: Cluster, client: OutcomeClient, victim: s
         outcomes.append(await client.put(SPACE, "key", os.urandom(8 * MIB)))
 
     await in_thread(cluster.set_link, "n2", "n1", rate_kbps=SLOW_KBPS)
+    await forget_rate(cluster, client, "n2")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(write)
         await until(lambda: chunks_here(cluster, "n1") >= 4)
@@ -231,21 +267,20 @@ async def test_large_write_is_not_applied_when_the_forwarding_node_is_killed(
 ) -> None:
     async with clients(cluster) as nodes:
         assert isinstance(await outcome_when_killed(cluster, nodes["n2"], "n2"), Unknown)
-        await until(lambda: is_clean(cluster, "n1"))
         await in_thread(cluster.restart, "n2")
-        await until(lambda: is_clean(cluster, "n2"))
+        for name in ("n1", "n2"):
+            await until(partial(is_clean, cluster, name))
         await assert_missing(nodes, "key")
 
 
 @pytest.mark.long
-async def test_large_write_is_not_applied_when_the_leader_is_killed_while_it_pulls(
+async def test_upload_goes_on_to_the_next_leader_when_the_first_is_killed_while_it_pulls(
     cluster: Cluster,
 ) -> None:
     async with clients(cluster) as nodes:
         outcome = await outcome_when_killed(cluster, nodes["n2"], "n1")
-        assert isinstance(outcome, Unknown), "the leader had received the write"
         await in_thread(cluster.restart, "n1")
-        for name in ("n1", "n2"):
-            await until(partial(is_clean, cluster, name))
-        await until_leading(nodes["n2"])
-        await assert_missing(nodes, "key")
+        assert isinstance(outcome, Acked), outcome
+        found = await nodes["n2"].get(SPACE, "key", min_version=outcome.version)
+        assert found is not None
+        assert len(found.value) == 8 * MIB

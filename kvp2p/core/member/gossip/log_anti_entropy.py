@@ -1,7 +1,9 @@
 """Anti-entropy: get the committed entries that this replica lacks, from any peer.
 
 Decides: when a gap is pulled, from which peer, and when only a snapshot can close it.
-Keeps true: I9. One pull or one snapshot is in progress at a time.
+Keeps true
+* I9. One pull or one snapshot is in progress at a time.
+* Entries that are waiting for a slow line are not asked for again.
 In and out: digests, committed entries and PullEnd in; Pull and this node's digests out. `log.py`
 applies the entries.
 Source: Demers et al., *Epidemic Algorithms* (1987). Digests announce new entries, like the "I have"
@@ -14,7 +16,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.messages import Digest, Pull, PullEnd, PullResult
+from kvp2p.core.data.messages import Digest, Lane, Pull, PullEnd, PullResult
 from kvp2p.core.ids import VERSION_ZERO, NodeId, Version
 from kvp2p.core.limits import PULL_BYTES_MAX, WALL_MS_MAX
 from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
@@ -78,21 +80,28 @@ class AntiEntropy:
             shared.set_timer(Timer.GRACE, shared.settings.pull_grace_ms)
 
     def on_grace_over(self) -> None:
-        """Pull the awaited position, unless it has arrived."""
+        """Pull the awaited position, unless it has arrived, or a fragment has just done so."""
+        shared = self.shared
         self._is_resting = False
-        if self.log.applying < self._awaited:
+        peer, grace_ms = shared.upstream_peer(), shared.settings.pull_grace_ms
+        began_ns = shared.now.mono_ns - grace_ms * MS
+        is_quiet = peer is None or peer.silent_ms(Lane.DATA, began_ns, shared.now) >= grace_ms
+        if self.log.applying < self._awaited and is_quiet:
             self.pull()
 
     def pull(self, prefer: NodeId | None = None, avoid: NodeId | None = None) -> None:
         """Pull the log from where this replica's copy ends, or else start a snapshot.
 
-        The peer `prefer` is asked if it can serve the log. `avoid` is asked only if no other can.
+        The peer `prefer` is asked if it can serve the log: its latest entry has shown a gap.
+        `avoid` is asked only if no other can.
         """
         shared = self.shared
         log = self.log
         after = self.log.applying
         if self._pull or self._is_resting or log.is_copying or log.is_paused or shared.leads:
             return
+        if prefer is None and self._is_backlog_arriving():
+            return  # the missing entries are probably among them; otherwise they will show the gap
         sources = [
             node
             for node, digest in shared.digests()
@@ -103,11 +112,20 @@ class AntiEntropy:
         if not sources or not shared.store.bootstrapped or after < shared.store.gc_horizon:
             self.snapshot.start()
             return
-        others = [node for node in sources if node != avoid] or sources
-        source = prefer if prefer is not None and prefer in sources else shared.choose(others)
+        source = prefer if prefer and prefer in sources else shared.choose_source(sources, avoid)
         self._pull = _OpenPull(source, after, shared.now.mono_ns)
         shared.set_timer(Timer.PULL, shared.settings.pull_timeout_ms)
         shared.send(source, Pull(after, _ONE_ENTRY if shared.disk_full_reason else PULL_BYTES_MAX))
+
+    def _is_backlog_arriving(self) -> bool:
+        """Return whether the next entries of the upstream may be waiting for the line.
+
+        Its own digests pass its entries only inside one of them. Those of other peers always may.
+        """
+        peer = self.shared.upstream_peer()
+        if peer is None or not peer.incomplete:
+            return False
+        return Lane.DATA in peer.incomplete or peer.committed <= self.log.applying
 
     def on_pull_end(self, peer: NodeId, end: PullEnd) -> None:
         """Pull the rest, from this peer or from another one."""
@@ -132,7 +150,8 @@ class AntiEntropy:
         """Ask another peer if this one has sent nothing useful for too long."""
         shared, pull = self.shared, self._pull
         assert pull is not None, "the timer ends with the pull"
-        left_ms = shared.settings.pull_timeout_ms - (shared.now.mono_ns - pull.progress_ns) // MS
+        silent_ms = shared.peers[pull.peer].silent_ms(Lane.DATA, pull.progress_ns, shared.now)
+        left_ms = shared.settings.pull_timeout_ms - silent_ms
         if left_ms > 0:
             shared.set_timer(Timer.PULL, left_ms)
         else:
@@ -225,7 +244,7 @@ class DigestSender:
         shared, digest = self.shared, peer.digest
         return (
             shared.leads
-            or node == (shared.transit_peer or shared.leader)
+            or node == shared.upstream
             or (shared.is_voter and node in shared.other_voters)
             # Without a leader, nodes need each other's state: to catch up, or to start an epoch.
             or shared.route is None

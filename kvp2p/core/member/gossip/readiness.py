@@ -81,9 +81,10 @@ class Readiness:
             self._report_skew(shared.peers_skew_ms() or 0)
         if shared.disk_full_reason:
             self.on_disk_full()
-        if shared.leader == peer:
+        # Behind a long message, a digest is late by the queue of the line.
+        if shared.leader == peer and not any(link.incomplete for link in shared.peers.values()):
             self._add_skew(digest)
-        if peer == (shared.transit_peer or shared.leader):
+        if peer == shared.upstream:
             self._leader_heard_ns = shared.now.mono_ns
             self._leader_position = digest.position
         self.on_store_changed()

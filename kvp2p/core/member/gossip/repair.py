@@ -28,7 +28,7 @@ from enum import StrEnum
 from typing import Final
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.messages import Digest, SnapshotPart, SnapshotRequest
+from kvp2p.core.data.messages import FIRST_REPAIR, Digest, Lane, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.ids import NodeId
 from kvp2p.core.member.events import RepairStore, Reply
@@ -49,7 +49,6 @@ ROUND_MS: Final = 500  # guess: time for a digest of each peer, and to reach its
 # A round that changes nothing doubles the time of the next, up to four minutes. Guess.
 _IDLE_ROUNDS_MAX: Final = 9
 _PATIENT_ROUNDS: Final = 4  # after so many, or 7.5 s, the repair is reported as waiting
-_FIRST_NUMBER: Final = 1 << 32  # the numbers below it belong to snapshots
 
 
 class RepairState(StrEnum):
@@ -66,6 +65,7 @@ class _Copy:
     peer: NodeId
     has_majority: bool
     is_asked: bool = False
+    asked_ns: int = 0
     part: SnapshotPart | None = None  # it waits until the store has reached its position
 
 
@@ -162,7 +162,7 @@ class Repair:
         majority = self.hashes.majority()
         is_diverged = any(peer.diverged for peer in self.shared.peers.values())
         if self._copy is not None:
-            self._begin_idle_round()
+            self._on_copy_timeout(self._copy)
         elif self._is_suspect:
             self._take_step(majority, is_diverged=is_diverged)
         elif not is_diverged:
@@ -171,6 +171,15 @@ class Repair:
             self._begin_idle_round()  # the damage is at a peer
         else:
             self.suspect("the majority does not have this node's state hash")
+
+    def _on_copy_timeout(self, copy: _Copy) -> None:
+        """Give up the source, unless its part, or the log up to that part, is still arriving."""
+        shared, timeout_ms = self.shared, self.shared.settings.snapshot_timeout_ms
+        silent_ms = shared.peers[copy.peer].silent_ms(Lane.DATA, copy.asked_ns, shared.now)
+        if silent_ms < timeout_ms:
+            shared.set_timer(Timer.REPAIR, timeout_ms - silent_ms)
+        else:
+            self._begin_idle_round()
 
     def _take_step(self, majority: int | None, *, is_diverged: bool) -> None:
         is_outvoted = majority not in (None, 0)
@@ -188,8 +197,8 @@ class Repair:
             self._recount()
         elif wants_rows:
             # The last source may have a damaged row that it does not know of.
-            others = [peer for peer in sources if peer != self._last_source]
-            self._begin_copy(self.shared.choose(others or sources), has_majority=is_outvoted)
+            source = self.shared.choose_source(sources, avoid=self._last_source)
+            self._begin_copy(source, has_majority=is_outvoted)
         elif majority == 0 and not has_lost_rows and not self.chunks.damaged:
             self._end(is_diverged=is_diverged)
         else:
@@ -248,7 +257,7 @@ class Repair:
 
     def _begin_copy(self, peer: NodeId, *, has_majority: bool) -> None:
         self._copies += 1
-        self._copy = _Copy(_FIRST_NUMBER + self._copies, peer, has_majority)
+        self._copy = _Copy(FIRST_REPAIR + self._copies, peer, has_majority)
         self._last_source = peer
         self._request(self._copy)
 
@@ -257,7 +266,7 @@ class Repair:
             if copy.peer not in self.shared.peers or self.log.is_copying:
                 self._begin_idle_round()
                 return
-            copy.is_asked = True
+            copy.is_asked, copy.asked_ns = True, self.shared.now.mono_ns
             self.shared.send(copy.peer, SnapshotRequest(copy.number, self._after, 1, result.runs))
             timeout_ms = self.shared.settings.snapshot_timeout_ms + (ROUND_MS << self._idle_rounds)
             self.shared.set_timer(Timer.REPAIR, timeout_ms)

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.messages import Run, SnapshotPart, SnapshotRequest
+from kvp2p.core.data.messages import Lane, Run, SnapshotPart, SnapshotRequest
 from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import (
     MESH_MESSAGE_BYTES_MAX,
@@ -29,7 +29,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.raft.log import Log
-from kvp2p.core.member.shared_state import SharedState, Timer
+from kvp2p.core.member.shared_state import MS, SharedState, Timer
 from kvp2p.core.state.batches import BatchResult, HashBatch, SnapshotBatch
 
 _TIMEOUT_FACTOR_MAX = 64
@@ -47,6 +47,8 @@ class _Transfer:
     first_position: Version | None = None  # the peer's position when it sent the first part
     last_part: SnapshotPart | None = None  # it waits for earlier parts to become durable
     parts_awaited: int = 0  # parts that were requested and have not arrived
+    asked_ns: int = 0  # when they were requested
+    progress_ns: int = 0  # when the timer was last set anew
 
 
 class SnapshotTransfer:
@@ -59,23 +61,20 @@ class SnapshotTransfer:
         self._current: _Transfer | None = None
         self._started = 0
         # The time limit for a part is multiplied by this factor. It doubles after each timeout, so
-        # that a snapshot over a slow link completes in the end.
+        # that a snapshot from a slow peer completes in the end.
         self._timeout_factor = 1
         self._parts_in_flight = 0
+        self._failed_peer: NodeId | None = None  # the last one that has not answered
 
     def start(self) -> None:
         """Start a snapshot if a peer is far enough ahead, and nothing is on its way to the log."""
         shared = self.shared
         least = max(shared.position, shared.store.uncovered)
-        sources = [
-            peer
-            for peer, digest in shared.digests()
-            if digest.is_covered and digest.position >= least and digest.position > shared.position
-        ]
+        sources = self._sources(least)
         if not sources or not self.log.is_idle:
             return
-        # Choose at random: if a peer has a lost range, every snapshot from that peer fails.
-        peer = shared.choose(sources)
+        # If a peer has a lost range, every snapshot from that peer fails.
+        peer = shared.choose_source(sources, avoid=self._failed_peer)
         self._started += 1
         has_rows = shared.store.state_hash != 0
         self._current = _Transfer(self._started, peer, least, has_rows)
@@ -86,8 +85,16 @@ class SnapshotTransfer:
             else "this node has not received all rows yet"
         )
         shared.notice("snapshot_started", peer=self.members.name_of(peer), reason=reason)
-        self._set_timer()
+        self._set_timer(self._current)
         self._continue()
+
+    def _sources(self, least: Version) -> list[NodeId]:
+        shared = self.shared
+        return [
+            peer
+            for peer, digest in shared.digests()
+            if digest.is_covered and digest.position >= least and digest.position > shared.position
+        ]
 
     def on_part(self, peer: NodeId, part: SnapshotPart) -> None:
         """Store a part, and request the next ones. Ignore parts that were not requested."""
@@ -104,12 +111,28 @@ class SnapshotTransfer:
         current.parts_awaited = 0 if is_answered else current.parts_awaited - 1
         current.first_position = current.least = current.first_position or part.position
         current.after = part.upto
-        self._set_timer()
+        self._set_timer(current)
         if part.upto is None:
             current.last_part = part
         else:
             self._persist(SnapshotBatch(part, None))
-        self._continue()
+        if current.last_part is None and not current.parts_awaited and self._is_detour(current):
+            self._abandon("the leader may be faster")  # the rows that have arrived stay
+        else:
+            self._continue()
+
+    def _is_detour(self, transfer: _Transfer) -> bool:
+        """Return whether the last request took long, and the leader could be asked instead.
+
+        The peer may be behind a thin line. It was chosen before this node had a link to the leader.
+        """
+        shared = self.shared
+        took_ms = (shared.now.mono_ns - transfer.asked_ns) // MS
+        return (
+            took_ms > shared.settings.snapshot_timeout_ms
+            and shared.leader not in (transfer.peer, self._failed_peer)
+            and shared.leader in self._sources(transfer.least)
+        )
 
     def on_peer_down(self, peer: NodeId) -> None:
         """Abandon the snapshot if it came from this peer."""
@@ -117,17 +140,27 @@ class SnapshotTransfer:
             self._abandon("the peer disconnected")
 
     def on_timeout(self) -> None:
-        """Abandon the snapshot if the peer has not sent the requested part in time."""
-        assert self._current is not None, "the timer ends with the snapshot"
-        if not self._current.parts_awaited or self._current.request is None:
-            self._set_timer()  # the peer has sent the part, but this node's disk is slow
-            return
-        self._timeout_factor = min(2 * self._timeout_factor, _TIMEOUT_FACTOR_MAX)
-        self._abandon("the peer did not answer")
+        """Abandon the snapshot if nothing that may precede the requested part is arriving."""
+        shared, current = self.shared, self._current
+        assert current is not None, "the timer ends with the snapshot"
+        peer = shared.peers[current.peer]
+        left_ms = self._timeout_ms - peer.silent_ms(Lane.SNAPSHOTS, current.progress_ns, shared.now)
+        if not current.parts_awaited or current.request is None:
+            self._set_timer(current)  # the peer has sent the part, but this node's disk is slow
+        elif left_ms > 0:
+            shared.set_timer(Timer.SNAPSHOT, left_ms)
+        else:
+            self._timeout_factor = min(2 * self._timeout_factor, _TIMEOUT_FACTOR_MAX)
+            self._failed_peer = current.peer
+            self._abandon("the peer did not answer")
 
-    def _set_timer(self) -> None:
-        timeout_ms = self._timeout_factor * self.shared.settings.snapshot_timeout_ms
-        self.shared.set_timer(Timer.SNAPSHOT, timeout_ms)
+    @property
+    def _timeout_ms(self) -> int:
+        return self._timeout_factor * self.shared.settings.snapshot_timeout_ms
+
+    def _set_timer(self, transfer: _Transfer) -> None:
+        transfer.progress_ns = self.shared.now.mono_ns
+        self.shared.set_timer(Timer.SNAPSHOT, self._timeout_ms)
 
     def _continue(self) -> None:
         """Request the next parts, store the last one, or let the log go on."""
@@ -138,7 +171,7 @@ class SnapshotTransfer:
         elif current.last_part is not None:
             if not self._parts_in_flight:
                 self._current = None
-                self._timeout_factor = 1
+                self._timeout_factor, self._failed_peer = 1, None
                 shared.drop_timer(Timer.SNAPSHOT)
                 shared.notice("snapshot_received", peer=self.members.name_of(current.peer))
                 self._persist(SnapshotBatch(current.last_part, current.first_position))
@@ -156,7 +189,7 @@ class SnapshotTransfer:
         if transfer is self._current:
             transfer.has_rows = bool(runs)
             request = SnapshotRequest(transfer.number, transfer.after, SNAPSHOT_PARTS_MAX, runs)
-            transfer.request = request
+            transfer.request, transfer.asked_ns = request, self.shared.now.mono_ns
             self.shared.send(transfer.peer, request)
 
     def _abandon(self, reason: str) -> None:

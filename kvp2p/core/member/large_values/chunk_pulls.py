@@ -7,12 +7,13 @@ Keeps true
   each peer for writes. So memory is limited, and the slow link of one node does not delay the
   writes of others.
 * A peer is not asked for a chunk again while a request for it is open. Each request ends with an
-  answer, or when the link closes.
+  answer, or when the link closes. No second peer is asked while bytes of the first are arriving.
 * A chunk is stored only if the hash of its content is its id. The store's thread checks that. A
   peer that sent wrong parts, or lacks the chunk, is not asked for it again for `pull_timeout_ms`.
 * Pulling continues after a restart, because the store reports which chunks are missing
   (`PendingSummary.wanted`). Only the parts of unfinished chunks are lost.
-* Chunks that are no longer needed are not pulled, and their late parts are dropped.
+* Chunks that are no longer needed are not pulled. The parts of the last few unfinished chunks stay
+  in memory. So a pull goes on after a link was lost, or when a row needs the chunk of a write.
 In and out: missing chunks and parts in; ChunkPull, and chunks for the disk queue, out.
 
 For rows, this node first asks its next hop. The leader has every chunk of its own writes. If that
@@ -34,7 +35,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
 
-from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull
+from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull, Lane
 from kvp2p.core.data.operations import Outcome, not_applied
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import NodeId, Version
@@ -57,6 +58,7 @@ _REQUESTS_PER_PEER_MAX = CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX  # open request
 assert _REQUESTS_PER_PEER_MAX <= STORE_REQUESTS_PER_PEER_MAX, (
     "a peer closes the link after more requests at once"
 )
+_UNFINISHED_MAX = _REQUESTS_PER_PEER_MAX  # chunks whose parts stay when a link closes [I9]
 # Called when a write no longer waits for a chunk: with None if the chunk was stored, else with the
 # outcome of the refused write.
 Ended = Callable[[ChunkId, Outcome | None], None]
@@ -91,6 +93,7 @@ class ChunkPulls:
         self._on_replaced: Callable[[], None] = lambda: None
         self._part_bytes = part_bytes
         self._pulls: dict[ChunkId, _ChunkPull] = {}
+        self._unfinished: dict[ChunkId, _ChunkPull] = {}  # dropped with parts; the oldest first
         self._requests: dict[NodeId, dict[ChunkId, None]] = {}  # open requests, by peer
         # for each peer, the chunks that it has staged, and the writes that wait for them
         self._waits: dict[NodeId, dict[ChunkId, dict[int, Ended]]] = {}
@@ -173,18 +176,24 @@ class ChunkPulls:
         """Start to pull a chunk, or set a timer if no peer can be asked."""
         if chunk in self._pulls:
             return
-        now_ns = self.shared.now.mono_ns
         # A peer may still be answering a request of an earlier pull that was dropped. Use that
         # answer.
         if self._has_open_request(chunk):
-            self._pulls[chunk] = _ChunkPull(now_ns, now_ns, self.shared.position, is_for_write)
+            self._begin(chunk, is_for_write=is_for_write)
             self.shared.set_timer(Timer.CHUNK, self.shared.settings.pull_timeout_ms, chunk)
         elif (peer := self._source(chunk)) is not None:
-            self._pulls[chunk] = _ChunkPull(now_ns, now_ns, self.shared.position, is_for_write)
+            self._begin(chunk, is_for_write=is_for_write)
             self._request(chunk, peer)
         elif not self._is_waiting:
             self._is_waiting = True
             self.shared.set_timer(Timer.CHUNK_RETRY, self._retry_ms(self.shared.transit_peer))
+
+    def _begin(self, chunk: ChunkId, *, is_for_write: bool) -> None:
+        now_ns = self.shared.now.mono_ns
+        pull = self._pulls[chunk] = _ChunkPull(now_ns, now_ns, self.shared.position, is_for_write)
+        if (earlier := self._unfinished.pop(chunk, None)) is not None:
+            pull.parts, pull.senders = earlier.parts, earlier.senders
+            pull.received, pull.total = earlier.received, earlier.total
 
     def _retry_ms(self, peer: NodeId | None) -> int:
         settings = self.shared.settings
@@ -205,9 +214,7 @@ class ChunkPulls:
             for peer, digest in self.shared.digests()
             if digest.bootstrapped and self._may_ask(chunk, peer)
         ]
-        if (upstream := self.shared.transit_peer or self.shared.leader) in sources:
-            return upstream
-        return self.shared.choose(sources) if sources else None
+        return self.shared.choose_source(sources) if sources else None
 
     def _may_ask(self, chunk: ChunkId, peer: NodeId) -> bool:
         requests = self._requests.get(peer, {})
@@ -232,8 +239,12 @@ class ChunkPulls:
         self.shared.send(peer, ChunkPull(chunk, pull.received, self._part_bytes))
 
     def _drop(self, chunk: ChunkId) -> None:
-        del self._pulls[chunk]
+        pull = self._pulls.pop(chunk)
         self.shared.drop_timer(Timer.CHUNK, chunk)
+        if pull.parts:
+            self._unfinished[chunk] = pull
+            if len(self._unfinished) > _UNFINISHED_MAX:
+                del self._unfinished[next(iter(self._unfinished))]
 
     def _avoid(self, chunk: ChunkId, peer: NodeId, for_ms: int) -> None:
         now_ns = self.shared.now.mono_ns
@@ -253,6 +264,9 @@ class ChunkPulls:
             return
         if part.offset + len(part.data) == part.total_bytes:
             del requests[part.chunk]  # this was the last part of the answer
+        # The peer answers in order, so its other chunks have come closer too.
+        for chunk in requests.keys() & self._pulls.keys():
+            self._pulls[chunk].progress_ns = self.shared.now.mono_ns
         pull = self._pulls.get(part.chunk)
         if pull is not None and not pull.is_storing and not self._is_avoided(part.chunk, peer):
             pull.progress_ns = self.shared.now.mono_ns
@@ -307,8 +321,13 @@ class ChunkPulls:
                 self.pull()
 
     def on_timeout(self, chunk: ChunkId) -> None:
-        """If no part of a chunk has arrived for `pull_timeout_ms`, also ask another peer for it."""
-        silent_ms = (self.shared.now.mono_ns - self._pulls[chunk].progress_ns) // MS
+        """If the asked peers have sent nothing for `pull_timeout_ms`, also ask another peer."""
+        shared, progress_ns = self.shared, self._pulls[chunk].progress_ns
+        silent_ms = min(
+            shared.peers[peer].silent_ms(Lane.CHUNKS, progress_ns, shared.now)
+            for peer, requests in self._requests.items()
+            if chunk in requests
+        )
         timeout_ms = self.shared.settings.pull_timeout_ms
         if silent_ms >= timeout_ms:
             peer = self._source(chunk)
@@ -386,6 +405,7 @@ class ChunkPulls:
         self.refused += 1
         senders = ", ".join(peer.hex() for peer in pull.senders)
         self.shared.notice("chunk_refused", "warning", chunk=chunk.hex(), senders=senders)
+        pull.parts.clear()
         self._drop(chunk)
         for peer in pull.senders:
             self._avoid(chunk, peer, self.shared.settings.pull_timeout_ms)

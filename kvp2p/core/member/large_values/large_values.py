@@ -3,6 +3,7 @@
 `LargeValues` holds all parts of the machine that handle chunks:
 
     Uploads, LargeWrites         in this file
+    UploadTransfers              `upload_transfers.py`: uploads on their way to the next hop
     Stagings, ChunkReferences    `staging.py`: the chunks that writes, uploads and the tail need
     ChunkPulls, ChunkDiskQueue   `chunk_pulls.py`: chunks from peers, and on their way to the disk
 
@@ -31,6 +32,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.member.events import EndUpload, Reply, StageChunk
 from kvp2p.core.member.large_values.chunk_pulls import ChunkDiskQueue, ChunkPulls, ChunkResult
 from kvp2p.core.member.large_values.staging import ChunkReferences, Staging, Stagings
+from kvp2p.core.member.large_values.upload_transfers import UploadTransfers
 from kvp2p.core.member.shared_state import Deadlines, Peer, SharedState, Timer
 from kvp2p.core.member.writes.write_queue import SubmittedWrite, WriteQueue
 
@@ -49,7 +51,7 @@ _OUTCOMES = {
 _LATE_AT_LEADER: Final = refused(
     "deadline_passed",
     "the write's chunks did not reach the leader before its deadline; nothing was applied. "
-    "Over a slow line, send large values to the leader's own port",
+    "If the line has become slow, try again: the chunks then cross it before the deadline begins",
 )
 _LATE_AT_VOTERS: Final = not_applied(
     "deadline_passed",
@@ -63,7 +65,8 @@ class LargeValues:
     def __init__(self, shared: SharedState, part_bytes: int) -> None:
         self.references = ChunkReferences(shared)
         self._disk_queue = ChunkDiskQueue(shared)
-        self.uploads = Uploads(shared, self.references, self._disk_queue)
+        self.transfers = UploadTransfers(shared)
+        self.uploads = Uploads(shared, self.references, self._disk_queue, self.transfers)
         self.pulls = ChunkPulls(shared, self._disk_queue, part_bytes)
         self.stagings = Stagings(shared, self.references, self.pulls)
         self.writes = LargeWrites(shared, self.stagings)
@@ -83,16 +86,21 @@ class Uploads:
 
     The host chooses a number for each upload. Each StageChunk gets one Reply.
 
-    * I5. A chunk is acknowledged when it is durable here. The write that lists the chunks is sent
-      only after that.
+    * I5. A chunk is acknowledged only when it is durable here. The write that lists the chunks is
+      sent only after that.
     * I9. The number of uploads, their chunks and the bytes that are queued for fsync have limits.
     * I4. An upload keeps its chunks only until it ends. After an acknowledged write, the row of the
       written value keeps the chunks.
     """
 
     def __init__(
-        self, shared: SharedState, references: ChunkReferences, disk_queue: ChunkDiskQueue
+        self,
+        shared: SharedState,
+        references: ChunkReferences,
+        disk_queue: ChunkDiskQueue,
+        transfers: UploadTransfers,
     ) -> None:
+        self.transfers = transfers
         self.shared = shared
         self.references = references
         self.disk_queue = disk_queue
@@ -114,7 +122,11 @@ class Uploads:
             self.references.add((event.chunk,))
 
         def ended(result: ChunkResult) -> None:
-            self.shared.emit(Reply(event.request, _OUTCOMES[result]))
+            if result is ChunkResult.STORED and is_wanted() and not event.is_for_bucket:
+                size = len(event.content)
+                self.transfers.on_stored(event.upload, event.request, event.chunk, size)
+            else:
+                self.shared.emit(Reply(event.request, _OUTCOMES[result]))
 
         def is_wanted() -> bool:
             return self._uploads.get(event.upload) is chunks
@@ -128,6 +140,7 @@ class Uploads:
             # `is_wanted` is now false for the chunks of this upload that are still queued for
             # fsync. So the queue drops them, and does not stage them after this release.
             self.references.release(chunks)
+            self.transfers.end(event.upload)
 
     def _refusal(self, event: StageChunk, chunks: dict[ChunkId, None]) -> Outcome | None:
         if self.shared.is_stopping:
@@ -206,7 +219,7 @@ class LargeWrites:
         """Record that a voter has all chunks of a write."""
         write = self._waiting.get(answer.request) or self._queued.get(answer.request)
         digest = self.shared.peers[peer].digest
-        if write is not None and digest is not None:
+        if write is not None and digest is not None and answer.is_stored:
             write.holders.add(VoterId(peer, digest.disk))
 
     def advance(self) -> None:

@@ -6,7 +6,8 @@ Decides: when all chunks of a write are stored, which stagings a voter keeps for
 when a staged chunk is released. The store then frees its content, unless a row lists it.
 Keeps true
 * I4. Staged chunks are kept even if the only row that lists them is deleted meanwhile.
-* I9. A voter keeps a limited number of stagings, and only while the link of their leader lasts.
+* I9. A node keeps a limited number of stagings for its peers, and only while their links last. What
+  has arrived of an upload stays a little longer, so that it need not cross a thin line again.
 In and out: lists of chunks, StageChunks and ReleaseChunks in; chunk pulls and ChunksStaged out.
 """
 
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
+from typing import Final
 
 from kvp2p.core.data.messages import ChunksStaged, ReleaseChunks, StageChunks
 from kvp2p.core.data.operations import Outcome, not_applied, refused
@@ -25,6 +27,12 @@ from kvp2p.core.limits import CHUNK_REFERENCES_RELEASED_MAX, LARGE_WRITES_MAX
 from kvp2p.core.member.large_values.chunk_pulls import ChunkPulls
 from kvp2p.core.member.shared_state import SharedState, Timer
 from kvp2p.core.state.batches import BatchResult, ChunkBatch
+
+# The chunks of a peer's upload stay for this long after its link has closed, and after it has
+# returned. Guesses: the restart of a router; the next request of the peer or of its client.
+_LOST_UPLOAD_MS: Final = 120_000
+_RETURNED_MS: Final = 5_000
+_REQUESTED_MAX: Final = 2 * LARGE_WRITES_MAX
 
 
 class ChunkReferences:
@@ -110,6 +118,7 @@ class Staging:
     done: Callable[[Outcome | None], None]
     missing: dict[ChunkId, None] = field(default_factory=dict)
     is_complete: bool = False
+    is_upload: bool = False  # the source has the chunks of a write that it has not forwarded yet
 
 
 class Stagings:
@@ -120,7 +129,8 @@ class Stagings:
         self.references = references
         self.pulls = pulls
         self._open: dict[int, Staging] = {}
-        self._requested: dict[tuple[NodeId, int], Staging] = {}  # by leader and request
+        self._requested: dict[tuple[NodeId, int], Staging] = {}  # by peer and request
+        self._lost_uploads: dict[Staging, NodeId] = {}  # with their peers; the oldest first
         self._numbers = count(1)
 
     def start(
@@ -144,6 +154,8 @@ class Stagings:
 
     def end(self, staging: Staging) -> None:
         """Stop pulling the chunks of a staging, and release them. It may have ended already."""
+        self._lost_uploads.pop(staging, None)
+        self.shared.drop_timer(Timer.LOST_UPLOAD, staging)
         if self._open.pop(staging.number, None) is not None:
             if staging.source is not None and staging.missing:
                 self.pulls.cancel_for_write(staging.number, staging.source, staging.missing)
@@ -186,6 +198,13 @@ class Stagings:
 
     def on_peer_down(self, peer: NodeId) -> None:
         """End the stagings that need a closed link. `ChunkPulls` has forgotten them already."""
+        for key in [key for key in self._requested if key[0] == peer]:
+            staging = self._requested.pop(key)
+            staging.missing.clear()
+            if staging.is_upload and staging.number in self._open:
+                self._keep_lost_upload(staging, peer)
+            else:
+                self.end(staging)
         lost = [
             staging
             for staging in self._open.values()
@@ -195,22 +214,36 @@ class Stagings:
             staging.missing.clear()
         for staging in lost:
             self._fail(staging, not_applied("unavailable", "a link has closed"))
-        for key in [key for key in self._requested if key[0] == peer]:
-            self.end(self._requested.pop(key))
 
-    # --- at a voter
+    def _keep_lost_upload(self, staging: Staging, peer: NodeId) -> None:
+        staging.source, staging.done = None, lambda _: None
+        self._lost_uploads[staging] = peer
+        self.shared.set_timer(Timer.LOST_UPLOAD, _LOST_UPLOAD_MS, staging)
+        if len(self._lost_uploads) > _REQUESTED_MAX:
+            self.end(next(iter(self._lost_uploads)))
+
+    def on_peer_returned(self, peer: NodeId) -> None:
+        """Release the lost uploads of a peer soon. It asks again for those that still go on."""
+        for staging, owner in self._lost_uploads.items():
+            if owner == peer:
+                self.shared.set_timer(Timer.LOST_UPLOAD, _RETURNED_MS, staging)
+
+    # --- at a voter, or at the next hop of an upload
 
     def on_request(self, peer: NodeId, request: StageChunks) -> None:
-        """Stage chunks for the leader, and tell it when they are stored."""
+        """Stage chunks for a peer, and tell it when they are stored, or cannot be."""
         key = (peer, request.request)
-        if key in self._requested or len(self._requested) >= 2 * LARGE_WRITES_MAX:
-            return
 
         def done(refusal: Outcome | None) -> None:
-            if refusal is None:
-                self.shared.send(peer, ChunksStaged(request.request))
+            self.shared.send(peer, ChunksStaged(request.request, is_stored=refusal is None))
 
-        self._requested[key] = self.start(request.chunks, peer, done)
+        if key in self._requested:
+            return
+        if len(self._requested) >= _REQUESTED_MAX:
+            self.shared.send(peer, ChunksStaged(request.request, is_stored=False))
+            return
+        staging = self._requested[key] = self.start(request.chunks, peer, done)
+        staging.is_upload = request.is_upload
 
     def on_release(self, peer: NodeId, release: ReleaseChunks) -> None:
         """Release the chunks of a write that has ended. An entry in the tail keeps its own."""

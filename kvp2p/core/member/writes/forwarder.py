@@ -202,6 +202,8 @@ class Forwarder:
             return  # too late: the client already has the outcome `unknown`
         del self._sent[answer.request]
         outcome, write = answer.outcome, sent.write
+        if outcome.code == "deadline_passed":
+            self._forget_rate(sent)
         if outcome.ending is Ending.REFUSED and outcome.code == "no_leader":
             # That node has applied nothing. Send the write to the next leader.
             digest = shared.peers[peer].digest
@@ -267,6 +269,7 @@ class Forwarder:
 
     def _give_up(self, request: int) -> None:
         sent = self._sent.pop(request)
+        self._forget_rate(sent)
         reason = (
             "the link to the leader closed before its answer"
             if sent.peer is None
@@ -276,6 +279,11 @@ class Forwarder:
             self.shared.emit(Reply(request, unknown(f"{reason}; the write may be applied")))
         else:
             self._refuse(request, "no_leader", reason)
+
+    def _forget_rate(self, late: _Forwarded) -> None:
+        """The line may have become slow. So let the next upload measure it again."""
+        if late.peer is not None:
+            self.shared.peers[late.peer].upload_bytes_per_ms = 0.0
 
     def stop(self) -> None:
         """Refuse the writes that wait for a leader, because this node is stopping."""

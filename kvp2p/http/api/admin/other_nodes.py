@@ -4,7 +4,7 @@ Decides: which requests may be sent on to another member, and by which way.
 Keeps true:
 * The status and the traffic of a member come over the links. If they bring no answer, this node
   tries the data port, because the member may run with another wire version, or be cut off.
-* Members that do not answer delay the status of the cluster by 2 s in total.
+* Members that do not answer delay the status of the cluster by 4 s in total.
 * At its data port, a member gets the token of the request and checks it. This node lends no rights.
 * The token goes only to the advertised address of a member.
 * A change is sent once, and only after the node at that address has shown the member's id. If no
@@ -64,7 +64,7 @@ PROXIED: Final = re.compile(
     re.ASCII,
 )
 # If the links have brought no status after this time, the data port is tried, too. Guess.
-_LINKS_ALONE_S: Final = ANSWER_TIMEOUT_S / 2
+_LINKS_ALONE_S: Final = ANSWER_TIMEOUT_S / 4
 _CHANGE_TIMEOUT_S: Final = WRITE_DEADLINE_MS / 1_000 + ANSWER_TIMEOUT_S
 _EXPORT_TIMEOUT_S: Final = 110.0  # it may carry a value of 25 MiB; the command line waits 120 s
 

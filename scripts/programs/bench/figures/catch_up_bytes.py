@@ -239,7 +239,7 @@ class _Cuts:
             missed_entries=len(missed),
             missed_bytes=sum(map(entry_bytes, missed)),
             overtaking_bytes=sum(map(entry_bytes, overtaking)),
-            received_bytes=now["data"] - received["data"],
+            received_bytes=sum(now[lane] - received[lane] for lane in ("data", "snapshots")),
             control_bytes=now["control"] - received["control"],
             snapshots=self._count_snapshots() - snapshots,
             lost_writes=await self._count_lost(),

@@ -264,7 +264,8 @@ def test_jump_of_the_leaders_clock_is_reported_and_changes_neither_expiry_nor_st
         assert "clock_skewed" in node.notices
         node.machine.shared.now = node.now()
         assert abs(node.machine.shared.clock_ms() - true_ms) < 10
-    assert a.machine.shared.peers_skew_ms() == -HOUR_MS, "the median of its peers' clocks"
+    # The median of its peers' clocks. The age of a digest is rounded down to whole milliseconds.
+    assert a.machine.shared.peers_skew_ms() in (-HOUR_MS, -HOUR_MS - 1)
     assert b.machine.shared.leader_clock_ahead_ms() is None
     ahead_ms = a.machine.shared.leader_clock_ahead_ms()
     assert ahead_ms is not None

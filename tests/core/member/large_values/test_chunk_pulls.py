@@ -176,12 +176,12 @@ def test_pull_of_a_chunk_continues_at_another_peer_when_its_link_closes() -> Non
     assert shown_value(a.store, b"k") == VALUE[:100]
 
 
-def test_chunk_that_no_connected_peer_has_is_requested_when_a_peer_connects() -> None:
+def test_rest_of_a_chunk_that_no_connected_peer_has_is_requested_when_a_peer_connects() -> None:
     a = follower_without_chunks(VALUE[:100])
     answer(a, "z", VALUE[:100], upto=PART_BYTES)
     a.disconnect_peer("z")
     a.connect_peer("y", digest_of())
-    assert [pull.offset for pull in a.sent_to("y", ChunkPull)] == [0]
+    assert [pull.offset for pull in a.sent_to("y", ChunkPull)] == [PART_BYTES]
 
 
 def test_request_of_a_peer_whose_first_digest_was_dropped_gets_an_answer() -> None:

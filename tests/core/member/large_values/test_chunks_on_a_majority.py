@@ -104,6 +104,7 @@ def test_old_value_stays_when_the_leader_dies_before_a_majority_has_the_new_chun
     old = cluster.elect().commit(
         structs.replace(put(b"k", b"next", SPACE), condition=Condition.PRESENT)
     )
+    cluster.pass_ms(10)  # until the commit is announced
     for node in (b, c):
         assert node.wait_for(old) in node.replies
         assert (shown_value(node.store, b"k"), staged_in(node.store)) == (b"next", [])
@@ -152,11 +153,12 @@ def test_waiting_large_write_is_refused_when_the_voters_report_full_disks() -> N
 
 
 def test_voter_keeps_a_limited_number_of_stagings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(staging, "LARGE_WRITES_MAX", 1)
+    monkeypatch.setattr(staging, "_REQUESTED_MAX", 2)
     a = follower()
     for request, chunk in ((1, IDS[0]), (1, IDS[2]), (2, IDS[1]), (3, IDS[2])):
         a.receive("z", StageChunks(request, (chunk,)))
     assert set(staged_in(a.store)) == set(IDS[:2])
+    assert a.sent_to("z", ChunksStaged) == [ChunksStaged(3, is_stored=False)]
     for request in (1, 3):
         a.receive("z", ReleaseChunks(request))
     assert staged_in(a.store) == [IDS[1]]
