@@ -15,7 +15,12 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from kvp2p.core.limits import HISTORY_BYTES_DEFAULT, LEADER_SKEW_MS_MAX, MEMBERS_MAX
+from kvp2p.core.limits import (
+    CHUNK_PART_BYTES,
+    HISTORY_BYTES_DEFAULT,
+    LEADER_SKEW_MS_MAX,
+    MEMBERS_MAX,
+)
 from kvp2p.core.member.settings import ReplicaSettings
 from tests.simulator.clients.client_habits import HABITS
 from tests.simulator.clients.workload import WorkloadPlan
@@ -73,6 +78,7 @@ _NEVER_WITH: Final = {
     # A store that loses rows unnoticed uploads a snapshot that no restore accepts.
     "rows_are_damaged": {"archive", *FEATURES["archive"].KINDS},
     "join": set(SCENARIOS),  # a scenario needs all nodes
+    "thin_line": set(SCENARIOS),  # the steps of a scenario have the times of fast links
 }
 # The sizes of the history: enough for a whole run, enough for about ten rows, and none.
 HISTORY_BYTES: Final = (HISTORY_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT, 2_000, 0)
@@ -118,7 +124,7 @@ def draw_plan(seeds: Seeds, needs: Collection[str] = ()) -> RunPlan:
     features = list(_draw_features(seeds, needs))
     if scenario:
         nodes, count = 3, random.choice((0, 1, 3))  # `adapt_plan` may add nodes
-    elif _is_long(features):
+    elif _is_long(features) or "thin_line" in features:
         nodes = min(nodes, LONG_NODES_MAX)
         count = count - 1
     elif seeds.random("many nodes").random() < MANY_NODES_CHANCE:
@@ -136,11 +142,13 @@ def plan_with(seeds: Seeds, names: Collection[str], nodes: int = 3) -> RunPlan:
     """
     assert set(names) <= set(NAMES), f"unknown names: {set(names) - set(NAMES)}"
     kinds = [name for name in FAULTS if name in names]
-    nodes = max([nodes, *(FAULTS[name].nodes_min for name in kinds)])
+    nodes = max([nodes, 1 + ("thin_line" in names), *(FAULTS[name].nodes_min for name in kinds)])
     plan = _draw_swarm(seeds, nodes, tuple(_draw_rhythm(seeds, name, len(kinds)) for name in kinds))
     plan = replace(plan, features=tuple(name for name in _OF_FEATURES if name in names))
     if _is_long(names):
         plan = _lengthen(plan)
+    if "thin_line" in names:
+        plan = fit_to_thin_line(plan)
     for name in NAMES:
         if name in names and name in SCENARIOS:
             plan = _add_scenario(plan, name)
@@ -188,6 +196,24 @@ def _lengthen(plan: RunPlan) -> RunPlan:
     faults = tuple(replace(fault, every_s=2 * fault.every_s) for fault in plan.faults)
     cluster = replace(plan.cluster, settings=settings)
     return replace(plan, cluster=cluster, workload=clients, faults=faults, safety_s=LONG_SAFETY_S)
+
+
+def fit_to_thin_line(plan: RunPlan) -> RunPlan:
+    """Use the default timeouts, for which the documents promise that a thin line works."""
+    drawn = plan.cluster.settings
+    settings = ReplicaSettings(
+        purge_interval_ms=drawn.purge_interval_ms,
+        purge_after_ms=drawn.purge_after_ms,
+        log_age_ms=drawn.log_age_ms,
+        log_positions_max=drawn.log_positions_max,
+        leader_skew_ms_max=drawn.leader_skew_ms_max,
+    )
+    network = replace(plan.cluster.network, timeout_ms=NetworkProfile().timeout_ms)
+    cluster = replace(
+        plan.cluster, settings=settings, network=network, chunk_part_bytes=CHUNK_PART_BYTES
+    )
+    # With longer values, a run would need an hour of the line.
+    return replace(plan, cluster=cluster, workload=replace(plan.workload, large_bytes=6_000))
 
 
 def _add_scenario(plan: RunPlan, name: str) -> RunPlan:

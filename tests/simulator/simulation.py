@@ -233,8 +233,9 @@ class Simulation:
         for feature in self.features.values():
             feature.stop()
         began_ns = cluster.schedule.now_ns
-        cluster.reach("every write ends", 15.0, self.workload.is_idle)
-        cluster.reach("all nodes are equal", CONVERGE_S_MAX, self._are_equal)
+        backlog_s = sum(feature.backlog_s() for feature in self.features.values())
+        cluster.reach("every write ends", 15.0 + backlog_s, self.workload.is_idle)
+        cluster.reach("all nodes are equal", CONVERGE_S_MAX + backlog_s, self._are_equal)
         self._recovery_s = (cluster.schedule.now_ns - began_ns) / SECOND
         self._probe()
         cluster.reach("all have one log", CONVERGE_S_MAX, self._are_equal)

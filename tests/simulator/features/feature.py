@@ -63,6 +63,10 @@ class Feature:
     def stop(self) -> None:
         """End its clients and its faults."""
 
+    def backlog_s(self) -> float:
+        """Return how much longer than usual the members may need to recover."""
+        return 0.0
+
     def is_idle(self) -> bool:
         """Return whether none of its writes waits for an outcome."""
         return True

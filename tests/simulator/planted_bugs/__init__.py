@@ -77,6 +77,7 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "value shown before its chunks arrive": chunk_bugs.ShownWithoutChunks,
     "wait ends before the chunks arrive": chunk_bugs.WaitEndsEarly,
     "ended upload keeps its chunks": chunk_bugs.UploadKeepsChunks,
+    "arriving bytes are no progress": chunk_bugs.FragmentsIgnored,
     # readers
     "waiting reader never woken": reader_bugs.NeverWoken,
     "waiting reader gets an old view": reader_bugs.OldView,
@@ -175,6 +176,7 @@ def needs_of(name: str) -> list[str]:
         "archive": PLANTED_ARCHIVE_BUGS,
         "bucket": PLANTED_BUCKET_BUGS,
         "backups": PLANTED_BACKUP_BUGS,
+        "thin_line": ("arriving bytes are no progress",),
         "flip_bits": ("version without a checksum", "value checked only by a scrub"),
     }
     return [needed for needed, names in bugs.items() if name in names]

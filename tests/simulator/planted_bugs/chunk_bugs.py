@@ -6,7 +6,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from kvp2p.core.data.messages import LaneFragment
 from kvp2p.core.data.row import row_chunks
+from kvp2p.core.member.events import Event, Received
 from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, ChunkBatch
 from tests.simulator.world.host import Host
 
@@ -69,3 +71,11 @@ class ChunkCountedTwice(Host):
                                 chunk, replace(state, references=state.references + 1)
                             )
         super().on_persisted(ticket, batch, result)
+
+
+class FragmentsIgnored(Host):
+    """Only a whole message is progress, so a slow transfer is asked for again and again [I3]."""
+
+    def deliver(self, event: Event) -> None:
+        if not (isinstance(event, Received) and isinstance(event.message, LaneFragment)):
+            super().deliver(event)

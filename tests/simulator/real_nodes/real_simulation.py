@@ -15,6 +15,7 @@ from typing import Final
 from kvp2p.core.limits import INBOX_EVENTS_MAX
 from kvp2p.server.node import member_driver
 from tests.simulator.faults.scenarios import scenario_plan
+from tests.simulator.features.thin_line import ThinLine
 from tests.simulator.real_nodes.deterministic_trio import deterministic, replacing
 from tests.simulator.real_nodes.real_host import RealHost
 from tests.simulator.real_nodes.trio_schedule import TrioSchedule
@@ -57,7 +58,8 @@ def draw_real_plan(seeds: Seeds) -> RunPlan:
         ),
         workload=replace(plan.workload, chunked_share=plan.workload.chunked_share * CHUNKED_SHARE),
         faults=tuple(fault for fault in plan.faults if fault.kind not in FAULTS_LEFT_OUT),
-        features=(),  # their processes need simulated members
+        # The other features need simulated members.
+        features=tuple(name for name in plan.features if name == ThinLine.NAME),
     )
 
 

@@ -22,7 +22,7 @@ from tests.simulator.planted_bugs import (
     PLANTED_BUGS,
     PLANTED_EDGE_BUGS,
 )
-from tests.simulator.run_plan import RunPlan
+from tests.simulator.run_plan import RunPlan, fit_to_thin_line
 from tests.simulator.simulation import Simulation
 from tests.simulator.tests import bug_scenarios as scenarios
 from tests.simulator.tests.bug_runs import needs, with_clients
@@ -38,6 +38,7 @@ VOTING = needs("conditions", nodes=3, voters=3)
 CRASHES = needs("crash_leader", "atomic_writes", nodes=1, sync_ms=60.0)
 LARGE = needs("large_values")
 EXPIRY = needs("expiry", nodes=1)
+THIN = fit_to_thin_line(needs("thin_line", nodes=3))
 FLIPS = replace(VOTING, faults=(FaultPlan("flip_bits", 0.3),))
 # For each bug: what it needs, the checker that must find it, and whether no other checker does.
 SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
@@ -97,6 +98,7 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     "value shown before its chunks arrive": (LARGE, "check_nothing_invented", AMONG_OTHERS),
     "wait ends before the chunks arrive": (LARGE, "check_waiting_readers_see_all", AMONG_OTHERS),
     "ended upload keeps its chunks": (LARGE, "check_chunk_counts", ALONE),
+    "arriving bytes are no progress": (THIN, "check_no_alarm", AMONG_OTHERS),
     "waiting reader never woken": (CALM, "check_no_alarm", ALONE),
     "waiting reader gets an old view": (CALM, "check_waiting_readers_see_all", ALONE),
     "one gateway shows the previous value": (
