@@ -95,11 +95,12 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         dc.wait_for("/admin/v1/status", '"takes_writes":true')
         dc.ask("PUT /v1/prices")
         dc.ask("PUT /v1/prices/tea 1.00")
-        terms = '{"edge":true,"namespaces":["prices"],"uses":2}'
+        dc.must_run("kvp2p", "site", "set", "berlin", "--read", "prices")
+        terms = '{"site":"berlin","uses":2}'
         token = json.loads(dc.ask(f"POST /admin/v1/join-tokens {terms}"))["join_token"]
         for till in tills:
             till.environment["HTTPS_PROXY"] = f"http://{http_proxy.CREDENTIALS}@{LAN}.1:3128"
-            till.must_run(*init, str(till.directory), "--join", token, "--site", "berlin")
+            till.must_run(*init, str(till.directory), "--join", token)
             till.start()
         yield Shop(dc, tills, folder / "proxy.log")
 
