@@ -133,8 +133,9 @@ class Tree:
         if self._member_at_ns is None:
             # The other edges wait, so that usually only one of a site asks a member.
             is_first = self._was_root or not state.enrolment.neighbours
-            wait_ms = 0 if is_first else 200 + 700 * state.random.random()
-            self._member_at_ns = state.now_ns + int(wait_ms * MS)
+            spread_ns = self.links.dial_ns * 7 // 4
+            wait_ns = 0 if is_first else 200 * MS + int(spread_ns * state.random.random())
+            self._member_at_ns = state.now_ns + wait_ns
         may_ask_member = state.is_due(self._member_at_ns)
         state.needs_member = state.needs_member or may_ask_member
         for link in state.links.values():

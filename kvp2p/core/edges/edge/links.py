@@ -63,6 +63,7 @@ _OPEN_RENEWAL_NS: Final = 600_000 * MS  # on an open link, whose clock reading m
 _EARLY_RENEWAL_NS: Final = 10_000 * MS  # a hint causes a renewal at most this often
 _SLOW_RENEWAL_NS: Final = 30_000 * MS  # after a slow answer, which makes the lag look too large
 _NEXT_DIAL_NS: Final = 400 * MS  # then dial the next member too, as RFC 8305 does with addresses
+_SLOW_DIAL_NS: Final = 3_000 * MS  # the same on a slow line, which more handshakes would fill
 _BACKOFF_NS_MAX: Final = 5_000 * MS
 _NEIGHBOUR_BACKOFF_NS_MAX: Final = 30_000 * MS
 _NEIGHBOUR_DIAL_NS: Final = 3_000 * MS
@@ -117,6 +118,7 @@ class Links:
         self._report = report
         self._unproven = Places[LinkId](EDGE_LINKS_MAX)
         self._dials = 0
+        self._opening_ns = 0  # how long the last dial to a member has taken
         self._attempts = 0
         self._dial_at_ns = 0
         self._member_used_ns = -NEVER
@@ -145,6 +147,13 @@ class Links:
         state = self.state
         has_failed = self.failure and self._attempts > min(3, len(state.enrolment.members))
         return state.upstream is None and bool(has_failed or state.enrolment.refusal)
+
+    @property
+    def dial_ns(self) -> int:
+        """How long a dial to a member may take before the edge tries another way, too."""
+        if self.state.is_slow(self.state.upstream):
+            return _SLOW_DIAL_NS
+        return min(max(self._opening_ns, _NEXT_DIAL_NS), _SLOW_DIAL_NS)
 
     def is_claimed(self, url: str) -> bool:
         """Return whether only another edge has named a URL, and no member or setting [E9]."""
@@ -228,7 +237,8 @@ class Links:
         longest_ns = _BACKOFF_NS_MAX * (1 + len(state.open_links(to_members=False)))
         doublings = min(max(0, self._attempts - 3), 10)
         wait_ns = min(_NEXT_DIAL_NS << doublings, longest_ns)
-        self._dial_at_ns = state.now_ns + (state.jitter(wait_ns) if doublings else wait_ns)
+        wait_ns = state.jitter(wait_ns) if doublings else wait_ns
+        self._dial_at_ns = state.now_ns + max(wait_ns, self.dial_ns)
         state.is_due(self._dial_at_ns)
 
     def _is_other_member_due(self, opened: list[EdgeLink]) -> bool:
@@ -414,6 +424,7 @@ class Links:
                 link.opening_ns = state.now_ns - link.began_ns
                 if link.is_member:  # on a full line, each of its round trips takes seconds
                     link.answer_due_ns = state.now_ns + HANDSHAKE_NS
+                    self._opening_ns = link.opening_ns
             return
         if (loser := self._unproven.take(event.link, event.address)) is not None:
             self.close(state.links[loser], "too many connections are not authenticated yet")

@@ -5,6 +5,7 @@ Keeps true: it reports a violation of L unless the promises of `docs/guides/run/
 1. A large delta and a large value reach all edges in about the time that the line needs.
 2. They cross the line once, and no edge takes its upstream for silent.
 3. While the value is on its way, a small write passes within 5 s, in both directions.
+4. After a power cut of the whole site, all its edges are current again within a minute.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from kvp2p.core.data.row import row_version
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.core.member.events import Notice
 from kvp2p.core.state.chunk_rows import shown_row
 from tests.simulator.features.edges.hosts import EdgeHost
 from tests.simulator.features.edges.mesh import Mesh
+from tests.simulator.features.edges.network import Endpoint
 from tests.simulator.world.cluster import NotReached
 from tests.simulator.world.virtual_time import MS, SECOND
 
@@ -31,6 +34,7 @@ _TIME_RATIO_MAX: Final = 1.3
 _BYTES_RATIO_MAX: Final = 1.15
 _EDGE_BYTES: Final = 8_000  # for the handshakes and renewals of one edge
 _SLACK_S: Final = 8.0  # for the first round trips, and the last heartbeat
+_RETURN_S_MAX: Final = 60.0
 _INLINE_BYTES: Final = 30_000
 _LARGE_BYTES: Final = 300_000  # two chunks
 
@@ -41,7 +45,7 @@ class ThinTransfer:
     def __init__(
         self, mesh: Mesh, edges: list[EdgeHost], namespace: NamespaceId, random: Random
     ) -> None:
-        self._cluster = mesh.cluster
+        self._mesh, self._cluster = mesh, mesh.cluster
         self._edges = edges
         self._namespace = namespace
         self._random = random
@@ -54,16 +58,36 @@ class ThinTransfer:
         self._uplink.throttle(self._rate, ROUND_TRIP_MS)
         cluster.note(f"the uplink of {self._edges[0].lan} carries {self._rate} bytes a second")
         cluster.run_for(_SLACK_S)  # the first late heartbeat looks like silence
-        changes = self._upstream_changes()
+        cluster.reach("all edges have an upstream", _RETURN_S_MAX, self._are_fed)
+        around = self._mesh.around
+        silent: list[str] = []
+
+        def on_notice(node: Endpoint, notice: Notice) -> None:
+            inspect(node, notice)
+            if node in self._edges and notice.kind in ("upstream_silent", "upstream_lost"):
+                silent.append(node.name)
+
+        inspect, around.on_notice = around.on_notice, on_notice
         self._send(Put(self._namespace, b"a slow delta", random.randbytes(_INLINE_BYTES)))
         large = Put(self._namespace, b"slow", random.randbytes(_LARGE_BYTES), is_chunked=True)
         self._send(large, self._write_small)
-        if self._upstream_changes() != changes:
-            raise NotReached("an edge has changed its upstream, although bytes were arriving")
+        around.on_notice = inspect
+        if silent:
+            raise NotReached(f"{silent} have lost their upstream, although bytes were arriving")
+        for edge in self._edges:
+            edge.crash(self._mesh.edges, is_silent=True)
+        has_arrived = self._write(Put(self._namespace, b"small", b"during the power cut"))
+        for edge in self._edges:
+            edge.start()
+        cluster.reach("the site returns after a power cut", _RETURN_S_MAX, has_arrived)
         self._uplink.throttle(0, 0)
 
-    def _upstream_changes(self) -> int:
-        return sum(edge.machine.state.counters.upstream_changes for edge in self._edges)
+    def _are_fed(self) -> bool:
+        """Return whether the upstreams lead to one root, and the line is idle."""
+        roots = {(edge.machine.tree.route or ("",))[0] for edge in self._edges}
+        links = [edge.machine.state.upstream for edge in self._edges if edge.name in roots]
+        is_idle = self._uplink.down.free_at_ns <= self._cluster.schedule.now_ns
+        return is_idle and len(roots) == 1 and any(link and link.is_member for link in links)
 
     def _send(self, put: Put, meanwhile: Callable[[], None] = lambda: None) -> None:
         cluster, line = self._cluster, self._uplink.down
