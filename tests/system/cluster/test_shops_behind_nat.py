@@ -30,11 +30,17 @@ ROUTER_RULES = """table ip router {
     chain translate { type nat hook postrouting priority 100; oifname eth0 masquerade random; }
     chain pass { type filter hook forward priority 0; iifname eth0 ct state new drop; %s }
 }"""
+BRANCHES = {
+    "berlin": (["till-1", "till-2"], f"iifname switch oifname eth0 ip saddr {LAN}.11 drop;"),
+    "paris": (["till-3"], ""),
+    "office": (["office"], f"ip daddr {{ {INTERNET}.1, {INTERNET}.2 }} drop;"),
+}
 
 
 class Company(NamedTuple):
     machines: dict[str, Machine]
     routers: dict[str, Machine]
+    internet: Machine
 
 
 def plug(machine: Machine, switch: Machine, address: str) -> None:
@@ -45,7 +51,10 @@ def plug(machine: Machine, switch: Machine, address: str) -> None:
     machine.ip("link set lo up", "link set eth0 up", f"address add {address}/24 dev eth0")
 
 
-def build_network(stack: ExitStack, folder: Path) -> Company:
+def build_network(
+    stack: ExitStack, folder: Path, centres: list[str], branches: dict[str, tuple[list[str], str]]
+) -> Company:
+    """`branches` has the machines of each branch, and further rules for its router."""
     internet = Machine(stack, folder, "unshare", "--map-root-user", "--net")
     internet.ip("link add name switch type bridge", "link set switch up")
 
@@ -54,13 +63,8 @@ def build_network(stack: ExitStack, folder: Path) -> Company:
         plug(machine, switch, address)
         return machine
 
-    machines = {f"dc{n}": new(f"dc{n}", internet, f"{INTERNET}.{n}") for n in (1, 2, 3)}
+    machines = {name: new(name, internet, f"{INTERNET}.{n}") for n, name in enumerate(centres, 1)}
     routers = {}
-    branches = {
-        "berlin": (["till-1", "till-2"], f"iifname switch oifname eth0 ip saddr {LAN}.11 drop;"),
-        "paris": (["till-3"], ""),
-        "office": (["office"], f"ip daddr {{ {INTERNET}.1, {INTERNET}.2 }} drop;"),
-    }
     for number, (branch, (names, firewall)) in enumerate(branches.items(), 101):
         router = routers[branch] = new(f"{branch}-router", internet, f"{INTERNET}.{number}")
         router.ip("link add name switch type bridge", "link set switch up")
@@ -70,7 +74,7 @@ def build_network(stack: ExitStack, folder: Path) -> Company:
         for host, name in enumerate(names, 10):
             machines[name] = new(name, router, f"{LAN}.{host}")
             machines[name].ip(f"route add default via {LAN}.1")
-    return Company(machines, routers)
+    return Company(machines, routers, internet)
 
 
 def commands_of(heading: str) -> list[str]:
@@ -99,7 +103,8 @@ def listed_edges(company: Company) -> dict[str, dict[str, Any]]:
 @pytest.fixture(scope="module")
 def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
     with ExitStack() as stack:
-        company = build_network(stack, tmp_path_factory.mktemp("shops"))
+        folder = tmp_path_factory.mktemp("shops")
+        company = build_network(stack, folder, ["dc1", "dc2", "dc3"], BRANCHES)
         machines = company.machines
         dc1 = machines["dc1"]
         init = "kvp2p init --gateways 1 --dir"
