@@ -104,7 +104,7 @@ def test_invalid_quotas_are_rejected(cluster: Cluster, cli: Cli) -> None:
         (("nobody", "--keys", "1"), 1, "no account has the name or id 'nobody'"),
         ((first, "--keys", "1MB"), 2, "it must be a whole number"),
         ((first, "--bytes", "-1"), 2, "it must be a size such as 10GiB"),
-        ((first, "--namespaces", "1001"), 3, "from 0 to 1000"),
+        ((first, "--namespaces", "20001"), 3, "from 0 to 20000"),
         ((first, "--tokens", "5"), 3, "the first account has no quota of tokens"),
     ):
         result = cli("account", "quota", *arguments)
