@@ -292,6 +292,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "Stream.holding.write_only": _NAMESPACES_MAX,
     "Stream.subscribers": PUBLISHER_LINKS_MAX,
     "Stream.unsent": _NAMESPACES_MAX,
+    "ChunkFetcher._begun.sources": _SLICES_PER_VALUE_MAX,
     "ChunkFetcher._wanted": 2,
     "KeptDeltas._chain": EDGE_KEPT_BYTES_MAX // 300,
     "KeptDeltas._waiting": EDGE_WAITING_DELTAS_MAX,
