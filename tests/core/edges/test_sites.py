@@ -16,10 +16,23 @@ from kvp2p.core.data.sites import (
     site_removal,
 )
 from kvp2p.core.data.system_rows import decode_token, hash_token, namespace_key, token_key
-from kvp2p.core.edges.messages import EdgeMessage, Renewal, Slice, SliceRequest, encode
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
+from kvp2p.core.edges.messages import (
+    Busy,
+    EdgeMessage,
+    Part,
+    Push,
+    Renewal,
+    Slice,
+    SliceRequest,
+    encode,
+)
+from kvp2p.core.edges.signatures import Purpose, context
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
 from kvp2p.core.state.store_port import system_rows_under
-from tests.core.edges.world import MENU, SECRETS, EdgeNode, Node, World
+from tests.core.edges.test_links import pose_as, refusal
+from tests.core.edges.world import CLUSTER, MENU, SECRETS, EdgeNode, Node, World
+from tests.simulator.world.virtual_time import SECOND
 
 TO_SECRETS = Put(SECRETS, b"mine", b"v")
 
@@ -195,6 +208,33 @@ def test_useless_neighbours_delay_a_replaced_edge_only_once(lie: str) -> None:
             neighbour.stop()
     new = world.replace_edge(old)
     world.run_until(lambda: has_all_values(new), 30)
+
+
+def test_relay_that_stalls_a_replaced_edge_does_so_only_once() -> None:
+    world = World()
+    root, other, old = site_with_large_values(world)
+    other.stop()
+    root.filter = lambda _, message: None if isinstance(message, Part | Slice) else message
+    world.member.filter = lambda node, message: (
+        None if node is not root and isinstance(message, Push) else message
+    )
+    new = world.replace_edge(old)
+    world.run_until(lambda: new.upstream == root.name, 10)
+    for _ in range(SLOW_RELAY_NS // SECOND + 40):
+        root.send(root.link_to(new), Busy(60_000))
+        world.run(1)
+    assert has_all_values(new)
+
+
+def test_edge_that_only_another_epoch_has_admitted_gets_no_link() -> None:
+    world = World()
+    root, other = world.add_site(2)
+    own = other.machine.state.certificate
+    assert own is not None
+    foreign = structs.replace(own, position=make_version(9, Stamp(1), EpochId(b"else")))
+    signed = world.key.sign(context(Purpose.CERTIFICATE, CLUSTER), encode(foreign))
+    other.machine.state.use(structs.replace(other.machine.state.enrolment, certificate=signed))
+    assert "different epochs" in refusal(pose_as(world, root, other))
 
 
 def test_report_of_a_replaced_edge_does_not_count_for_the_new_one() -> None:

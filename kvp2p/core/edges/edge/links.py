@@ -6,8 +6,9 @@ Decides
 * The root of a site also dials some other members once. It moves to one that answers sooner.
 * It links to its first neighbour that answers in the order of names, and to a random one. So the
   links of a site form a ring with shortcuts.
-Keeps true: E3. A neighbour has a certificate for the same site and stream, from the newest signing
-key that this edge knows. Its link closes before this edge passes on a row after its revocation.
+Keeps true: E3. A neighbour has a certificate for the same site, stream and epoch, from the newest
+signing key that this edge knows. Its link closes before this edge passes on a row after its
+revocation.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.signatures import Purpose, context, is_signed, newest_key
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.core.limits import (
     EDGE_CERTIFICATE_MS,
     EDGE_LINKS_MAX,
@@ -530,6 +531,9 @@ class Links:
             return "an edge does not link to itself, or without a certificate"
         if (other.site, other.rights.stream) != (own.site, self.state.stream):
             return "the two edges have different sites or namespaces"
+        if version_epoch(other.position) != version_epoch(own.position):
+            self.renew_early()  # one epoch may have admitted an edge that the other does not know
+            return "the two edges have certificates from different epochs"
         return f"the certificate of {other.name} is void" if self._is_void(other) else ""
 
     def _revoked_at(self, certificate: EdgeCertificate) -> Version:

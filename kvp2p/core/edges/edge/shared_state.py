@@ -54,6 +54,7 @@ class EdgeLink:
     progress_ns: int = -NEVER  # when bytes of an incomplete message have last arrived
     slow_until_ns: int = 0
     opening_ns: int = 0  # how long the dial has taken
+    has_stalled: bool = False  # as the upstream, it has brought nothing for SLOW_RELAY_NS
     is_race: bool = False  # it was dialled only to find a member that is nearer than the upstream
     answer_due_ns: int = NEVER  # the link is closed unless a message arrives before
     # Of a member: a reading of its monotonic clock, and this edge's clock when it had arrived.

@@ -24,7 +24,7 @@ from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.broadcast_tree import Tree
 from kvp2p.core.edges.edge.first_values import FirstValues
 from kvp2p.core.edges.edge.links import Links
-from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS, EdgeLink, EdgeState
 from kvp2p.core.edges.edge.store import EdgeResult, PartBatch, SnapshotEnd
 from kvp2p.core.edges.messages import (
     PartRequest,
@@ -69,9 +69,15 @@ class _Asker:
     def source(self) -> EdgeLink | None:
         """Return the link for a request of this edge itself."""
         state = self.state
-        if state.is_due(state.patience_ends(state.upstream, self.waiting_since_ns, PATIENCE_NS)):
-            return state.member_link() or state.upstream
-        return state.upstream
+        upstream, since_ns = state.upstream, self.waiting_since_ns
+        # A relay that has stalled a snapshot must not stall its large values, too.
+        is_believed = not (upstream and upstream.has_stalled and state.store.progress.loading)
+        ends_ns = state.patience_ends(upstream if is_believed else None, since_ns, PATIENCE_NS)
+        if not state.is_due(ends_ns):
+            return upstream
+        if upstream is not None and ends_ns > since_ns + SLOW_RELAY_NS:
+            upstream.has_stalled = not upstream.is_member
+        return state.member_link() or upstream
 
     def may_ask(self, source: EdgeLink | None) -> bool:
         """Return whether a request may go to this link now."""
