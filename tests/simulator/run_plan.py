@@ -66,6 +66,7 @@ SCENARIO_CHANCE: Final = 0.35  # that a run has one of the scenarios
 # that, it has fewer nodes and slower clients.
 LONG_SAFETY_S: Final = 30.0
 LONG_NODES_MAX: Final = 5
+THIN_LOG_MS_MIN: Final = 30_000  # a snapshot of the system rows takes about 8 s at 32 kbit/s
 KIND_CHANCES: Final = (0.1, 0.25, 0.5)  # that a feature has a certain one of its own faults
 _OF_FEATURES: Final = (
     *FEATURES,
@@ -199,13 +200,14 @@ def _lengthen(plan: RunPlan) -> RunPlan:
 
 
 def fit_to_thin_line(plan: RunPlan) -> RunPlan:
-    """Use the default timeouts, for which the documents promise that a thin line works."""
+    """Use the settings for which the documents promise that a thin line works: the default
+    timeouts, and a log that outlasts a snapshot.
+    """
     drawn = plan.cluster.settings
     settings = ReplicaSettings(
         purge_interval_ms=drawn.purge_interval_ms,
-        purge_after_ms=drawn.purge_after_ms,
-        log_age_ms=drawn.log_age_ms,
-        log_positions_max=drawn.log_positions_max,
+        purge_after_ms=max(drawn.purge_after_ms, THIN_LOG_MS_MIN),
+        log_age_ms=max(drawn.log_age_ms, THIN_LOG_MS_MIN),
         leader_skew_ms_max=drawn.leader_skew_ms_max,
     )
     network = replace(plan.cluster.network, timeout_ms=NetworkProfile().timeout_ms)

@@ -35,8 +35,11 @@ RATES: Final = (4_000, 4_000, 16_000, 64_000)  # bytes a second: from 32 kbit/s 
 SMALL_WRITE_S_MAX: Final = 5.0
 _RATIO_MAX: Final = 1.25  # of the bytes on the line to those of the data: heads of all layers
 _CHATTER_BYTES_PER_S: Final = 700  # heartbeats, pings and digests of an idle cluster
+# More of them while other features write: digests of each peer, and the probes of the leader.
+_BUSY_BYTES_PER_S: Final = 350
 _SLACK_S: Final = 15.0  # for handshakes, the first round trips, and the rounds of a repair
 _QUEUE_S_MAX: Final = 4.0  # a quiet link ends if its ping takes longer
+_FEW_BYTES: Final = 2_000  # the small writes of this feature
 _ROW_BYTES: Final = 30_000
 _ROWS: Final = 8  # more than one part of a snapshot
 _LARGE_BYTES: Final = 400_000
@@ -55,7 +58,8 @@ class ThinLine(Feature):
         self.transfer = self._random.choice(list(TRANSFERS))
         self.place = self._random.randrange(len(self.cluster.hosts))
         self._down, self._up = Line(self.rate), Line(self.rate)
-        self._stored_bytes = Counter[Host]()
+        self._entry_bytes = Counter[Host]()
+        self._chunk_bytes = Counter[Host]()
         self._namespace = NamespaceId(self._random.randbytes(16))
         self.cluster.for_each_host(self._attach)
 
@@ -70,9 +74,9 @@ class ThinLine(Feature):
 
     def _count_stored(self, host: Host, batch: Batch) -> None:
         if isinstance(batch, ApplyBatch | AppendBatch):
-            self._stored_bytes[host] += sum(entry.size() for entry in batch.entries)
+            self._entry_bytes[host] += sum(entry.size() for entry in batch.entries)
         elif isinstance(batch, ChunkBatch):
-            self._stored_bytes[host] += sum(len(content) for _, content in batch.contents)
+            self._chunk_bytes[host] += sum(len(content) for _, content in batch.contents)
 
     def start(self) -> None:
         self.cluster.note(f"the line of {self._member.name} carries {self.rate} bytes a second")
@@ -81,7 +85,8 @@ class ThinLine(Feature):
     def backlog_s(self) -> float:
         """Return the time for all data of the run. A thin leader sends it to each other member."""
         copies = len(self.cluster.hosts) - 1 if self._member is self.cluster.leader() else 1
-        return _RATIO_MAX * copies * max(self._stored_bytes.values()) / self.rate
+        stored_bytes = self._entry_bytes + self._chunk_bytes
+        return _RATIO_MAX * copies * max(stored_bytes.values()) / self.rate
 
     def effects(self) -> Mapping[str, int]:
         return {self.NAME: int(self._down.carried_bytes > 0)}
@@ -123,25 +128,32 @@ class ThinLine(Feature):
         """Wait for a transfer of `size` bytes that has just begun. Raises NotReached."""
         cluster, schedule = self.cluster, self.cluster.schedule
         began_ns, carried_bytes = schedule.now_ns, line.carried_bytes
-        stored_bytes = self._stored_bytes[self._leader()]
+        leader = self._leader()
+        stored_bytes = self._entry_bytes[leader]
         links = self._links()
         what = f"{what} of {size} bytes, at {self.rate} bytes a second"
 
+        def bytes_max(took_s: float) -> float:
+            """Return what the line may carry for the transfer, and for the writes meanwhile."""
+            written = self._entry_bytes[leader] - stored_bytes
+            busy = len(cluster.hosts) * _BUSY_BYTES_PER_S if written > _FEW_BYTES else 0
+            return _RATIO_MAX * (size + written) + (_CHATTER_BYTES_PER_S + busy) * took_s
+
         def look() -> bool:
+            took_s = (schedule.now_ns - began_ns) / SECOND
             if line.free_ns - schedule.now_ns > _QUEUE_S_MAX * SECOND:
                 raise NotReached(f"{what}: the queue of the line is over {_QUEUE_S_MAX:g} s")
             if links - self._links():
                 raise NotReached(f"{what}: a link has closed")
+            if (took_s - _SLACK_S) * self.rate > bytes_max(took_s):
+                raise NotReached(f"{what}: it has not ended after {took_s:.0f} s")
             return has_ended()
 
-        seconds = _SLACK_S + _RATIO_MAX * size / (self.rate - _CHATTER_BYTES_PER_S)
-        cluster.reach(f"{what}, ends", seconds, look)
+        cluster.reach(f"{what}, ends", _SLACK_S + 8 * size / self.rate, look)
         cluster.run_for(_SLACK_S)  # copies of the data may still follow
-        took_s = (schedule.now_ns - began_ns) / SECOND
-        size += self._stored_bytes[self._leader()] - stored_bytes if line is self._down else 0
-        bytes_max = _RATIO_MAX * size + _CHATTER_BYTES_PER_S * (took_s + _SLACK_S)
-        if line.carried_bytes - carried_bytes > bytes_max:
-            raise NotReached(f"{what}: the line has carried {line.carried_bytes - carried_bytes}")
+        carried_bytes = line.carried_bytes - carried_bytes
+        if carried_bytes > bytes_max(_SLACK_S + (schedule.now_ns - began_ns) / SECOND):
+            raise NotReached(f"{what}: the line has carried {carried_bytes}")
 
     def _links(self) -> set[tuple[bytes, bytes]]:
         return {pair for pair in self.cluster.network.links_up() if self._member.node in pair}

@@ -55,6 +55,7 @@ from tests.simulator.world.network_links import Direction, NetworkProfile
 from tests.simulator.world.virtual_time import MS, SECOND
 
 FIRST_TERM = 1
+THIN_LINE_LATE_MS = 2_000  # with the usual second, the 3 s that C7 promises there
 
 
 class NotReached(Exception):
@@ -419,10 +420,11 @@ class Cluster:
 
     def least_leader_clock_ms(self, host: Host) -> int:
         """Return a lower bound of the leader's clock; 0 if `host` is down or has no estimate of
-        that clock.
+        that clock. Behind a thin line, C7 allows for the time that digests wait in its queue.
         """
         is_known = host.machine is not None and host.machine.shared.clock.is_known
-        return self.recorder.leader_clocks.least_ms(self.schedule.now_ns) if is_known else 0
+        least_ms = self.recorder.leader_clocks.least_ms(self.schedule.now_ns) if is_known else 0
+        return max(0, least_ms - (THIN_LINE_LATE_MS if host.node in self.network.lines else 0))
 
     # --- questions about processes and stores
 
