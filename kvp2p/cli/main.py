@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 import os
 import sys
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -27,7 +28,7 @@ from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import exit_code_kept, shown_lines
 from kvp2p.cli.parameters import DescribedArgument, Option, parameters_of
 from kvp2p.cli.session import Json, Session, print_json
-from kvp2p.cli.standard_streams import run_program
+from kvp2p.cli.standard_streams import NotPrinted, run_program
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.extras import MissingExtra, require_extra
 from kvp2p.net.addresses import URL_DEFAULT
@@ -225,9 +226,10 @@ def _run() -> int:
 
 def _report(failure: Failure) -> int:
     if "--json" in sys.argv[1:]:
-        print_json(
-            {**failure.document, "error": {"code": failure.code, "message": failure.message}}
-        )
+        with suppress(NotPrinted):  # a closed pipe must not turn the failure into the exit code 0
+            print_json(
+                {**failure.document, "error": {"code": failure.code, "message": failure.message}}
+            )
     sys.stderr.write(f"kvp2p: {shown_lines(failure.message)}\n")
     if failure.advice:
         sys.stderr.write(f"{shown_lines(failure.advice)}\n")

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from kvp2p.cli.failures import Failure
 from kvp2p.cli.main import _Command
 from kvp2p.cli.standard_streams import Stdout
 from tests.cli.command_tree import all_commands
@@ -80,7 +81,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
     assert reading == {
         *("serve", "config", "scrub", "get", "list", "export", "status"),
         *(f"{group} list" for group in groups),
-        *("watch", "history", "token url", "deploy", "access", "completion"),
+        *("watch", "history", "token url", "deploy", "access", "completion", "wait"),
         *("cluster ca", "archive status", "archive verify", "bucket status"),
     }
 
@@ -293,3 +294,14 @@ def test_newline_follows_a_value_only_on_a_terminal(
     assert kvp2p("get", "settings", "word").out == b"dark\n"
     assert kvp2p("get", "settings", "line").out == b"dark\n"
     assert kvp2p("get", "settings", "empty").out == b""
+
+
+def test_failure_keeps_its_exit_code_if_the_reader_of_its_json_has_gone(
+    kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise Failure(1, "not_arrived", "nodes are missing", "", {"missing": ["till"] * 10_000})
+
+    monkeypatch.setattr("kvp2p.cli.commands.wait.PlannedWait.run", fail)
+    with descriptor_replaced(1, closed_pipe()):
+        assert kvp2p("wait", "settings", "--json").status == 1
