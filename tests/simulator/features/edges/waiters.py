@@ -201,14 +201,24 @@ class Waiters:
             if isinstance(node, EdgeHost) and namespace not in visible_namespaces(txn):
                 yield Problem("E11", f"{text} does not show the namespace")
                 return
-            latest = self._log.states.get(max(txn.position, txn.uncovered, version))
-            if latest is None or namespace not in latest.titles:
+            head = max(txn.position, txn.uncovered, version)
+            if head not in self._log.states or namespace not in self._log.states[head].titles:
                 return
-            for (own, key), row in self._log.states[version].rows.items():
+            # During a snapshot, each key may be as it was at any position up to the head.
+            later = (state for _, state in self._log.between(version, head))
+            states = [self._log.states[version], *later]
+            for (own, key), row in states[0].rows.items():
                 if own != namespace:
                     continue
-                shown = shown_row(txn, own, key)
-                last = latest.rows.get((own, key), row)
-                may_be_gone = not is_value(last) or 0 < row_expires_at(last) <= latest.purged_s
-                if row_version(shown) < row_version(row) if shown else not may_be_gone:
+                if shown := shown_row(txn, own, key):
+                    is_right = row_version(shown) >= row_version(row)
+                else:
+                    purged_s = states[-1].purged_s
+                    written = (state.rows.get((own, key), row) for state in states)
+                    is_right = any(_is_gone(candidate, purged_s) for candidate in written)
+                if not is_right:
                     yield Problem("E11", f"{text} lacks the write of {key[:32]!r}")
+
+
+def _is_gone(row: bytes, purged_s: int) -> bool:
+    return not is_value(row) or 0 < row_expires_at(row) <= purged_s
