@@ -483,8 +483,9 @@ def test_edge_leaves_a_late_relay_that_was_once_its_only_way_to_a_member() -> No
     assert (victim.upstream, victim.lag_ms()) == ("member", 0)
 
 
-def test_slow_uplink_does_not_make_all_edges_dial_a_member_again_and_again() -> None:
-    world = World(seed=1)
+@pytest.mark.parametrize("seed", range(3))
+def test_slow_uplink_does_not_make_all_edges_dial_a_member_again_and_again(seed: int) -> None:
+    world = World(seed=seed)
     edges = world.add_site(8)
     for _ in range(20):
         world.uplink_ms += 150
@@ -492,7 +493,7 @@ def test_slow_uplink_does_not_make_all_edges_dial_a_member_again_and_again() -> 
     world.run(60)
     world.member.received.clear()
     world.run(120)
-    assert len(world.member.got(EdgeProof)) <= 30
+    assert len(world.member.got(EdgeProof)) <= 2 * len(edges)
     assert len(world.roots(edges)) == 1
 
 

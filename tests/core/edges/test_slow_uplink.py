@@ -105,6 +105,15 @@ def test_edge_that_may_write_keeps_a_link_to_a_member_while_the_uplink_is_slow()
     assert len(world.member.machine.sessions) == 1
 
 
+def test_edge_behind_a_full_line_asks_for_a_precise_clock_until_it_has_one() -> None:
+    world = World(uplink_ms=800)
+    edge = world.add_edge("till")
+    world.run(5)
+    trickle(world.member, edge, 100)
+    world.uplink_ms = 20
+    world.run_until(lambda: edge.machine.state.clock.is_precise, 65)
+
+
 def test_chunk_waits_while_its_link_moves_and_writes_pass_it() -> None:
     world = World()
     edge = world.add_edge("till", is_writable=True)
@@ -157,6 +166,12 @@ def test_miss_waits_while_bytes_arrive() -> None:
     world.member.received.clear()
     still = edge.machine.handle(events.Progress(edge.link_to(root)), world.now())
     assert events.StillFetching(fetch.number) in still
+    root.fetch(b"k")
+    world.run(0)
+    still = root.machine.handle(events.Progress(root.link_to(edge)), world.now())
+    assert not any(isinstance(effect, events.StillFetching) for effect in still)
+    world.run(1)
+    world.member.received.clear()
     trickle(root, edge, 30)
     assert (fetch.failure, world.member.got(SliceRequest)) == ("", [])
 

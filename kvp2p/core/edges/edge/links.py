@@ -124,6 +124,7 @@ class Links:
         self._dial_at_ns = 0
         self._member_used_ns = -NEVER
         self._renewed_ns = -NEVER
+        self._slow_renewal_ns = _SLOW_RENEWAL_NS
         # After a power cut all edges start at once. Those with a certificate can wait a little.
         self._renew_at_ns = state.now_ns + (
             int(state.random.random() * 2_000 * MS) if state.certificate else 0
@@ -228,7 +229,14 @@ class Links:
             return
         busy = {Way(link.url, link.is_tunnel) for link in links}
         way = next((way for way in self.ways if way not in busy), self.ways[0])
-        if way in busy and any(link.tls_key and not link.is_open for link in links):
+        answering = [link for link in links if link.tls_key and not link.is_open]
+        # A relay may stall on purpose, so another way gets its turn beside a tunnel.
+        turns_end = [
+            link.answer_due_ns - (0 if link.nonce else HANDSHAKE_NS // 2)
+            for link in answering
+            if not link.is_tunnel
+        ]
+        if (answering and way in busy) or not state.is_due(max(turns_end, default=0)):
             return  # the line is slow, and a second handshake would not be quicker
         self.ways.remove(way)
         self.ways.append(way)
@@ -614,7 +622,12 @@ class Links:
         # Each renewal brings a member a report. So the cluster does not forget this edge, even if a
         # relay drops its reports.
         renewal_ns = min(_RENEWAL_NS, renewal.forget_after_s * 1_000 * MS or NEVER)
-        renewal_ns = renewal_ns if state.clock.is_precise else _SLOW_RENEWAL_NS
+        if state.clock.is_precise:
+            self._slow_renewal_ns = _SLOW_RENEWAL_NS
+        else:
+            renewal_ns = min(renewal_ns, self._slow_renewal_ns)
+            if not state.is_slow(state.upstream):  # then the line itself has a long round trip
+                self._slow_renewal_ns = min(2 * self._slow_renewal_ns, _OPEN_RENEWAL_NS)
         renewal_ns = _EARLY_RENEWAL_NS // 2 if is_too_early else renewal_ns
         self._renew_at_ns = state.now_ns + state.jitter(renewal_ns)
         self.review()
