@@ -148,7 +148,7 @@ def _last_report(contact: Contact, now_ns: int) -> LastReport:
         version=report.version,
         problem=report.problem,
         copied_ms=contact.copied_ms,
-        position=report.position,
+        position=report.position or report.shown.upto,
         key=report.key,
         behind_ms=contact.behind_ms,
         signer=contact.signer,

@@ -152,7 +152,7 @@ class EdgeReport(ArrayStruct, frozen=True):
     name: EdgeName
     instance: Annotated[bytes, exact_length(4)]
     clock_ms: _Milliseconds
-    position: VersionField
+    position: VersionField | None  # None: that of `shown`, which spares an idle line 4 B/s
     lag_ms: _Milliseconds
     upstream: _Label
     version: _Release

@@ -331,7 +331,7 @@ def test_member_learns_lag_and_upstream_of_each_edge_through_the_tree() -> None:
     world.run(100)
     for edge in edges:
         report = world.member.machine.contacts[edge.name].report
-        assert (report.upstream, report.lag_ms, report.position) == (edge.upstream, 0, position)
+        assert (report.upstream, report.lag_ms, report.shown.upto) == (edge.upstream, 0, position)
         assert world.now().wall_ms - report.clock_ms < 31_000
     with world.store.read() as txn:
         assert txn.position == position

@@ -423,17 +423,19 @@ class EdgeMachine:
 
     def _send_report(self, link: EdgeLink, clock_ms: int, problem: str) -> None:
         state, upstream = self.state, self.state.upstream
+        shown = self.shown()
+        position = self.tree.kept.position if state.store.bootstrapped else VERSION_ZERO
         report = EdgeReport(
             state.name,
             self._instance,
             clock_ms,
-            self.tree.kept.position if state.store.bootstrapped else VERSION_ZERO,
+            None if position == shown.upto else position,
             self.lag_ms(),
             upstream.name if upstream else "",
             __version__,
             "".join(filter(str.isprintable, problem[:EXPLANATION_CHARS_MAX])),
             state.enrolment.key.id,
-            shown=self.shown(),
+            shown=shown,
             holding=state.store.progress.holding,
             digest=state.store.digest,
             fetching=self._fetching(),
