@@ -54,7 +54,8 @@ STRANGERS: tuple[PlayRow, ...] = (
     PlayRow(
         what="a stranger who connects as an edge, with a key that the cluster has not admitted",
         play="unknown_edge",
-        ends="the cluster has no edge stranger with this key: it was removed or forgotten, "
+        ends="the cluster has no edge stranger with this key: it was removed, replaced or "
+        "forgotten, "
         "or the cluster was restored to a time before it joined",
     ),
     PlayRow(

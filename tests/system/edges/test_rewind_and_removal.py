@@ -40,5 +40,5 @@ def test_edge_beyond_the_fork_is_named_until_it_is_rewound(tmp_path: Path) -> No
         assert admin.edges().summary.beyond_fork == 0
 
         admin.remove_edge("till")
-        wait_until(lambda: b"removed or forgotten" in edge.ask("GET", "/readyz").body)
+        wait_until(lambda: b"removed, replaced or forgotten" in edge.ask("GET", "/readyz").body)
         assert admin.edges().edges == []
