@@ -13,7 +13,7 @@ from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.formats import UINT32_MAX, ArrayStruct, Count, Unsigned, between
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 20
+WIRE_VERSION: Final = 21
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
 

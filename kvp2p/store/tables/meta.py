@@ -29,7 +29,7 @@ from kvp2p.version import __version__
 
 T = TypeVar("T")
 
-FORMAT_VERSION: Final = 17  # raise it with each change of the layout or of an encoding
+FORMAT_VERSION: Final = 18  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
