@@ -100,7 +100,7 @@ OUTCOME = [0, "", "", None, None, False, True, []]
 INVALID: dict[str, tuple[list[Any], str]] = {
     "empty message": ([], "a message must be an array"),
     "number without fields": ([3], "Pull must be an array"),
-    "unknown number": ([31, 1], "unknown kind"),
+    "unknown number": ([99, 1], "unknown kind"),
     "True as the number": ([True, *entry()[1:]], "unknown kind"),
     "array as the number": ([[], 1], "unknown kind"),
     "missing field": (entry()[:-1], "LogEntry must be an array"),
@@ -155,10 +155,10 @@ INVALID: dict[str, tuple[list[Any], str]] = {
     "request for a vote with a number as a flag": ([16, 1, AT, 1], "is_pre_vote.* got `int`"),
     "vote with a short disk": ([17, 1, DISK[1:], True], "disk.* length >= 8"),
     "handover without a term": ([18, None], "term.* got `null`"),
-    "staging of no chunks": ([19, 1, []], "chunks.* length >= 1"),
-    "staging of a chunk twice": ([19, 1, [CHUNK] * 2], "lists a chunk twice"),
+    "staging of no chunks": ([19, 1, [], False], "chunks.* length >= 1"),
+    "staging of a chunk twice": ([19, 1, [CHUNK] * 2, False], "lists a chunk twice"),
     "staging of too many chunks": (
-        [19, 1, [CHUNK] * (CHUNKS_PER_WRITE_MAX + 1)],
+        [19, 1, [CHUNK] * (CHUNKS_PER_WRITE_MAX + 1), False],
         "chunks.* length <= 400",
     ),
     "tail pull with a field": ([22, 1], "TailPull must be an array"),

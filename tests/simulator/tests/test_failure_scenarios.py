@@ -368,6 +368,7 @@ def test_restarted_node_removes_the_chunks_of_an_unfinished_upload() -> None:
     replica.start()
     sim.run(1)
     assert not staged(replica)
+    sim.run(6)  # the leader waits for a moment whether the upload goes on
     assert all(not state.chunks for state in sim.cluster.store_states())
 
 
