@@ -48,9 +48,9 @@ class EdgeClock:
         """Return a time that the cluster's clock has reached."""
         return self._earliest_ms + self._elapsed_ms(-1)
 
-    def age_ms(self, signed_ms: int) -> int:
+    def age_ms(self, signed_ms: int, tolerance_ms: int = TOLERANCE_MS) -> int:
         """Return how long ago the cluster's clock may have shown a time."""
-        latest_ms = self._latest_ms + self._elapsed_ms(0) - TOLERANCE_MS if self.is_known else 0
+        latest_ms = self._latest_ms + self._elapsed_ms(0) - tolerance_ms if self.is_known else 0
         return max(latest_ms, self.earliest_ms()) + self._lost_ms - signed_ms
 
     def add_delta(self, delta: Delta) -> bool:

@@ -361,7 +361,7 @@ class EdgeMachine:
             return (state.now_ns - state.started_ns) // MS + 1  # the edge has no data yet
         lag_ms = state.clock.age_ms(state.current_ms)
         is_on_time = state.upstream is not None and lag_ms <= STALE_NS // MS
-        return 0 if is_on_time else max(1, lag_ms)
+        return 0 if is_on_time else max(1, state.clock.age_ms(state.current_ms, tolerance_ms=0))
 
     def unready_reason(self) -> str:
         """Return why load balancers should avoid this edge, or "". It still answers reads."""
