@@ -32,7 +32,7 @@ from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
-TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write
+TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write, except behind a thin line
 
 _UNKNOWN_AUTHORITY: Final = (
     "Copy the file ca.pem from the directory of any node of this cluster, and set KVP2P_CA_FILE to "

@@ -104,7 +104,7 @@ def feed_delta(data: bytes) -> None:
         message = decode_message(data)
         assert decode_message(encode(message)) == message, "a message has changed"
     with suppress(RemoteProtocolError):
-        flow = LinkFlow()
+        flow = LinkFlow(1)
         for _ in range(2):  # the second fragment may end a message
             flow.receive(data, len(data), 0)
             flow.take(0)

@@ -19,6 +19,7 @@ from typing import Final
 
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import MS, NEVER
+from kvp2p.core.edges.events import Arrived, LinkId, Progress
 from kvp2p.core.edges.messages import Confirm, EdgeMessage, Fragment, decode_message, encode
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.wire.send_window import FLIGHT_NS, WINDOW_BYTES_MIN, SendWindow
@@ -72,11 +73,12 @@ class LinkFlow:
     `queued_bytes` is the memory of the messages that wait.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, link: LinkId) -> None:
         self.queued_bytes = 0
+        self._link = link
         self._lanes: dict[EdgeLane, deque[_Queued]] = {}  # only those with messages
         self._window = SendWindow()
-        self._unconfirmed: deque[int] = deque()  # the bytes that each Confirm will cover
+        self._unconfirmed: deque[tuple[int, int]] = deque()  # each fragment, and `_whole_bytes`
         self._whole_bytes = 0  # sent without a fragment after them
         self._sent_ns = 0
         self._confirms_due = 0
@@ -125,8 +127,8 @@ class LinkFlow:
         size = min(max(self._window.size(now_ns) // 4, FRAGMENT_BYTES_MIN), _FRAGMENT_BYTES_MAX)
         data = queued.payload[queued.sent_bytes : queued.sent_bytes + size]
         queued.sent_bytes += len(data)
-        self._unconfirmed.append(self._whole_bytes + len(data))
-        self._window.on_sent(self._unconfirmed[-1])
+        self._unconfirmed.append((len(data), self._whole_bytes))
+        self._window.on_sent(len(data) + self._whole_bytes)
         self._whole_bytes = 0
         is_last = queued.sent_bytes >= len(queued.payload)
         if is_last:
@@ -154,24 +156,28 @@ class LinkFlow:
 
     # --- receiving
 
-    def receive(self, payload: bytes, bytes_max: int, now_ns: int) -> EdgeMessage | None:
-        """Return the message that a payload completes, if any. Raises RemoteProtocolError."""
+    def receive(self, payload: bytes, bytes_max: int, now_ns: int) -> Arrived | Progress | None:
+        """Return the event for a payload, if it causes one. Raises RemoteProtocolError."""
         frame = messages.decode_frame(payload)
-        message = None
         if isinstance(frame, Confirm):
-            if not self._unconfirmed:
-                raise RemoteProtocolError("it confirms a fragment that was not sent")
-            self._window.on_confirmed(self._unconfirmed.popleft(), now_ns)
-        elif isinstance(frame, Fragment):
-            if not self._incomplete:
-                self._incomplete_since_ns = now_ns
-            message = self._add_fragment(frame, bytes_max)
-        else:
-            message = frame
+            return self._on_confirm(now_ns)
+        if not self._incomplete:
+            self._incomplete_since_ns = now_ns
+        message = self._add_fragment(frame, bytes_max) if isinstance(frame, Fragment) else frame
+        if message is None:
+            return self.progress(now_ns)
         is_graft = isinstance(message, messages.Graft) and not message.is_once
         if is_graft or isinstance(message, messages.Prune):
             self._drop_deltas(also_begun=not is_graft)
-        return message
+        return Arrived(self._link, message)
+
+    def _on_confirm(self, now_ns: int) -> Progress | None:
+        if not self._unconfirmed:
+            raise RemoteProtocolError("it confirms a fragment that was not sent")
+        size, whole_bytes = self._unconfirmed.popleft()
+        self._window.on_confirmed(size + whole_bytes, now_ns)
+        # Small requests are confirmed, too. Repeating one must not look like progress.
+        return self.progress(now_ns) if size >= FRAGMENT_BYTES_MIN else None
 
     def _add_fragment(self, fragment: Fragment, bytes_max: int) -> EdgeMessage | None:
         self._confirms_due += 1
@@ -179,19 +185,18 @@ class LinkFlow:
         content += fragment.data
         if len(content) > bytes_max:
             raise RemoteProtocolError(f"a message has over {bytes_max} bytes")
+        if not content:
+            raise RemoteProtocolError("it withdraws a message that has not begun")
         if fragment.is_last:
             del self._incomplete[fragment.lane]
         elif len(fragment.data) < FRAGMENT_BYTES_MIN:
             raise RemoteProtocolError(f"a fragment has under {FRAGMENT_BYTES_MIN} bytes")
         return decode_message(bytes(content)) if fragment.is_last and fragment.data else None
 
-    def progress(self, now_ns: int) -> int | None:
-        """Note bytes that have completed no message.
-
-        Return for how many milliseconds a message has been arriving, or None if the machine was
-        told of progress a moment ago.
-        """
+    def progress(self, now_ns: int) -> Progress | None:
+        """Return the event for bytes that have completed no message, unless one was just sent."""
         if now_ns < self._progress_ns + _PROGRESS_NS:
             return None
         self._progress_ns = now_ns
-        return (now_ns - self._incomplete_since_ns) // MS if self._incomplete else 0
+        arriving_ns = now_ns - self._incomplete_since_ns if self._incomplete else 0
+        return Progress(self._link, arriving_ns // MS)

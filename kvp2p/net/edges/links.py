@@ -111,7 +111,7 @@ class _EdgeConnection:
     def __init__(self, number: LinkId) -> None:
         self.number = number
         self.is_open = False
-        self.flow = LinkFlow()
+        self.flow = LinkFlow(number)
         self.queue: deque[bytes] = deque()
         self.queued_bytes = 0
         self.reading = trio.CancelScope()
@@ -305,7 +305,7 @@ class EdgeLinks:
         while True:
             try:
                 payload = await self._receive(link, bytes_max)
-                message = link.flow.receive(payload, bytes_max, time.monotonic_ns())
+                event = link.flow.receive(payload, bytes_max, time.monotonic_ns())
             except _FAILURES as error:
                 _fail(link, _reason_of(error))
                 return
@@ -313,16 +313,15 @@ class EdgeLinks:
             if link.reading.cancel_called or not self._has_room(link, 0):
                 return
             self._flush(link, {})
-            if message is None:
-                self._on_progress(link)
-            else:
-                self._on_event(Arrived(link.number, message))
+            if event is not None:
+                self._on_event(event)
+            if isinstance(event, Arrived):
                 bytes_max = EDGE_MESSAGE_BYTES_MAX
 
     def _on_progress(self, link: _EdgeConnection) -> None:
-        arriving_ms = link.flow.progress(time.monotonic_ns())
-        if arriving_ms is not None and not link.reading.cancel_called:
-            self._on_event(Progress(link.number, arriving_ms))
+        event = link.flow.progress(time.monotonic_ns())
+        if event is not None and not link.reading.cancel_called:
+            self._on_event(event)
 
     async def _receive(self, link: _EdgeConnection, bytes_max: int) -> bytes:
         """Return the next websocket message. Other tasks run once for each frame."""

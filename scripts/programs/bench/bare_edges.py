@@ -34,6 +34,7 @@ from kvp2p.core.data.sites import Rights, SiteRow, site_key
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import REPORT_NS, dialler_context, listener_context
+from kvp2p.core.edges.events import Arrived
 from kvp2p.core.edges.link_flow import LinkFlow
 from kvp2p.core.edges.messages import Delta, EdgeMessage
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
@@ -68,7 +69,7 @@ class BareEdge:
     name: str
     key: PrivateKey
     stream: TcpStream = field(init=False)
-    flow: LinkFlow = field(default_factory=LinkFlow)  # only for receiving
+    flow: LinkFlow = field(default_factory=lambda: LinkFlow(-1))  # only for receiving
     unread: bytes = b""
     tls_key: bytes = b""
     head: Version | None = None
@@ -205,7 +206,8 @@ class BareEdges:
             end = start + (data[1] if start == 2 else int.from_bytes(data[2:start]))
             if len(data) < end:
                 break
-            message = edge.flow.receive(data[start:end], EDGE_MESSAGE_BYTES_MAX, 0)
+            event = edge.flow.receive(data[start:end], EDGE_MESSAGE_BYTES_MAX, 0)
+            message = event.message if isinstance(event, Arrived) else None
             data = data[end:]
             if isinstance(message, messages.Push):
                 self._on_delta(edge, message.signed)

@@ -6,6 +6,7 @@ import pytest
 
 from kvp2p.core.data.row import chunk_id
 from kvp2p.core.edges import messages
+from kvp2p.core.edges.events import Arrived, Progress
 from kvp2p.core.edges.link_flow import FRAGMENT_BYTES_MIN, EdgeLane, LinkFlow, lane_of
 from kvp2p.core.edges.messages import Confirm, EdgeMessage, Fragment, Part, Push, encode
 from kvp2p.core.errors import RemoteProtocolError
@@ -19,8 +20,9 @@ LARGE = Random(0).randbytes(100_000)
 
 class Link:
     def __init__(self) -> None:
-        self.sender, self.receiver = LinkFlow(), LinkFlow()
+        self.sender, self.receiver = LinkFlow(1), LinkFlow(1)
         self.now_ns = 0
+        self.has_moved = False  # the sender has got Progress
         self.arrived: list[EdgeMessage] = []
 
     def push(self, *sent: EdgeMessage) -> None:
@@ -31,14 +33,16 @@ class Link:
         """Return the bytes that were sent."""
         payloads = self.sender.take(self.now_ns, is_closing=is_closing)
         for payload in payloads:
-            if message := self.receiver.receive(payload, EDGE_MESSAGE_BYTES_MAX, self.now_ns):
-                self.arrived.append(message)
+            event = self.receiver.receive(payload, EDGE_MESSAGE_BYTES_MAX, self.now_ns)
+            if isinstance(event, Arrived):
+                self.arrived.append(event.message)
         for payload in self.receiver.take(self.now_ns):
             self.to_sender(payload)
         return sum(map(len, payloads))
 
     def to_sender(self, payload: bytes) -> None:
-        self.sender.receive(payload, EDGE_MESSAGE_BYTES_MAX, self.now_ns)
+        event = self.sender.receive(payload, EDGE_MESSAGE_BYTES_MAX, self.now_ns)
+        self.has_moved |= isinstance(event, Progress)
 
     def drain(self) -> list[EdgeMessage]:
         while self.round_trip():
@@ -64,7 +68,7 @@ def test_delta_does_not_pass_system_rows() -> None:
 
 
 def test_heartbeats_are_sent_whole_and_are_never_confirmed() -> None:
-    flow, heartbeat = LinkFlow(), Push(bytes(120))
+    flow, heartbeat = LinkFlow(1), Push(bytes(120))
     for second in range(0, 200, 2):
         flow.push(heartbeat, encode(heartbeat), second * SECOND)
         assert flow.take(second * SECOND) == [encode(heartbeat)]
@@ -112,23 +116,33 @@ def test_urgent_messages_do_not_wait_at_the_end_of_a_link() -> None:
 
 def test_progress_tells_how_long_a_message_is_arriving() -> None:
     link = Link()
-    assert link.receiver.progress(0) == 0
+    assert link.receiver.progress(0) == Progress(1, 0)
     link.push(Part(LARGE))
     link.now_ns = 100 * MS
     link.round_trip()
-    assert [link.receiver.progress(ms * MS) for ms in (200, 900, 1_000)] == [None, 800, None]
+    events = [link.receiver.progress(ms * MS) for ms in (200, 900, 1_000)]
+    assert events == [None, Progress(1, 800), None]
+    assert link.has_moved
+
+
+def test_confirmed_small_messages_are_no_progress() -> None:
+    link = Link()
+    link.push(*[messages.Renew()] * 10_000)
+    link.drain()
+    assert not link.has_moved
 
 
 @pytest.mark.parametrize(
     ("frames", "reason"),
     [
         ([Confirm()], "not sent"),
+        ([Fragment(0, b"", is_last=True)], "has not begun"),
         ([Fragment(0, b"a", is_last=False)], "a fragment has under"),
         ([Fragment(0, LARGE, is_last=False)] * 4, "a message has over"),
         ([Fragment(0, encode(Confirm()), is_last=True)], "invalid"),
         ([Fragment(len(EdgeLane), LARGE, is_last=False)], "invalid"),
     ],
-    ids=["confirmation", "tiny", "large", "nested", "lane"],
+    ids=["confirmation", "withdrawal", "tiny", "large", "nested", "lane"],
 )
 def test_invalid_frames_are_rejected(frames: list[object], reason: str) -> None:
     link = Link()

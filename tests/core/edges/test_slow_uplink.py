@@ -63,13 +63,41 @@ def test_neighbours_wait_for_a_relay_that_is_receiving_a_value() -> None:
     assert len(world.member.got(SliceRequest)) == CHUNK_BYTES // CHUNK_PART_BYTES
 
 
-def test_relay_that_only_claims_to_be_receiving_is_left() -> None:
+def test_relay_that_only_claims_to_be_receiving_is_believed_once() -> None:
+    world = World()
+    root, edge = world.add_site(2)
+    root.filter = without(Slice)
+    for key, seconds in ((b"a", SLOW_RELAY_NS // SECOND + 15), (b"b", 15)):
+        listed = world.put_large(key, key * 100)
+        for _ in range(seconds):
+            root.send(root.link_to(edge), Busy(5_000))
+            world.run(1)
+        assert edge.value(key) == listed
+
+
+def test_edge_returns_to_its_relay_if_the_member_is_slow_too() -> None:
+    world = World()
+    root, edge = world.add_site(2)
+    root.filter = world.member.filter = without(Slice)
+    world.put_large(b"k", CHUNK + b"rest")
+    world.run(12)
+    edge.handle(events.Progress(edge.link_to(world.member), 1_000))
+    world.member.filter = lambda _, message: message
+    world.member.send(
+        world.member.link_to(edge), slice_of(world.member.got(SliceRequest)[0], CHUNK)
+    )
+    root.received.clear()
+    world.run(1)
+    assert root.got(SliceRequest)
+
+
+def test_quick_messages_on_the_uplink_are_no_reason_to_wait_for_a_relay() -> None:
     world = World()
     root, edge = world.add_site(2)
     root.filter = without(Slice)
     listed = world.put_large(b"k", CHUNK)
-    for _ in range(SLOW_RELAY_NS // SECOND + 15):
-        root.send(root.link_to(edge), Busy(5_000))
+    for _ in range(12):
+        root.handle(events.Progress(root.link_to(world.member)))
         world.run(1)
     assert edge.value(b"k") == listed
 

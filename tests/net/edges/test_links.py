@@ -217,7 +217,8 @@ async def test_peer_that_reads_no_confirmations_loses_its_link(
         link = member.links._links[await edge.dial(member)]
         monkeypatch.setattr(link.stream, "send_nowait", lambda _: 0)
         monkeypatch.setattr(link.stream, "send_all", lambda _: trio.Event().wait())
-        await edge.send_frames(-1, *[BytesMessage(encode(Fragment(0, b"", is_last=True)))] * 20)
+        fragment = encode(Fragment(0, encode(Prune()), is_last=True))
+        await edge.send_frames(-1, *[BytesMessage(fragment)] * 20)
         assert "wait for the peer to read them" in await member.ending()
 
 

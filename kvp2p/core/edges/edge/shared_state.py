@@ -31,6 +31,7 @@ from kvp2p.core.member.shared_state import Random
 _PENALTY_NS_MAX: Final = 240_000 * MS  # for this long, a site may have a second uplink; guess
 # For this long, a relay may claim that it is receiving. A chunk takes 70 s at 32 kbit/s.
 SLOW_RELAY_NS: Final = 120_000 * MS
+_SLOW_FOR_NS: Final = 5_000 * MS  # a link counts as slow for this long; guess
 
 Route = tuple[str, int]  # the root of a tree, and the number of links to it
 
@@ -52,7 +53,7 @@ class EdgeLink:
     certificate: EdgeCertificate | None = None  # of a neighbour
     heard_ns: int = 0
     progress_ns: int = -NEVER  # when bytes of an incomplete message have last arrived
-    slow_until_ns: int = 0
+    slow_ns: int = -NEVER  # the same, for a message that has taken long
     opening_ns: int = 0  # how long the dial has taken
     has_stalled: bool = False  # as the upstream, it has brought nothing for SLOW_RELAY_NS
     is_race: bool = False  # it was dialled only to find a member that is nearer than the upstream
@@ -255,7 +256,7 @@ class EdgeState:
 
     def is_slow(self, link: EdgeLink | None) -> bool:
         """Return whether a message has lately taken long on a link, or on the way to it."""
-        return link is not None and self.now_ns < link.slow_until_ns
+        return link is not None and self.now_ns < link.slow_ns + _SLOW_FOR_NS
 
     def open_links(self, *, to_members: bool) -> list[EdgeLink]:
         return [

@@ -19,7 +19,6 @@ from kvp2p.core.edges.messages import Busy
 
 # All of these are guesses.
 _SLOW_MS: Final = 250  # a slice takes longer below 2 Mbit/s
-_SLOW_FOR_NS: Final = 5_000 * MS  # a link counts as slow for this long
 _BUSY_NS: Final = 500 * MS  # between two `Busy`
 _HANDSHAKE_TURN_NS: Final = 1_000 * MS  # so the edges of a site do not dial at the same time
 
@@ -39,7 +38,7 @@ class SlowUplink:
         link.heard_ns = link.progress_ns = state.now_ns
         link.answer_due_ns = NEVER
         if arriving_ms >= _SLOW_MS:
-            link.slow_until_ns = state.now_ns + _SLOW_FOR_NS
+            link.slow_ns = state.now_ns
         if link is state.upstream and state.now_ns >= self._told_ns + _BUSY_NS:
             neighbours = state.open_links(to_members=False)
             subscribers = [

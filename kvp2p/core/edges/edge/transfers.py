@@ -70,12 +70,13 @@ class _Asker:
         """Return the link for a request of this edge itself."""
         state = self.state
         upstream, since_ns = state.upstream, self.waiting_since_ns
-        # A relay that has stalled a snapshot must not stall its large values, too.
-        is_believed = not (upstream and upstream.has_stalled and state.store.progress.loading)
-        ends_ns = state.patience_ends(upstream if is_believed else None, since_ns, PATIENCE_NS)
-        if not state.is_due(ends_ns):
+        if upstream is not None and not upstream.has_stalled:
+            # Only a slow line explains why it takes long. A relay may just claim to have one.
+            ends_ns = state.patience_ends(upstream, since_ns, 0)
+            since_ns = min(ends_ns, max(since_ns, upstream.slow_ns))
+        if not state.is_due(since_ns + PATIENCE_NS):
             return upstream
-        if upstream is not None and ends_ns > since_ns + SLOW_RELAY_NS:
+        if upstream is not None and since_ns >= self.waiting_since_ns + SLOW_RELAY_NS:
             upstream.has_stalled = not upstream.is_member
         return state.member_link() or upstream
 
@@ -97,8 +98,11 @@ class _Asker:
 
     def on_progress(self, link: EdgeLink | None) -> None:
         """Go on with the upstream if it has helped, or if the member is slow, too."""
-        if link is self.state.upstream or self.state.is_slow(link):
-            self.waiting_since_ns = self.state.now_ns
+        state, upstream = self.state, self.state.upstream
+        if upstream is not None and link is not upstream and state.is_slow(link):
+            link, upstream.has_stalled = upstream, False
+        if link is upstream:
+            self.waiting_since_ns = state.now_ns
 
 
 class _KeptPart(NamedTuple):

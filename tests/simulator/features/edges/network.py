@@ -119,7 +119,10 @@ class End:
     link: Link | None = None
     peer: End | None = None
     arrival_ns: int = 0  # of the last event that is on its way to this end
-    flow: LinkFlow = field(default_factory=LinkFlow)
+    flow: LinkFlow = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.flow = LinkFlow(self.number)
 
     @property
     def is_open(self) -> bool:
@@ -259,19 +262,17 @@ class EdgeNetwork:
             end.node.deliver(item)
             return
         try:
-            message = end.flow.receive(item, EDGE_MESSAGE_BYTES_MAX, self._schedule.now_ns)
+            event = end.flow.receive(item, EDGE_MESSAGE_BYTES_MAX, self._schedule.now_ns)
         except RemoteProtocolError as error:
             self.reset(end, str(error))
             return
         self._flush(end)
-        if message is None:
-            self._progress(end)
-        else:
-            end.node.deliver(Arrived(end.number, message))
+        if event is not None:
+            end.node.deliver(event)
 
     def _progress(self, end: End) -> None:
-        if end.is_reached and (arriving_ms := end.flow.progress(self._schedule.now_ns)) is not None:
-            end.node.deliver(Progress(end.number, arriving_ms))
+        if end.is_reached and (event := end.flow.progress(self._schedule.now_ns)) is not None:
+            end.node.deliver(event)
 
     # --- faults
 
