@@ -13,7 +13,7 @@ figures:
     propagation     from the acknowledgement of a write until all 5 nodes show it
     watch           1000 watchers: from a write until the last one has it, and what each one costs
     flags           evaluations against GETs; from a write until a page in Chromium shows it
-    edges           1000 edges at one member: the time of a write; reads and memory of an edge
+    edges           1000 edges or sites at one member; waits; thin lines; what an edge costs
     history         overwrites with the history of keys, against a node that keeps none
     archive         in SeaweedFS: writes lost with all machines, PUT, GET, restore, requests
     bucket          in SeaweedFS: 20 GB on small nodes, hits, misses, hit ratio, bytes per key
@@ -105,7 +105,11 @@ FIGURES: dict[str, Measure] = {
     "large-memory": large_value_memory.measure,
 }
 # The figure to which each part belongs.
-FIGURE_OF_PART = dict.fromkeys(bucket.PARTS, "bucket") | dict.fromkeys(clients.PARTS, "clients")
+FIGURE_OF_PART = (
+    dict.fromkeys(bucket.PARTS, "bucket")
+    | dict.fromkeys(clients.PARTS, "clients")
+    | dict.fromkeys(edges.PARTS, "edges")
+)
 
 
 def run(
@@ -158,7 +162,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--part",
         action="append",
         choices=FIGURE_OF_PART,
-        help="measure only this part of the figure `bucket` or `clients`; may be repeated",
+        help="measure only this part of `bucket`, `clients` or `edges`; may be repeated",
     )
     parser.add_argument(
         "--plot", type=Path, metavar="FILE", help="write the figure `peers` as an SVG image"
@@ -213,6 +217,7 @@ def main() -> int:
         figures = {
             "bucket": partial(bucket.measure, parts=arguments.part),
             "clients": partial(clients.measure, parts=arguments.part),
+            "edges": partial(edges.measure, parts=arguments.part),
         }
     document = run(arguments.figures or list(figures), effort, figures)
     print(json.dumps(document, indent=1) if arguments.json else text_of(document))

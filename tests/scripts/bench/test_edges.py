@@ -4,7 +4,7 @@ import pytest
 
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import edges
-from scripts.programs.bench.main import exit_status
+from scripts.programs.bench.main import exit_status, parse
 from scripts.programs.bench.results import Figure, Row, Spread, at_most
 
 
@@ -17,11 +17,19 @@ def test_missed_goal_of_the_edges_fails_the_run(name: str, p99_ms: int, status: 
     assert exit_status({"figures": figures, "not_measured": {}}) == status
 
 
+def test_part_measures_only_its_own_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    row = Row("a wait", {})
+    monkeypatch.setitem(edges.PARTS, "waits", (lambda _effort: (row,), "Waits."))
+    effort = Effort(seconds=0.3, repetitions=1, is_quick=True)
+    figure = edges.measure(effort, parse(["edges", "--part", "waits"]).part)
+    assert figure == Figure("edges", "Waits.", 1, (row,))
+
+
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.deadline_s(300)
 def test_writes_reads_and_memory_are_measured_with_their_goals() -> None:
-    figure = edges.measure(Effort(seconds=0.3, repetitions=1, is_quick=True), edges=20)
+    figure = edges.measure(Effort(seconds=0.3, repetitions=1, is_quick=True))
     goals = [
         (row.cells[budget.column], budget.limit) for row in figure.rows for budget in row.budgets
     ]

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from scripts.programs.bench.thin_line import NAMESPACE, shop
+from scripts.programs.bench.edges.thin_line import NAMESPACE, shop
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 

@@ -1,6 +1,6 @@
 """Measures one member whose sites each hold a namespace of their own, and a common one.
 
-Each site is then a stream. These are rows of the figure `edges`.
+Each site is then a stream.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 import random
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing
 from multiprocessing import get_context
@@ -19,14 +19,22 @@ from urllib.parse import urlsplit
 
 import trio
 
-from kvp2p.core.data.operations import Ending
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS
-from kvp2p.core.limits import NAMESPACES_PER_ACCOUNT_MAX, WRITE_DEADLINE_MS
+from kvp2p.core.limits import NAMESPACES_PER_ACCOUNT_MAX
 from kvp2p.runtime.config import PIDS_FILE
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
-from scripts.programs.bench.bare_edges import BareEdges, admission
+from scripts.programs.bench.bare_edges import BareEdges
+from scripts.programs.bench.edges.crowd import (
+    WAIT_SECONDS,
+    OwnPatterns,
+    admit_all,
+    crowd_size,
+    link_all,
+    mesh_url_of,
+    until,
+)
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster, node_client
+from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.peers.templates import VALUE_BYTES
 from scripts.programs.bench.results import (
     CannotMeasure,
@@ -40,11 +48,9 @@ from scripts.programs.cluster.start_nodes import add_edges
 from scripts.programs.cluster.state_file import read_state
 from scripts.programs.process_usage import cpu_seconds
 
-SITES = 1_000
 COMMON = "common"
 WRITES_PER_S = 50  # one of them is common
 CREATIONS_PER_S = 5  # of tokens, of namespaces and of sites
-WAIT_SECONDS = 60.0
 # The goals.
 OWN_MS_MAX = 100
 COMMON_MS_MAX = 1_000
@@ -59,7 +65,6 @@ METHOD = (
     " s. One further edge is real, and counts its changes itself."
 )
 
-_DIALS_AT_ONCE = 100
 _WRITERS = 8  # so that a slow PUT does not delay the next ones
 
 
@@ -103,9 +108,10 @@ def _shop(number: int) -> str:
     return f"shop-{number}"
 
 
-def measure_rows(effort: Effort, sites: int = SITES) -> tuple[Row, ...]:
+def measure_rows(effort: Effort) -> tuple[Row, ...]:
     """Return the rows. A repetition of each of the two cases takes ten times `effort.seconds`."""
     raise_open_files_limit()
+    sites = crowd_size(effort)
     with cluster(1) as running, ProcessPoolExecutor(1, get_context("spawn")) as writer:
         with closing(_Http(running.leader.data_url, running.token)) as member:
             account = read_state(running.directory).account_id
@@ -147,14 +153,10 @@ async def _measure(
     running: Cluster, edge_url: str, writer: Executor, sites: int, effort: Effort
 ) -> tuple[list[_Run], list[_Run]]:
     member = running.leader
-    patterns = {_shop(number): [COMMON, _shop(number)] for number in range(sites)}
-    async with node_client(member) as node:
-        for name, own in patterns.items():
-            outcome = await node.submit(admission(name, own), WRITE_DEADLINE_MS)
-            if outcome.ending is not Ending.ACKED:
-                raise CannotMeasure(f"the edges were not admitted: {outcome.message}")
+    shops: OwnPatterns = {name: [name] for name in map(_shop, range(sites))}
+    await admit_all(running, COMMON, shops)
     publisher = json.loads((member.directory / PIDS_FILE).read_text())["publisher"]
-    mesh_url = f"wss://127.0.0.1:{read_state(running.directory).node(member.name).mesh_port}"
+    mesh_url = mesh_url_of(running)
     seconds = max(1, round(10 * effort.seconds))
 
     def real_changes() -> int:
@@ -170,7 +172,7 @@ async def _measure(
         load = writer.submit(_load, member.data_url, running.token, name, sites, seconds, creates)
         puts = await trio.to_thread.run_sync(load.result, abandon_on_cancel=True)
         arrivals = crowd.arrivals
-        await _until(
+        await until(
             lambda: all(
                 arrivals.get(put.key, (0,))[0] == (sites if put.is_common else 1) for put in puts
             ),
@@ -189,11 +191,7 @@ async def _measure(
     calm, busy = [], []
     async with trio.open_nursery() as nursery:
         crowd = BareEdges(nursery, member.directory, mesh_url, [COMMON])
-        names = list(patterns)
-        for at in range(0, sites, _DIALS_AT_ONCE):
-            for name in names[at : at + _DIALS_AT_ONCE]:
-                crowd.dial(name, patterns[name])
-            await _until(lambda: all(edge.head for edge in crowd.edges), "edges got no link")
+        await link_all(crowd, COMMON, shops)
         nursery.start_soon(crowd.report_regularly)
         for number in range(effort.repetitions):
             effort.show(f"edges: {sites} streams, repetition {number + 1} of {effort.repetitions}")
@@ -202,14 +200,6 @@ async def _measure(
         nursery.cancel_scope.cancel()
     crowd.verify_own_streams()
     return calm, busy
-
-
-async def _until(condition: Callable[[], bool], failure: str) -> None:
-    with trio.move_on_after(WAIT_SECONDS):
-        while not condition():  # noqa: ASYNC110 - a thousand links change the condition
-            await trio.sleep(0.05)
-        return
-    raise CannotMeasure(f"{failure} within {WAIT_SECONDS:g} s")
 
 
 def _load(url: str, token: str, name: str, sites: int, seconds: int, creates: bool) -> list[_Put]:

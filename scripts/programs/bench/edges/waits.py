@@ -1,8 +1,4 @@
-"""Measures how soon `wait` ends after the last edge has a write.
-
-`scripts/bench edges` has these rows. `python -m scripts.programs.bench.figures.waits` prints only
-them.
-"""
+"""Measures how soon `wait` ends after the last edge has a write."""
 
 from __future__ import annotations
 
@@ -13,20 +9,23 @@ from functools import partial
 import trio
 
 from kvp2p import Client
-from kvp2p.core.data.operations import Ending
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.shown import Shown
 from kvp2p.core.edges.signatures import Purpose, context
-from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
-from scripts.programs.bench.bare_edges import BareEdge, BareEdges, admission
+from scripts.programs.bench.bare_edges import BareEdge, BareEdges
+from scripts.programs.bench.edges.crowd import (
+    OwnPatterns,
+    admit_all,
+    crowd_size,
+    link_all,
+    mesh_url_of,
+)
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster, node_client
+from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Row, at_most, quantiles_ms, run_async
 from scripts.programs.cluster.start_nodes import add_edges
-from scripts.programs.cluster.state_file import read_state
 
-SITES = 1_000
 NAMESPACE = "prices"
 WAIT_MS_MAX = 1_000  # the goal
 METHOD = (
@@ -36,9 +35,6 @@ METHOD = (
     "They store nothing, and sign a report for each call. That time counts from when the last of "
     "them has the write. The pauses between the waits are 0.5 to 1 s."
 )
-
-_DIALS_AT_ONCE = 100
-_LINK_SECONDS = 60.0
 
 
 class _AnsweringEdges(BareEdges):
@@ -70,10 +66,10 @@ class _AnsweringEdges(BareEdges):
         self.send(edge, messages.PassReport(edge.key.sign(covered, messages.encode(report))))
 
 
-def measure_rows(effort: Effort, sites: int = SITES) -> tuple[Row, ...]:
+def measure_rows(effort: Effort) -> tuple[Row, ...]:
     """Return the rows."""
     raise_open_files_limit()
-    waits = effort.pick(2, 10)
+    sites, waits = crowd_size(effort), effort.pick(2, 10)
     with cluster(3) as running:
         other = next(node for node in running.nodes if node is not running.leader)
         with (
@@ -110,14 +106,9 @@ async def _measure_many(
     running: Cluster, write: partial[tuple[float, float]], sites: int, waits: int, effort: Effort
 ) -> list[list[float]]:
     member = running.leader
-    names = [f"shop-{number}" for number in range(sites)]
-    async with node_client(member) as node:
-        for at in range(0, sites, _DIALS_AT_ONCE):
-            some = names[at : at + _DIALS_AT_ONCE]
-            puts = [put for name in some for put in admission(name, [NAMESPACE, name])]
-            if (outcome := await node.submit(puts, WRITE_DEADLINE_MS)).ending is not Ending.ACKED:
-                raise CannotMeasure(f"the edges were not admitted: {outcome.message}")
-    mesh_url = f"wss://127.0.0.1:{read_state(running.directory).node(member.name).mesh_port}"
+    shops: OwnPatterns = {f"shop-{number}": [f"shop-{number}"] for number in range(sites)}
+    await admit_all(running, NAMESPACE, shops)
+    mesh_url = mesh_url_of(running)
 
     async def measure_one(crowd: BareEdges, key: str) -> float:
         _, ended = await trio.to_thread.run_sync(write, key)
@@ -129,12 +120,7 @@ async def _measure_many(
     async with trio.open_nursery() as nursery:
         crowd = _AnsweringEdges(nursery, member.directory, mesh_url, [NAMESPACE])
         crowd.answered = {}
-        with trio.fail_after(_LINK_SECONDS):
-            for at in range(0, sites, _DIALS_AT_ONCE):
-                for name in names[at : at + _DIALS_AT_ONCE]:
-                    crowd.dial(name, [NAMESPACE, name])
-                while not all(edge.head for edge in crowd.edges):  # noqa: ASYNC110 - many links
-                    await trio.sleep(0.05)
+        await link_all(crowd, NAMESPACE, shops)
         await measure_one(crowd, "first")  # the api process reads the new sites
         runs = [
             [await measure_one(crowd, f"{run}/{number}") for number in range(waits)]
@@ -143,8 +129,3 @@ async def _measure_many(
         nursery.cancel_scope.cancel()
     crowd.verify_own_streams()
     return runs
-
-
-if __name__ == "__main__":
-    for measured in measure_rows(Effort()):
-        print(measured.what, {name: round(cell.median) for name, cell in measured.cells.items()})

@@ -1,8 +1,4 @@
-"""Measures what one real edge costs its shop: the bytes of its first copy, and disk wear.
-
-`scripts/bench edges` has these rows. `python -m scripts.programs.bench.figures.edge_costs` prints
-only them.
-"""
+"""Measures what one real edge costs its shop: the bytes of its first copy, and disk wear."""
 
 from __future__ import annotations
 
@@ -114,8 +110,3 @@ def _first_copy(edge: Node, token: str, values: dict[str, bytes]) -> Row:
         {column: Spread.of([number]) for column, number in cells.items()},
         (at_most(FIRST_COPY_RATIO_MAX, "ratio"),),
     )
-
-
-if __name__ == "__main__":
-    for measured in measure_rows(Effort()):
-        print(measured.what, {name: round(cell.median, 3) for name, cell in measured.cells.items()})

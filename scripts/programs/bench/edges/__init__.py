@@ -1,0 +1,1 @@
+"""The parts of the figure `edges`. Each has a `METHOD` and `measure_rows(effort)`."""
