@@ -48,12 +48,12 @@ _COUNTER_BITS = 16
 SYSTEM_NAMESPACE = NamespaceId(bytes(ID_BYTES))  # has the rows of namespaces, tokens and settings
 FIRST_DISK = DiskId(bytes(DISK_BYTES))  # the disk of each node until it is replaced
 FIRST_EPOCH = EpochId(bytes(EPOCH_BYTES))  # the epoch in which each cluster begins
-_ID_FORM = re.compile(r"[0-9a-fA-F]{32}", re.ASCII)  # bytes.fromhex would also accept spaces
 
 VERSION_ZERO = Version(bytes(VERSION_BYTES))
 LAST_POSITION = Version(b"\xff" * VERSION_BYTES)  # beyond every version
 # Versions are made with this object, because int.to_bytes takes five times as long.
 _VERSION = struct.Struct(">IQ4s4s")
+_VERSION_TEXT = re.compile(rb"[0-9a-f]{40}")
 _FIRST_STAMP = (1).to_bytes(8, "big")
 _LAST_STAMP = STAMP_MAX.to_bytes(8, "big")
 
@@ -167,6 +167,11 @@ def next_stamp(last: Version, term: int, clock_ms: int) -> Stamp:
 
 def parse_id(text: str, what: str) -> bytes:
     """Parse the 32 hex digits of a 16-byte identifier. `what` is its name in the ValueError."""
-    if _ID_FORM.fullmatch(text):
+    if LOOKS_LIKE_ID.fullmatch(text):  # bytes.fromhex would also accept spaces
         return bytes.fromhex(text)
     raise ValueError(f"{what} must be 32 hex digits, not {text[:80]!r}")
+
+
+def parse_version(text: bytes) -> Version | None:
+    """Return the version with these 40 lower-case hex digits, or None for any other text."""
+    return Version(bytes.fromhex(text.decode("ascii"))) if _VERSION_TEXT.fullmatch(text) else None

@@ -26,6 +26,7 @@ from kvp2p.core.data.edges import (
     Patterns,
     StreamId,
     matches,
+    normal_pattern,
     revocation,
     stream_of,
 )
@@ -92,10 +93,14 @@ class Rights(MapStruct, frozen=True, omit_defaults=True):
 
     def normalized(self) -> Rights:
         """Return the same rights in sorted lists, each pattern only with its greatest right."""
+        read, write, write_only = (
+            {*map(normal_pattern, patterns)}
+            for patterns in (self.read, self.write, self.write_only)
+        )
         return Rights(
-            read=tuple(sorted({*self.read} - {*self.write})),
-            write=tuple(sorted({*self.write})),
-            write_only=tuple(sorted({*self.write_only})),
+            read=tuple(sorted(read - write)),
+            write=tuple(sorted(write)),
+            write_only=tuple(sorted(write_only)),
         )
 
     def why_invalid(self) -> str:

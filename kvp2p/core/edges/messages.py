@@ -86,7 +86,7 @@ class ReportCall(ArrayStruct, frozen=True):
 class Delta(ArrayStruct, frozen=True):
     """The committed writes of a stream in (after, upto]. One without writes is a heartbeat.
 
-    holding   the hash of the ids of the namespaces that the stream has
+    holding   the hash of all that chooses the rows of the stream, such as its namespaces
     start     `after`, or None if it equals `upto`
     clock_ms  the cluster's clock when the delta was signed
     lag_ms    `upto` was the last position this long before `clock_ms`, or later

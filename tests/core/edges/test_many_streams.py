@@ -11,6 +11,7 @@ import pytest
 
 from kvp2p.core.data.edges import matches
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put, RenameNamespace
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import HEARTBEAT_NS, dialler_context
@@ -27,6 +28,7 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.publisher import holdings, open_streams
 from kvp2p.core.edges.publisher.open_streams import TURN_DELTAS, TURN_HEARTBEATS
+from kvp2p.core.edges.publisher.streams import cut_delta, holding_of, read_log
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Now
 from tests.core.edges.test_transfers import fill
@@ -65,7 +67,7 @@ class Chain:
     The link of a shop has its index as the number.
     """
 
-    def __init__(self, count: int = SHOPS) -> None:
+    def __init__(self, count: int = SHOPS, write_only: tuple[str, ...] = ()) -> None:
         self.world = world = World()
         world.member.is_up = False
         self.machine = world.member.machine
@@ -74,10 +76,14 @@ class Chain:
         for index in range(count):
             world.write(CreateNamespace(shop(index), ACCOUNT, f"shop-{index}"))
             world.add_token(f"till-{index}", MENU, shop(index))
-            self.connect(index, ("menu", f"shop-{index}", f"*.{index}"))
+            self.connect(index, ("menu", f"shop-{index}", f"*.{index}"), write_only)
 
-    def connect(self, index: int, patterns: tuple[str, ...]) -> None:
+    def connect(
+        self, index: int, patterns: tuple[str, ...], write_only: tuple[str, ...] = ()
+    ) -> None:
         edge = self.world.add_edge(f"till-{index}", namespaces=patterns)
+        if write_only:
+            self.world.set_site(edge.name, Rights(patterns, write_only=write_only))
         edge.stop()
         challenge = self.handle(events.LinkOpened(index, b"t" * 32))[-1].message
         assert isinstance(challenge, Challenge)
@@ -176,6 +182,29 @@ def test_common_write_is_read_once_and_a_write_of_one_shop_passes_it() -> None:
     assert [write[1] for write in rest[0][1].writes] == [b"price", b"sale"]
     assert sorted(link for link, _ in first + rest) == list(range(SHOPS))
     assert chain.work["row"] == 2
+
+
+@pytest.mark.parametrize("title", ["private", "inbox"])
+def test_waiting_stream_gets_no_write_to_a_namespace_that_it_has_lost(title: str) -> None:
+    chain = Chain(4 * TURN_DELTAS, write_only=("inbox",))
+    chain.connect(999, (MENU.hex(),))
+    chain.world.put(b"before")
+    chain.turn()
+    chain.world.write(RenameNamespace(MENU, title))
+    chain.turn()
+    chain.world.put(b"secret")
+    got = [link for link, delta in chain.settle() for write in delta.writes if b"secret" in write]
+    assert got == [999]
+
+
+def test_delta_leaves_out_a_row_that_was_read_for_another_stream() -> None:
+    world = World()
+    after = world.put(b"first")
+    upto = world.put(b"secret")
+    with world.store.read() as txn:
+        log = read_log(txn, after, {MENU})
+        changes = cut_delta(log, holding_of(Rights(("other",)), [], ACCOUNT), after)
+    assert (changes.upto, changes.writes) == (upto, ())
 
 
 def test_heartbeats_take_turns_and_pass_a_burst() -> None:

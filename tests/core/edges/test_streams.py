@@ -8,6 +8,7 @@ import pytest
 from kvp2p.core.data.edges import SIGNING_KEY, matches
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.data.row import ROW_HEAD_BYTES, chunk_id, row_version
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import StoredNamespace, decode_token, namespace_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.connection import dialler_context
@@ -27,6 +28,7 @@ from kvp2p.core.edges.messages import (
     decode_signed,
     encode,
 )
+from kvp2p.core.edges.publisher.streams import holding_of
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.edges.slices import refusal_of, serve_slice
 from kvp2p.core.errors import RemoteProtocolError
@@ -431,3 +433,43 @@ def test_edge_gets_the_new_rows_of_a_range_that_its_member_has_lost() -> None:
     lose_row(world.store, MENU, b"00005", knows_key=False)
     world.put(b"00005", b"again")
     world.run_until(lambda: edge.value(b"00005") == b"again")
+
+
+def test_edge_has_the_tokens_of_an_account_only_while_its_patterns_concern_it() -> None:
+    world, theirs = World(), NamespaceId(b"o" * 16)
+    world.write(CreateNamespace(theirs, OTHER_ACCOUNT, "theirs"))
+    revoked = world.add_token("revoked")
+    edge = world.add_edge("till", namespaces=(theirs.hex(), "later*"))
+    world.run(3)
+    assert revoked in system_keys(edge)
+    world.set_site("till", Rights((theirs.hex(),)))
+    world.run(20)
+    world.write(Delete(SYSTEM_NAMESPACE, revoked))
+    new = world.add_token("new")
+    world.run(3)
+    assert not {revoked, new} & system_keys(edge)
+    world.set_site("till", Rights((theirs.hex(), "later*")))
+    world.run(20)
+    assert {revoked, new} & system_keys(edge) == {new}
+
+
+def test_digest_of_a_holding_covers_all_that_chooses_its_system_rows() -> None:
+    menu = StoredNamespace(MENU, ACCOUNT, "menu", 0)
+    holdings = [
+        holding_of(Rights(("menu",)), [menu], ACCOUNT),
+        holding_of(Rights(("menu",)), [menu], OTHER_ACCOUNT),  # other tokens
+        holding_of(Rights(("men*",)), [menu], ACCOUNT),  # other revocations of sites
+        holding_of(Rights(write_only=("menu",)), [menu], ACCOUNT),
+    ]
+    assert len({holding.digest for holding in holdings}) == len(holdings)
+
+
+def test_id_in_a_pattern_may_be_in_upper_case() -> None:
+    world, orders = World(), NamespaceId(b"\xab" * 16)
+    world.write(CreateNamespace(orders, ACCOUNT, "orders"))
+    held, sent = world.add_edge("held", namespaces=("AB" * 16,)), world.add_edge("sent")
+    world.set_site("sent", Rights(("*",), write_only=("AB" * 16,)))
+    world.run(20)
+    assert namespace_key(orders) in system_keys(held) - system_keys(sent)
+    both = Rights(("ab" * 16, "Menu"), write_only=("AB" * 16,)).normalized()
+    assert both == Rights(("Menu", "ab" * 16), write_only=("ab" * 16,))

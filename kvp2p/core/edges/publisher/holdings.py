@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Final, TypeVar
 
-from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches
+from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, literal_of, matches
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.sites import Rights, write_only_key
@@ -59,7 +59,6 @@ class Holdings:
         self._streams: dict[StreamId, Rights] = {}
         self._holdings: dict[StreamId, Holding] = {}
         self._patterns: dict[str, _Pattern] = {}
-        # A search for a substring takes 30 ns, and so a fiftieth of a call of `matches`.
         self._search_texts: dict[bytes, str] = {}
         self._token_topics: dict[bytes, Collection[Topic]] = {}
         self._tokens: dict[Topic, dict[bytes, None]] = {}
@@ -86,7 +85,7 @@ class Holdings:
                 del self._patterns[text]
 
     def _new_pattern(self, text: str, first: AccountId) -> _Pattern:
-        literal = max(text.split("*"), key=len)
+        literal = literal_of(text)
         namespaces = self._directory.namespaces
         keys = [key for key, searched in self._search_texts.items() if literal in searched]
         matched = {key: namespaces[key] for key in keys if matches([text], namespaces[key], first)}

@@ -143,6 +143,7 @@ class OpenStreams:
         for stream_id, holding in holdings.items():
             stream = self.by_id[stream_id]
             stream.holding = holding
+            stream.unsent = {}  # it may have lost these topics [E3]
             stream.scanned = stream.published = stream.quiet_since = txn.position
         self.hurry(holdings)
 

@@ -12,12 +12,13 @@ In and out: a read transaction in; the content of deltas out, still without cloc
 
 from __future__ import annotations
 
-import re
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Final, NamedTuple
+
+import msgspec
 
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey
@@ -41,7 +42,14 @@ from kvp2p.core.data.system_rows import (
 )
 from kvp2p.core.edges.messages import HOLDING_BYTES, PartRequest
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId, Version
+from kvp2p.core.ids import (
+    LOOKS_LIKE_ID,
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    AccountId,
+    NamespaceId,
+    Version,
+)
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     DELTA_BYTES,
@@ -60,14 +68,13 @@ from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction
 _ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack
 _TOKEN_ID_KEY_BYTES: Final = len(TOKEN_PREFIX) + 16
 _TOKENS_CACHED: Final = 64  # a new token may go to thousands of streams in a row; guess
-_NAMESPACE_ID: Final = re.compile("[0-9a-f]{32}")
 _Write = tuple[NamespaceId, bytes, bytes, Version | None]
 
 
 class Holding(NamedTuple):
     """The namespaces that the edges of a stream hold now, and those that they may only write.
 
-    `digest` is the hash of the ids of both.
+    `digest` is the hash of all other fields, because each of them chooses rows of the stream.
     """
 
     namespaces: frozenset[NamespaceId]
@@ -83,15 +90,15 @@ def holding_of(rights: Rights, named: Sequence[StoredNamespace], first: AccountI
         record.namespace for record in named if matches(rights.write_only, record, first)
     )
     ids = frozenset(record.namespace for record in named) - write_only
-    # No stream holds the system namespace, so its id separates the two sets.
-    hashed = b"".join((*sorted(ids), SYSTEM_NAMESPACE, *sorted(write_only)))
-    digest = blake2b(hashed, digest_size=HOLDING_BYTES).digest()
     accounts = {record.account for record in named}
     # A pattern for titles gets the tokens of the first account, even while nothing matches it.
     # Without tokens, the edge could show neither its status nor its metrics.
-    if not all(_NAMESPACE_ID.fullmatch(pattern) for pattern in rights.patterns):
+    if not all(LOOKS_LIKE_ID.fullmatch(pattern) for pattern in rights.patterns):
         accounts.add(first)
-    return Holding(ids, frozenset(accounts), digest, write_only, rights.stream)
+    stream = rights.stream
+    hashed = msgspec.msgpack.encode([sorted(ids), sorted(write_only), sorted(accounts), stream])
+    digest = blake2b(hashed, digest_size=HOLDING_BYTES).digest()
+    return Holding(ids, frozenset(accounts), digest, write_only, stream)
 
 
 def state_digest(txn: ReadTransaction, namespaces: Iterable[NamespaceId]) -> int:
@@ -213,7 +220,8 @@ def cut_delta(
 def _write_at(holding: Holding, position: Version, row_key: RowKey, row: bytes) -> _Write | None:
     other_position = None if row_version(row) == position else position
     if row_key[0] != SYSTEM_NAMESPACE:
-        return (*row_key, row, other_position)
+        # The log may have been read for other streams too [E3].
+        return (*row_key, row, other_position) if row_key[0] in holding.namespaces else None
     if other_position is not None and row_key[1].startswith(TOKEN_PREFIX) and is_tombstone(row):
         # The token was revoked later, or in an atomic write. Revoking it early does no harm.
         row = encode_row(Kind.TOMBSTONE, b"", None, 0, position)
