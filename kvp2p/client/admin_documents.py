@@ -322,9 +322,10 @@ class EdgeInfo(EdgeSettings, kw_only=True):
     """An edge, with its last report, which is `silent_ms` old.
 
     `state` is `current` only if the report proves that the edge shows all writes so far. It is
-    `unconfirmed` if the edge was well, but its report is older than a write. Otherwise it is
-    `behind` or `silent`. `unknown` replaces `silent` while a member does not answer or has just
-    started. `upstream` and `lag_ms` are None if they are unknown. A stolen edge can lie.
+    `unconfirmed` if the edge was well, but its report is older than a write, or the asked member
+    reaches no leader. Otherwise it is `behind` or `silent`. `unknown` replaces `silent` while a
+    member does not answer or has just started. `upstream` and `lag_ms` are None if they are
+    unknown. A stolen edge can lie.
     """
 
     url: str = ""  # where it claims that its neighbours can dial it

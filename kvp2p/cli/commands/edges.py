@@ -31,7 +31,8 @@ def list_edges(
     If some edges are unconfirmed, the command asks them to report, and waits up to a second.
 
     STATE         current: its report proves that it shows all writes so far
-                  unconfirmed: it was well, but has not confirmed the last write
+                  unconfirmed: it was well, but has not confirmed the last write, or the
+                  asked member reaches no leader
                   behind: it reports a lag or a problem; PROBLEM says why
                   silent: no report for 75 s, as when a shop is closed
                   unknown: no report, but a member does not answer or has just started

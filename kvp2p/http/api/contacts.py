@@ -21,6 +21,7 @@ from kvp2p.core.ids import NamespaceId, NodeId, Version
 from kvp2p.store.reads.replica import Replica
 
 _ASKING_S: Final = 3.0  # for all pages of a member; guess
+LEADER_MS: Final = 2_000  # to learn whether this node has all writes; more than an election takes
 _ROUND_S_MIN: Final = 0.1
 _ROUND_S_PER_MEMBER: Final = 0.02  # so the rounds use a tenth of QUESTIONS_MAX
 

@@ -30,20 +30,18 @@ from kvp2p.core.edges.arrival import ArrivalJudge, Reason, Verdict, require_comm
 from kvp2p.core.edges.contacts import MemberContacts
 from kvp2p.core.edges.events import Awaited
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import Version
+from kvp2p.core.ids import Version, parse_version
 from kvp2p.core.limits import EDGE_NAME_CHARS_MAX, WAIT_LISTED_MAX, WAIT_SECONDS_MAX, WAITS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.api.admin.edge_claims import transfer_of
 from kvp2p.http.api.admin.permissions import ClusterPermissions
-from kvp2p.http.api.contacts import ContactCollector
+from kvp2p.http.api.contacts import LEADER_MS, ContactCollector
 from kvp2p.http.api.guard import guarded
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.consistency import not_linearizable
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.fair_shares import Shares
 
-_LEADER_MS: Final = 2_000  # more than an election takes
-_VERSION: Final = re.compile("[0-9a-f]{40}")
 _SITE_PATTERN: Final = re.compile(rf"[A-Za-z0-9._*-]{{1,{EDGE_NAME_CHARS_MAX}}}")
 _WITHOUT_CONTACT: Final = (Reason.SILENT, Reason.NO_REPORT)
 
@@ -113,7 +111,7 @@ class Waits:
 
     async def _resolve(self, request: Request, query: _WaitQuery) -> tuple[Awaited, bool]:
         """Return what a request waits for, and whether this node has all writes that have ended."""
-        outcome = await self._node.read_index(_LEADER_MS)
+        outcome = await self._node.read_index(LEADER_MS)
         has_all_writes = outcome.ending is Ending.ACKED
         if query.version is None and not has_all_writes:
             raise not_linearizable(outcome.code, outcome.message)
@@ -208,7 +206,8 @@ def _parse(request: Request) -> _WaitQuery:
     timeout = given.get("timeout", "0")
     if not namespace:
         raise RequestError("bad_query", "the query parameter namespace is missing")
-    if version is not None and not _VERSION.fullmatch(version):
+    parsed = None if version is None else parse_version(version.encode())
+    if version is not None and parsed is None:
         raise RequestError("bad_version", "version must be 40 hex digits, as a write returns them")
     if site is not None and not _SITE_PATTERN.fullmatch(site):
         raise RequestError(
@@ -221,5 +220,4 @@ def _parse(request: Request) -> _WaitQuery:
             "bad_query",
             f"timeout must be 0 to {WAIT_SECONDS_MAX} seconds; to wait longer, repeat the request",
         )
-    parsed = None if version is None else Version(bytes.fromhex(version))
     return _WaitQuery(namespace, parsed, site, int(timeout))

@@ -24,7 +24,7 @@ from kvp2p.core.data.edges import (
     edge_put,
 )
 from kvp2p.core.data.messages import Member
-from kvp2p.core.data.operations import Put
+from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.sites import Rights, SiteRow, site_creation
 from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value, hash_token
@@ -311,6 +311,22 @@ async def test_edge_is_current_only_with_a_report_that_has_its_last_write(
         assert (await mesh.rest.api.edges.samples())['kvp2p_cluster_edges{state="current"}'] == 0
         assert await states() == [("unconfirmed", None), ("current", 0)]
         assert await mesh.warnings() == []
+
+
+async def test_member_that_reaches_no_leader_lists_no_edge_as_current(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add_shop("till", "shop")
+        mesh.lead(mesh.n1)
+        mesh.report(mesh.n1, "till")
+        assert (await mesh.listed())["summary"]["states"]["current"] == 1
+        mesh.rest.node.answer = lambda _: Outcome(Ending.REFUSED, code="no_leader")
+        listed = await mesh.listed()
+        (edge,), (site,) = listed["edges"], listed["sites"]
+        assert (edge["state"], edge["lag_ms"]) == ("unconfirmed", None)
+        assert (site["states"]["unconfirmed"], site["lag_ms"]) == (1, None)
+        _, for_status = await mesh.rest.api.edges.survey()
+        assert for_status.states["current"] == 0
+        assert (await mesh.rest.api.edges.samples())['kvp2p_cluster_edges{state="current"}'] == 0
 
 
 async def test_only_an_edge_that_answers_and_stays_behind_needs_attention(

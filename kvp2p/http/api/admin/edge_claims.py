@@ -41,7 +41,7 @@ _KEY_PROBLEMS: Final = {
 class ClusterFacts(NamedTuple):
     """The facts with which reports are compared. `keys` maps signing keys to `old` or `present`.
 
-    A current edge shows all up to `position`.
+    A current edge shows all up to `position`. It is None if this node may lack writes.
     """
 
     clock_ms: int
@@ -51,7 +51,7 @@ class ClusterFacts(NamedTuple):
     keys: Mapping[KeyId | None, str]
     txn: ReadTransaction
     judge: ArrivalJudge
-    position: Version
+    position: Version | None
 
 
 def known_keys(signing: SigningRow | None, pages: Iterable[ContactPage]) -> dict[KeyId | None, str]:
@@ -78,7 +78,9 @@ def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     if is_recent and (report.lag_ms or edge.problems):
         _add_why_behind(edge, report, facts)
     elif is_recent:
-        is_current = facts.judge.is_current(facts.txn, report, facts.position, facts.clock_ms)
+        is_current = facts.position is not None and facts.judge.is_current(
+            facts.txn, report, facts.position, facts.clock_ms
+        )
         edge.state = "current" if is_current else "unconfirmed"
     if is_recent and edge.signing_key == "present":
         edge.lag_ms = report.lag_ms or (0 if edge.state == "current" else None)

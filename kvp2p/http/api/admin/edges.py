@@ -3,6 +3,7 @@
 Decides: when a list waits for new reports. `edge_claims.py` judges each report.
 Keeps true:
 * An edge without a recent report has no lag and no upstream: they are unknown.
+* E11: no edge is current unless the leader confirms that this node has all writes that have ended.
 * Members are asked only for a request, or by the leader when an edge may be due to be forgotten.
   Requests that arrive together share the answers. Without edges, no member is asked.
 * A change of an edge fails if its row has changed since it was read.
@@ -59,7 +60,7 @@ from kvp2p.http.api.admin.cluster import empty_response, last_leader
 from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
 from kvp2p.http.api.admin.join_tokens import site_not_found
 from kvp2p.http.api.admin.permissions import ClusterPermissions
-from kvp2p.http.api.contacts import ContactCollector
+from kvp2p.http.api.contacts import LEADER_MS, ContactCollector
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, read_object, require_acked
 from kvp2p.runtime.audit.audit_log import FORGET_EDGE, OUTCOMES, AuditLog
@@ -106,8 +107,13 @@ class EdgeSurvey:
 
         With `waits`, call for reports if some edges may be current, and wait for them briefly.
         """
+        if not self.rows():
+            return [], _summary([], [])
+        has_all_writes = (await self._node.read_index(LEADER_MS)).ending is Ending.ACKED
         began_at = trio.current_time()
-        answers = await self._contacts.answers(began_at - _SHARED_S) if self.rows() else []
+        answers = await self._contacts.answers(began_at - _SHARED_S)
+        if not has_all_writes:
+            return self._describe_all(answers, None)
         with self._replica.view() as view:
             by_members = [answer.page.shown for answer in answers if answer.page is not None]
             epoch = view.transaction.epoch.id
@@ -124,7 +130,7 @@ class EdgeSurvey:
         return edges, summary
 
     def _describe_all(
-        self, answers: Sequence[MemberContacts], position: Version
+        self, answers: Sequence[MemberContacts], position: Version | None
     ) -> tuple[list[EdgeInfo], EdgeTotals]:
         pages = [answer.page for answer in answers if answer.page is not None]
         unanswered = sorted(answer.name for answer in answers if answer.page is None)

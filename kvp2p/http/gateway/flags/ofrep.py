@@ -26,7 +26,7 @@ from xxhash import xxh3_128_hexdigest
 
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version, parse_version
 from kvp2p.core.limits import (
     ACCESS_CACHED_MAX,
     FLAG_CONTEXT_BYTES_MAX,
@@ -39,7 +39,6 @@ from kvp2p.http.gateway.flags.evaluation import Context, FlagCache, failure
 from kvp2p.http.gateway.flags.rule_values import parse_value
 from kvp2p.http.gateway.native.watch import Encoder, Watcher, Watchers
 from kvp2p.http.gateway.request.exchange import Exchange, Response
-from kvp2p.http.gateway.request.headers import parse_version
 from kvp2p.http.gateway.request.query import parse_query
 from kvp2p.http.gateway.response.responses import HEADS, json_response
 from kvp2p.http.gateway.response.values import ValueResponses

@@ -28,6 +28,7 @@ from kvp2p.core.ids import (
     Stamp,
     Version,
     first_stamp_at,
+    parse_version,
     stamp_wall_ms,
     version_ms,
     version_stamp,
@@ -44,7 +45,6 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.native.get import NATIVE_FORMAT, RAW_FORMAT, prefix_query
 from kvp2p.http.gateway.request.exchange import Exchange, Response
-from kvp2p.http.gateway.request.headers import parse_version
 from kvp2p.http.gateway.request.query import (
     flag_of,
     limit_of,

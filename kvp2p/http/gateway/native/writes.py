@@ -21,7 +21,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.row import join_metadata
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import ID_BYTES, NamespaceId, Version
+from kvp2p.core.ids import ID_BYTES, NamespaceId, Version, parse_version
 from kvp2p.core.limits import (
     ATOMIC_BODY_BYTES_MAX,
     ATOMIC_BYTES_MAX,
@@ -39,7 +39,7 @@ from kvp2p.http.cloudflare.bulk_items import value_of
 from kvp2p.http.gateway.current_view import READ, WRITE, CurrentView
 from kvp2p.http.gateway.native.get import row_key
 from kvp2p.http.gateway.request.exchange import Exchange
-from kvp2p.http.gateway.request.headers import HeaderFields, parse_version
+from kvp2p.http.gateway.request.headers import HeaderFields
 from kvp2p.http.gateway.request.query import (
     flag_of,
     parse_query,

@@ -20,7 +20,7 @@ from typing import Final
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import Version
+from kvp2p.core.ids import Version, parse_version
 from kvp2p.core.limits import (
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
@@ -88,13 +88,7 @@ _LISTS: Final = _CONDITIONS | _RANGES | {b"connection", b"cache-control", *_UNSU
 
 # Numbers with more digits are rejected. They are out of range, unless they have many leading zeros.
 _SECONDS_DIGITS_MAX: Final = 32
-_VERSION: Final = re.compile(rb"[0-9a-f]{40}")
 _ENTITY_TAG: Final = re.compile(rb'(?:W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
-
-
-def parse_version(text: bytes) -> Version | None:
-    """Return the version with these 40 lower-case hex digits, or None for any other text."""
-    return Version(bytes.fromhex(text.decode("ascii"))) if _VERSION.fullmatch(text) else None
 
 
 @lru_cache(64)  # guess: the clients of a gateway send few combinations
