@@ -22,11 +22,11 @@ import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, interrupted
 from kvp2p.cli.output import count_progress, say, shown
@@ -48,6 +48,8 @@ from kvp2p.core.limits import BATCH_OPERATIONS_MAX, INLINE_VALUE_BYTES_MAX, TTL_
 if TYPE_CHECKING:
     from kvp2p.cli.commands.wait import PlannedWait
     from kvp2p.client.client import Client
+
+_Item = TypeVar("_Item")
 
 PARALLEL_DEFAULT: Final = 4  # so many batches fit into the share of a token
 KEYS_SHOWN_MAX: Final = 10  # before a command asks, and of those that have failed
@@ -463,3 +465,20 @@ def say_first_keys(names: Sequence[str]) -> None:
         say(f"  {shown(name)}")
     if len(names) > KEYS_SHOWN_MAX:
         say(f"  and {len(names) - KEYS_SHOWN_MAX} more")
+
+
+def batches_of(
+    items: Iterable[_Item], size_of: Callable[[_Item], int], *, count_max: int, bytes_max: int
+) -> Iterator[list[_Item]]:
+    """Yield as many items at a time as fit into one request. One that is too large goes alone."""
+    batch: list[_Item] = []
+    batch_bytes = 0
+    for item in items:
+        size = size_of(item)
+        if batch and (len(batch) == count_max or batch_bytes + size > bytes_max):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(item)
+        batch_bytes += size
+    if batch:
+        yield batch

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from urllib.parse import quote
 
 from kvp2p.cli.bulk_reads import pages_ahead
-from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, expires_too_soon
+from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, batches_of, expires_too_soon
 from kvp2p.cli.commands.undo import described
 from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import count_progress, print_table, say
@@ -189,17 +189,12 @@ def _listed(
 
 def _groups_of(names: Iterable[str]) -> Iterator[list[str]]:
     """Yield as many names at a time as fit into one request."""
-    group: list[str] = []
-    query_bytes = 0
-    for name in names:
-        size = len(f"key={quote(name, safe='')}&")
-        if len(group) == BULK_GET_KEYS_MAX or query_bytes + size > _QUERY_BYTES_MAX:
-            yield group
-            group, query_bytes = [], 0
-        group.append(name)
-        query_bytes += size
-    if group:
-        yield group
+    return batches_of(
+        names,
+        lambda name: len(f"key={quote(name, safe='')}&"),
+        count_max=BULK_GET_KEYS_MAX,
+        bytes_max=_QUERY_BYTES_MAX,
+    )
 
 
 def _is_stored(clients: Sequence[Client], namespace: str, write: KeyWrite, key: KeyInfo) -> bool:

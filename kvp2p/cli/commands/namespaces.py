@@ -41,6 +41,7 @@ from kvp2p.client.documents import Namespace
 from kvp2p.client.status.bucket import shown_storage
 from kvp2p.client.status.quotas import used_of_quota
 from kvp2p.client.status.wording import counted, shown_duration, shown_size
+from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MAX,
     BUCKET_THRESHOLD_BYTES_MIN,
@@ -50,7 +51,6 @@ from kvp2p.core.limits import (
 _Named = TypeVar("_Named", bound=Namespace | DeletedNamespace)
 _QUOTAS: Final = ("bytes", "keys", "tokens", "namespaces")
 _AMOUNT: Final = re.compile(r"([0-9]{1,16}) ?(?:([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)
-_ID: Final = re.compile(r"[0-9a-fA-F]{32}")
 
 _Storage = Literal["local", "bucket"]
 _Threshold = Annotated[
@@ -157,7 +157,7 @@ def set_storage(
       kvp2p namespace set-storage media local
     """
     threshold_bytes = _parse_threshold(storage, threshold)
-    if not _ID.fullmatch(namespace):
+    if not LOOKS_LIKE_ID.fullmatch(namespace):
         with session.client() as client:
             namespace = _choose(namespace, client.namespaces(linearizable=True), "namespace").id
     found = _change_storage(session, namespace, storage, threshold_bytes)

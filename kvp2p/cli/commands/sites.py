@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import msgspec
 
+from kvp2p.cli.bulk_writes import batches_of
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.file_arguments import file_or_dash, open_input
 from kvp2p.cli.output import confirm, print_table, say
@@ -23,7 +24,7 @@ from kvp2p.client.admin_documents import EdgeList, SiteSettings
 from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
 from kvp2p.client.status.edges import shown_rights, some_of
 from kvp2p.client.status.wording import counted
-from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, matches_title
+from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, literal_of, matches_title
 from kvp2p.core.data.sites import NO_RIGHTS, Rights
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import API_BODY_BYTES_MAX, SITES_MAX, SITES_PER_WRITE_MAX
@@ -267,20 +268,17 @@ def _apply(session: Session, changes: list[_Change]) -> None:
 
 def _batches(changes: Iterable[_Change]) -> Iterator[list[NamedSiteRequest]]:
     """Yield the sites that are created or changed, as many at a time as a request can have."""
-    batch: list[NamedSiteRequest] = []
-    batch_bytes = 0
-    for name, _, rights in changes:
-        if rights is None:
-            continue
-        site = NamedSiteRequest(rights.read, rights.write, rights.write_only, name=name)
-        size = len(msgspec.json.encode(site))
-        if batch and (len(batch) == SITES_PER_WRITE_MAX or batch_bytes + size > _BATCH_BYTES_MAX):
-            yield batch
-            batch, batch_bytes = [], 0
-        batch.append(site)
-        batch_bytes += size
-    if batch:
-        yield batch
+    sites = (
+        NamedSiteRequest(rights.read, rights.write, rights.write_only, name=name)
+        for name, _, rights in changes
+        if rights is not None
+    )
+    return batches_of(
+        sites,
+        lambda site: len(msgspec.json.encode(site)),
+        count_max=SITES_PER_WRITE_MAX,
+        bytes_max=_BATCH_BYTES_MAX,
+    )
 
 
 def _difference(step: _Change) -> str:
@@ -310,7 +308,7 @@ def _unmatched(client: Client, all_rights: Iterable[Rights]) -> list[str]:
     def is_matched(pattern: str) -> bool:
         if "*" not in pattern:
             return pattern in titles or bool(LOOKS_LIKE_ID.fullmatch(pattern))
-        literal = max(pattern.split("*"), key=len)  # this search is much faster than a match
+        literal = literal_of(pattern)
         return any(matches_title(pattern, title) for title in titles if literal in title)
 
     return sorted(pattern for pattern in patterns if not is_matched(pattern))
