@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from msgspec import structs
 
 from kvp2p.core.data.operations import Ending, Put
@@ -14,6 +15,7 @@ from kvp2p.core.edges.messages import (
     Graft,
     More,
     Renew,
+    Renewal,
     Slice,
     SliceRequest,
     WriteResponse,
@@ -171,6 +173,30 @@ def test_write_waits_for_a_slow_handshake() -> None:
     _, edge = world.add_site(2, is_writable=True)
     world.opening_ms[world.member.url], world.uplink_ms = 2_400, 300
     assert edge.outcome(edge.write(Put(MENU, b"k", b"v"))).ending is Ending.ACKED
+
+
+@pytest.mark.parametrize("stall_ms", [2_000, 7_000])
+def test_stall_of_a_handshake_does_not_shorten_later_deadlines(stall_ms: int) -> None:
+    world = World()
+    edge = world.add_edge("till", is_writable=True)
+    world.run(1)
+    edge.stop()
+    edge.start()
+    edge.machine.state.clock.add_answer(world.now().wall_ms, 0, VERSION_ZERO)  # so it is precise
+    proofs = len(world.member.got(EdgeProof))
+
+    def stall(_: Node, message: EdgeMessage) -> EdgeMessage:
+        world.uplink_ms = stall_ms if isinstance(message, Renewal) else 20
+        return message
+
+    world.member.filter = edge.filter = stall
+    world.run_until(lambda: len(world.member.got(EdgeProof)) > proofs)
+    world.member.filter = lambda _, message: message
+    world.uplink_ms = 20
+    world.run(20)
+    for _ in range(2):
+        assert edge.outcome(edge.write(Put(MENU, b"k", b"v"))).ending is Ending.ACKED
+    assert world.member.submitted[-1].deadline_ns > world.schedule.now_ns + 4 * SECOND
 
 
 def test_end_of_an_earlier_answer_causes_no_second_graft() -> None:

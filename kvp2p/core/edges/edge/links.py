@@ -30,6 +30,7 @@ from kvp2p.core.edges.connection import (
     dialler_context,
     listener_context,
 )
+from kvp2p.core.edges.edge.clock import TOLERANCE_MS
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import CloseLink, Dial, LinkId, LinkOpened
 from kvp2p.core.edges.messages import (
@@ -61,6 +62,7 @@ from kvp2p.core.wire.mesh_format import WIRE_VERSION
 # All of these are guesses.
 _RENEWAL_NS: Final = 3_600_000 * MS
 _OPEN_RENEWAL_NS: Final = 600_000 * MS  # on an open link, whose clock reading must stay fresh
+_USELESS_READING_MS: Final = 4_000  # a write would have almost no time left
 _EARLY_RENEWAL_NS: Final = 10_000 * MS  # a hint causes a renewal at most this often
 _SLOW_RENEWAL_NS: Final = 30_000 * MS  # after a slow answer, which makes the lag look too large
 _NEXT_DIAL_NS: Final = 400 * MS  # then dial the next member too, as RFC 8305 does with addresses
@@ -605,7 +607,7 @@ class Links:
         link.is_open = True
         link.renew_sent_ns = 0
         link.answer_due_ns = NEVER
-        link.clocks_ns = (renewal.mono_ns, state.now_ns)
+        link.clocks_ns, link.reading_ms = (renewal.mono_ns, state.now_ns), age_ms
         if epoch.id != state.epoch.id:
             self._close_others(link, "the cluster has begun a new epoch")
             if is_beyond_fork:
@@ -678,7 +680,10 @@ class Links:
 
     def has_fresh_clock(self, link: EdgeLink) -> bool:
         """Return whether deadlines can be translated for a member. If not, ask for a reading."""
-        if self.state.now_ns - link.clocks_ns[1] < _OPEN_RENEWAL_NS:
-            return True
-        self._ask_renewal(link)
-        return False
+        # The time that the reading was on its way is lost from each deadline.
+        age_ns = self.state.now_ns - link.clocks_ns[1]
+        is_useless = link.reading_ms > _USELESS_READING_MS and age_ns > _NEXT_DIAL_NS
+        is_old = age_ns >= _OPEN_RENEWAL_NS
+        if is_old or is_useless or (link.reading_ms > TOLERANCE_MS and age_ns > _EARLY_RENEWAL_NS):
+            self._ask_renewal(link)
+        return not (is_old or is_useless)

@@ -60,6 +60,7 @@ class EdgeLink:
     answer_due_ns: int = NEVER  # the link is closed unless a message arrives before
     # Of a member: a reading of its monotonic clock, and this edge's clock when it had arrived.
     clocks_ns: tuple[int, int] = (0, 0)
+    reading_ms: int = 0  # the round trip of that reading
     renew_sent_ns: int = 0
     # --- what this edge gets
     is_grafted: bool = False
