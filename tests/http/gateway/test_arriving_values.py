@@ -89,3 +89,10 @@ async def test_flag_whose_value_is_arriving_is_not_reported_as_missing(
         receive_row(r.writer)
         reply = await evaluate(r, "/big")
         assert (reply.status, reply.headers["retry-after"]) == (503, "1")
+
+
+async def test_history_is_not_empty_while_the_first_value_arrives(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        receive_row(r.writer)
+        reply = await wire.ask(request("GET", "/v1/words/big?history"))
+    assert (reply.status, reply.code) == (503, "value_unavailable")

@@ -146,6 +146,8 @@ class HistoryHandler:
             row_version(key_version.row): _members(key_version)
             for key_version in islice(found, limit)
         }
+        if not members:
+            self.view.open().visible_row(*row_key)  # raises if the first value is arriving
         following = next(found, None)
         return _Page(members, None if following is None else row_version(following.row), may_write)
 
