@@ -276,7 +276,7 @@ def test_axe_finds_no_fault_in_the_pages_and_their_dialogs(
     check_dialog("Change settings", "Replace after")
     link(page, "Tokens").click()
     check("last admin token")
-    check_dialog("Create token", "Choose none for all")
+    check_dialog("Create token", "Rights in single namespaces")
     link(page, "Accounts").click()
     check("yours")
     check_dialog(f"Quota cluster of {node.admin('GET', 'status')['name']}", "An empty field")

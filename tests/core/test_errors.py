@@ -11,8 +11,10 @@ from kvp2p.core.errors import (
     RequestError,
     StoreBeyondRepair,
     StoreFull,
+    ValueArriving,
     ValueUnavailable,
 )
+from kvp2p.core.ids import NamespaceId
 
 
 @pytest.mark.parametrize(
@@ -36,3 +38,9 @@ def test_pickled_unavailable_value_keeps_its_reason() -> None:
     copy = pickle.loads(pickle.dumps(ValueUnavailable("no member answers")))  # noqa: S301  as above
     assert (copy.code, copy.reason) == ("value_unavailable", "no member answers")
     assert copy.message.endswith("its value: no member answers")
+
+
+def test_arriving_value_is_unavailable_and_names_its_key() -> None:
+    at = (NamespaceId(bytes(16)), b"k")
+    error = ValueArriving(at)
+    assert (error.code, error.at) == ("value_unavailable", at)

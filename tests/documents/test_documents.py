@@ -211,7 +211,9 @@ def test_commands_of_the_command_line_document_work(
         "logo",
         "session",
     }
-    run_shell("kvp2p namespace create settings", tmp_path, five_minutes.environment)
+    titles = ("settings", "prices", "shop-berlin", "sales")
+    creations = "".join(f"kvp2p namespace create {title}\n" for title in titles)
+    run_shell(creations, tmp_path, five_minutes.environment)
     (tokens,) = code_blocks(document, "Tokens and accounts")
     create, _, rest = tokens.partition("\n")
     run_shell(create, tmp_path, five_minutes.environment)

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry
+from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX, Operation, Outcome
 from kvp2p.core.limits import (
     ADMISSIONS_MAX,
@@ -81,9 +82,11 @@ _CHUNKS_KEPT_MAX: Final = (
 )
 _QUESTIONS_MAX: Final = CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX * PEERS_MAX
 # A machine may set a timer for each member, pull of a chunk and question, and some other timers.
-_TIMERS_MAX: Final = 2 * ROSTER_ROWS_MAX + _QUESTIONS_MAX + QUESTIONS_MAX
+_UPLOAD_TIMERS_MAX: Final = UPLOADS_MAX + 2 * LARGE_WRITES_MAX  # own ones, and lost ones of peers
+_TIMERS_MAX: Final = 2 * ROSTER_ROWS_MAX + _QUESTIONS_MAX + QUESTIONS_MAX + _UPLOAD_TIMERS_MAX
 _TAIL_MAX: Final = FOLLOWER_TAIL_FACTOR * TAIL_ENTRIES_MAX
-_STAGINGS_MAX: Final = 4 * LARGE_WRITES_MAX + 1  # other leaders, own and transit writes, the tail
+# For other nodes, for their lost uploads, for own and transit writes, and for the tail.
+_STAGINGS_MAX: Final = 6 * LARGE_WRITES_MAX + 1
 # A heap of deadlines may be longer than the list of open requests, because a request that has ended
 # stays in the heap until its deadline.
 _FOR_EACH_REQUEST: Final = 2 * (HELD_REPLIES_MAX + FORWARDS_IN_FLIGHT_MAX)
@@ -130,6 +133,16 @@ LIMITS: Final[dict[str, int]] = {
     "MemberMachine._timers": len(Timer),
     "Stagings._open": _STAGINGS_MAX,
     "Stagings._requested": 2 * LARGE_WRITES_MAX,
+    "Stagings._lost_uploads": 2 * LARGE_WRITES_MAX,
+    "UploadTransfers._transfers": UPLOADS_MAX,
+    "UploadTransfers._waiting": UPLOADS_MAX,
+    "_UploadTransfer.sizes": CHUNKS_PER_VALUE_MAX,
+    "_UploadTransfer.unsent": CHUNKS_PER_VALUE_MAX,
+    "_UploadTransfer.requests": CHUNKS_PER_VALUE_MAX,
+    "_UploadTransfer.replies": CHUNKS_PER_VALUE_MAX,
+    "ChunkPulls._unfinished": CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX,
+    "Peer.incomplete": len(Lane),
+    "Peer.fragment_ns": len(Lane),
     "Staging.chunks": CHUNKS_PER_WRITE_MAX,
     "Staging.missing": CHUNKS_PER_WRITE_MAX,
     "_LargeWrite.asked": 2 * VOTERS_MAX,

@@ -86,7 +86,7 @@ def variables(cluster: EdgeCluster, edge: Served) -> dict[str, str]:
     *_, token = run(admin, ROOT, "bash", "-ec", f"{commands}echo $FLAGS_TOKEN")
     for key, value in FLAGS.items():
         cluster.admin.put("features", key, value)
-    cluster.admin.admin("PUT", "/edges/till", {"namespaces": ["features"]})
+    cluster.admin.set_site("till", write=["features"])
     wait_until(lambda: edge.ask("GET", "/v1/features/off").status == 200)
     return {"KVP2P_URL": edge.url, "FLAGS_TOKEN": token}
 

@@ -7,7 +7,14 @@ from collections.abc import Callable
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.messages import ChunkPart, Digest, SnapshotPart, SnapshotRequest
+from kvp2p.core.data.messages import (
+    ChunkPart,
+    Digest,
+    Lane,
+    LaneFragment,
+    SnapshotPart,
+    SnapshotRequest,
+)
 from kvp2p.core.data.operations import Delete, Ending, Put
 from kvp2p.core.data.row import Kind, chunk_id, encode_row, row_version
 from kvp2p.core.data.system_rows import namespace_key
@@ -335,6 +342,18 @@ def test_node_tries_another_source_if_one_has_unknown_damage(source: int) -> Non
     repair(nodes[1])
     nodes[1].cluster.pass_ms(SETTINGS.snapshot_timeout_ms + REPAIR_MS)
     assert (all_rows(nodes[1].store), nodes[1].machine.repair.state) == (before, RepairState.NONE)
+
+
+def test_source_is_kept_while_its_part_is_arriving() -> None:
+    _, b, _ = filled()
+    damage(b, b"plain", CHANGES["missing"])
+    b.cluster.lost = (SnapshotPart,)
+    repair(b)
+    (source,) = (name for name in "ac" if b.sent_to(name, SnapshotRequest))
+    for _ in range(6):
+        b.receive(source, LaneFragment(Lane.DATA, False, b"some bytes"))
+        b.cluster.pass_ms(SETTINGS.snapshot_timeout_ms // 2)
+    assert sum(len(b.sent_to(name, SnapshotRequest)) for name in "ac") == 1
 
 
 def test_only_member_refuses_a_repair() -> None:

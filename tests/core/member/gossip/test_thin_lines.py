@@ -5,14 +5,18 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.data.messages import (
+    FIRST_REPAIR,
     ChunkPart,
     ChunkPull,
     Lane,
     LaneFragment,
     Pull,
+    SnapshotPart,
     SnapshotRequest,
+    lane_of,
 )
 from kvp2p.core.data.row import chunk_id
 from kvp2p.core.limits import SNAPSHOT_PARTS_MAX
@@ -32,6 +36,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import store_with_space
+from tests.core.wire.test_saved_messages import FORMATS, saved
 
 LONG_MS = 10 * SETTINGS.snapshot_timeout_ms
 
@@ -176,3 +181,14 @@ def test_digest_that_is_late_behind_a_transfer_is_no_clock_skew() -> None:
     for _ in range(20):
         a.receive("z", digest_of(leader="z", wall_ms=EPOCH_MS - 2_000))
     assert a.machine.readiness.skew_ms == 0
+
+
+def test_fragment_has_the_lane_of_its_message_and_a_part_of_a_repair_that_of_the_log() -> None:
+    part = next(
+        message
+        for message in map(FORMATS["mesh"].decode, saved("mesh"))
+        if isinstance(message, SnapshotPart)
+    )
+    assert lane_of(LaneFragment(Lane.CHUNKS, True, b"")) is Lane.CHUNKS
+    assert lane_of(structs.replace(part, snapshot=1)) is Lane.SNAPSHOTS
+    assert lane_of(structs.replace(part, snapshot=FIRST_REPAIR)) is Lane.DATA

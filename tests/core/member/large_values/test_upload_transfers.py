@@ -11,15 +11,17 @@ from kvp2p.core.data.messages import (
     ChunkPull,
     ChunksStaged,
     Forward,
+    ForwardOutcome,
     ReleaseChunks,
     StageChunks,
 )
-from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.operations import Ending, Put, refused
 from kvp2p.core.data.row import chunk_id
 from kvp2p.core.limits import LEADERLESS_MS_MAX
 from kvp2p.core.member.events import StageChunk, Stop
 from kvp2p.core.member.large_values import staging
 from tests.core.harness import (
+    SPACE,
     Cluster,
     Node,
     chunks_in,
@@ -173,3 +175,16 @@ def test_request_of_a_peer_whose_first_digest_was_dropped_gets_an_answer() -> No
     a.connect_peer("y")
     a.receive("y", StageChunks(1, IDS, is_upload=True))
     assert a.sent_to("y", ChunksStaged) == [ChunksStaged(1, is_stored=False)]
+
+
+def test_write_that_the_leader_finds_too_late_makes_the_next_upload_wait() -> None:
+    cluster, _, b = leader_and_follower()
+    b.write_large(b"k", VALUE)
+    cluster.settle()
+    cluster.lost = (Forward, StageChunks)
+    b.write(Put(SPACE, b"late", b"v"))
+    request = b.sent_to("a", Forward)[-1].request
+    b.receive("a", ForwardOutcome(request, refused("deadline_passed", "too late")))
+    staged = b.stage(UPLOAD, b"another chunk")
+    cluster.settle()
+    assert staged not in b.replies
