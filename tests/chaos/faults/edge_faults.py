@@ -58,7 +58,7 @@ async def cut_site(target: TargetCluster, strike: Strike) -> Effect:
 
 async def lie(target: TargetCluster, strike: Strike) -> Effect:
     """Let a lying relay join the site. The kind of the fault is the name of its lie."""
-    name = await retry(partial(join_edge, target.directory, PATTERNS, SITE))
+    name = await retry(partial(join_edge, target.directory, PATTERNS, SITE, is_writable=True))
     await in_thread(ensure_proxy, target.directory)
     program = (sys.executable, "-P", "-m", "tests.chaos.faults.lying_relay")
     with (target.directory / f"{name}.log").open("wb") as log:
