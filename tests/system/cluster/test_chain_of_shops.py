@@ -62,7 +62,7 @@ class Reader:
         assert done.returncode == status, f"{line}\n{done.stdout}{done.stderr}"
         if prints:
             self._tokens[prints] = done.stdout.strip()
-        elif found := re.search(r"\bkv_\w+", done.stdout):
+        elif found := re.search(r"\bkv_[\w-]+", done.stdout):
             self._tokens.setdefault("ADMIN_TOKEN", found[0])
         return done.stdout + done.stderr
 

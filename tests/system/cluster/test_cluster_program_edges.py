@@ -22,7 +22,7 @@ def test_commands_take_the_names_of_edges() -> None:
         edge = ("--edge", "--namespace", "menu", "--site", "berlin")
         assert cluster.document("add", *edge)["site"] == "berlin"
         ask(cluster, "n1", "PUT", "")
-        assert ask(cluster, "e1", "PUT", "/soup", b"none")[0] == 421
+        wait_until(lambda: ask(cluster, "e1", "PUT", "/soup", b"none")[0] == 421)
         cluster.run("add", *edge, "--writable")  # this holds for the whole site
         edges = cluster.document("status")["edges"]
         assert [(listed["name"], listed["ready"]) for listed in edges] == [
