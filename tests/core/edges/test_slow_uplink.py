@@ -159,6 +159,15 @@ def test_chunk_waits_while_its_link_moves_and_writes_pass_it() -> None:
     assert edge.outcome(requests[0]).code == "unavailable"
 
 
+def test_chunk_is_refused_without_a_link() -> None:
+    world = World()
+    edge = world.add_edge("till", is_writable=True)
+    world.run(1)
+    world.member.stop()
+    world.run(1)
+    assert edge.outcome(upload(edge, [CHUNK])[0]).code == "no_leader"
+
+
 def test_write_is_shown_before_the_large_value_of_another_key() -> None:
     world = World()
     edge = world.add_edge("till", is_writable=True)

@@ -17,7 +17,7 @@ from scripts.programs.cluster.ports import choose_ports
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from kvp2p import AsyncClient, Client
 from kvp2p.client import Arrival, NotArrived
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
