@@ -86,7 +86,7 @@ INVALID: dict[str, tuple[Any, str]] = {
     "invalid operation": ([2, 1, 1, [Delete(SYSTEM_NAMESPACE, b"\0")], 0, []], "reserved for"),
     "short version": ([11, 1, bytes(19), 1], "length >= 20"),
     "counter without a name": ([12, [["", 1]]], "length >= 1"),
-    "query with a long name": ([13, 1, "w" * 10_000], "length <= "),
+    "query with a long name": ([13, 1, "w" * 5281], "length <= 5280"),
     "truncated outcome": ([14, 1, [0, "", ""]], "lacks a field"),
     "chunk with a short id": ([3, 1, 1, bytes(16), b"c"], "length >= 32"),
     "empty chunk": ([3, 1, 1, bytes(32), b""], "length >= 1"),

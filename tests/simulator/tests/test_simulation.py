@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import combinations
 from zlib import crc32
 
 import pytest
@@ -82,10 +81,9 @@ def damage_of(host: Host) -> list[Damage]:
 
 @pytest.mark.slow
 def test_seeds_draw_every_feature_fault_and_cluster_size() -> None:
-    plans = [draw_plan(Seeds(seed)) for seed in range(1_000)]
+    plans = [draw_plan(Seeds(seed)) for seed in range(2_000)]
     assert {name for plan in plans for name in plan.names} == {*NAMES} - {*HABITS}
-    for together in combinations(FEATURES, 3):  # all at once are one seed in 20 000
-        assert any(plan.names.issuperset(together) for plan in plans), together
+    assert any(plan.names.issuperset(FEATURES) for plan in plans)
     assert any(plan.names.isdisjoint(FEATURES) for plan in plans)
     assert {plan.cluster.nodes for plan in plans} == {*NODES, MANY_NODES}
     assert {plan.cluster.network.is_encoded for plan in plans} == {True, False}
