@@ -482,7 +482,7 @@ class Calls:
     ) -> Plan[Arrival]:
         """Return which nodes have confirmed a version so far. The parameters are those of `wait`.
 
-        Unless somebody waits, an edge confirms a write only with its next report, within 30 s.
+        Unless a client waits, an edge confirms a write only with its next report, within 30 s.
         """
         return self._arrival(namespace, version, site, 0)
 

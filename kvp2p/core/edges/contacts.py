@@ -69,7 +69,7 @@ class LastReport(ArrayStruct, frozen=True):
 
 
 class ContactQuery(NamedTuple):
-    """Asks for the contacts whose numbers follow `after`, and says what somebody waits for.
+    """Asks for the contacts whose numbers follow `after`, and lists the open waits.
 
     The numbers are those of the publisher that has started at `started_ns`. Another one sends all.
     """

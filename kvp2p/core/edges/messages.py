@@ -94,7 +94,7 @@ class Delta(ArrayStruct, frozen=True):
               than `upto`. A tombstone of a system row removes the rows that begin with its key
     purge     a Purge at the position `upto`
     digest    now and then: the `state_digest` of the stream's namespaces at `upto`
-    call      while somebody waits for one of these namespaces
+    call      while a client waits for one of these namespaces
     """
 
     epoch: EpochField

@@ -17,7 +17,7 @@ from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, VERSION_ZERO, Namespac
 from kvp2p.core.limits import HELD_BACK_MAX, PENDING_VERSIONS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 
-ALL_NAMESPACES: Final = SYSTEM_NAMESPACE  # where a namespace is expected, this stands for all
+ALL_NAMESPACES: Final = SYSTEM_NAMESPACE  # as an argument, it means all namespaces
 HeldBack = Annotated[tuple[tuple[NamespaceField, VersionField], ...], length(0, HELD_BACK_MAX)]
 _BEGUN_VALUES: Final = 4  # chunks are fetched in the order of their rows; guess
 

@@ -1,6 +1,6 @@
 """Collects the contacts of all members, for the lists of edges and for waits.
 
-Decides: when the members are asked. Each question also says what somebody waits for here.
+Decides: when the members are asked. Each question also lists the open waits of this member.
 Keeps true: all requests share the rounds, so the members get at most ten questions a second from
 this one, however many requests wait. Without a request, no member is asked.
 In and out: pages of contacts in; `MemberContacts` out. `core/edges/contacts.py` joins the pages.

@@ -72,7 +72,7 @@ class Pace:
         return True
 
     def on_confirmed(self, now_ns: int) -> None:
-        """Handle the answer to the oldest request. Raises RemoteProtocolError if there is none."""
+        """Handle the answer to the oldest open request. Raises RemoteProtocolError without one."""
         if not self._requests:
             raise RemoteProtocolError("the peer sent a Receipt that was not requested")
         request = self._requests.popleft()

@@ -39,7 +39,7 @@ def client_for_writes(path: str, role: str, *, is_edge: bool) -> NodeClient:
 
 
 class EdgeClient(NodeClient):
-    """Gives large writes the time to cross a thin line."""
+    """Extends the deadline of a large write, so that it can cross a thin line."""
 
     def _write(
         self,

@@ -178,7 +178,7 @@ class PublisherHost:
             self.writes.perform(effect)
 
     def _on_query(self, query: Query) -> None:
-        """Answer a `ContactQuery` with a page, and tell the machine what somebody waits for."""
+        """Answer a `ContactQuery` with a page, and pass its open waits to the machine."""
         try:
             asked = ContactQuery.parse(query.what)
         except ValueError:

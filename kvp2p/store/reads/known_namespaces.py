@@ -63,6 +63,6 @@ class KnownNamespaces:
             raise still_loading(shown)
         if found is None:
             raise missing_namespace(shown, is_edge=self.is_edge)
-        if record is None or shown == shown.lower():  # an id has countless other spellings
+        if record is None or shown == shown.lower():  # cache only one spelling of an id
             self.ids[namespace] = found
         return found

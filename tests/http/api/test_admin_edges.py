@@ -62,7 +62,7 @@ class Mesh:
     listened_ms: int = HOUR_MS
     key: KeyId | None = None
     questions: list[str] = field(default_factory=list)
-    on_call: Callable[[], None] = lambda: None  # what edges do when somebody waits
+    on_call: Callable[[], None] = lambda: None  # runs when edges are asked to report
 
     async def fetch(self, member: NodeId, name: str, _: object) -> ContactPage | None:
         await trio.lowlevel.checkpoint()

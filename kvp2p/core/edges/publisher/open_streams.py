@@ -251,7 +251,7 @@ class OpenStreams:
             if changes is None:
                 work = TURN_DELTAS
                 changes = read_changes(txn, stream.holding, stream.scanned)
-            if changes is None:  # the gap makes the edges take a snapshot
+            if changes is None:  # the edges see a gap, and take a snapshot
                 changes = StreamChanges(txn.position)
                 stream.published = stream.quiet_since = txn.position
                 stream.is_due = True

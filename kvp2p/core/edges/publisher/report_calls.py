@@ -1,4 +1,4 @@
-"""The calls for reports: which streams ask their edges to report at once, because somebody waits.
+"""The calls for reports: which streams ask their edges to report at once, because a client waits.
 
 Decides: when a call begins, and when it ends.
 Keeps true
@@ -47,7 +47,7 @@ class ReportCalls:
         self._leases: dict[NamespaceId, _Lease] = {}
 
     def renew(self, event: Awaited, now_ns: int) -> None:
-        """Note that somebody waits. Beyond the limit, the waiter gets only the regular reports."""
+        """Record a wait. Beyond the limit, the client gets only the regular reports."""
         if event.namespace in self._leases or len(self._leases) < CALLS_MAX:
             lease = self._leases.setdefault(event.namespace, _Lease())
             lease.awaited = max(lease.awaited, event.version)

@@ -156,7 +156,7 @@ class StreamChanges(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """A position of the log. `row` is None if it was not read, is lost, or if this is a Purge."""
+    """A position of the log. `row` is None for a Purge, a lost row, or a row not yet read."""
 
     position: Version
     row_key: RowKey
@@ -185,7 +185,7 @@ def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> Stre
 def cut_delta(
     log: Iterable[Logged], holding: Holding, after: Version, end: Version = VERSION_ZERO
 ) -> StreamChanges:
-    """Return the first delta in a part of the log. It ends at `after` if there is none.
+    """Return the first delta in a part of the log. If none fits, the result ends at `after`.
 
     With an `end`, the log may leave out the positions up to there that do not concern the stream.
     """

@@ -129,7 +129,7 @@ class UploadTransfers:
                     link.upload_bytes_per_ms = transfer.pulled_bytes / took_ms
 
     def on_timeout(self, upload: int) -> None:
-        """Stop waiting for a next hop. The write will say why there is none."""
+        """Stop waiting for a next hop. The write is then refused with the reason."""
         self._acknowledge(upload)
 
     def _acknowledge(self, upload: int) -> None:
