@@ -13,6 +13,7 @@ from itertools import islice
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, AUTHORITY_KEY, admitted_node, has_no_vote
 from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketProgress, BucketRow, decode_bucket_row
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, signing_occasion
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import is_value, row_body, row_version
@@ -20,6 +21,11 @@ from kvp2p.core.data.voters import Voters
 from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, NamespaceId, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+
+
+def cluster_version_of(txn: ReadTransaction) -> int:
+    """Return the cluster version that this store has applied [I13]."""
+    return decode_cluster_version(txn.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY))
 
 
 def is_namespace_deleted(txn: ReadTransaction, namespace: NamespaceId) -> bool:

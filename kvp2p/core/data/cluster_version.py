@@ -1,0 +1,47 @@
+"""The cluster version: the one committed number that says which formats and rules are in force.
+
+Decides: its system row. A new cluster begins with the newest version of its release. After that,
+only `kvp2p cluster finalize` raises it.
+Keeps true: I13. A member writes no row, field or message of a version above the committed one. So
+each member can go back to the release before, until the version rises.
+In and out: a number in, a write out; a row in, a number out.
+Source: the cluster versions of etcd (2.1, 2015) and CockroachDB (1.1, 2017).
+
+    _version    the number, in decimal digits. Members and edges have this row. Its key is the
+                first of all rows, so a snapshot brings it before any row that depends on it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvp2p.core.data.operations import Condition, Put
+from kvp2p.core.data.row import is_value, row_body, row_version
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+
+CLUSTER_VERSION_KEY: Final = b"_version"
+FIRST_CLUSTER_VERSION: Final = 1
+_DIGITS_MAX: Final = 9
+
+
+def decode_cluster_version(row: bytes | None) -> int:
+    """Return the version in a row. A missing or invalid row counts as the first version."""
+    digits = row_body(row) if row is not None and is_value(row) else b""
+    is_valid = digits.isdigit() and len(digits) <= _DIGITS_MAX
+    return max(int(digits) if is_valid else 0, FIRST_CLUSTER_VERSION)
+
+
+def encode_cluster_version(version: int) -> bytes:
+    """Return the value of the row."""
+    return b"%d" % version
+
+
+def cluster_version_put(version: int, replaced: bytes | None) -> Put:
+    """Return the write that sets the version, if the cluster still has the row `replaced`."""
+    return Put(
+        SYSTEM_NAMESPACE,
+        CLUSTER_VERSION_KEY,
+        encode_cluster_version(version),
+        condition=Condition.ABSENT if replaced is None else Condition.VERSION_IS,
+        if_version=None if replaced is None else row_version(replaced),
+    )
