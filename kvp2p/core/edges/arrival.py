@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches_title
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, TOKEN_PREFIX, namespace_key
@@ -35,7 +36,8 @@ from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import removed_members_of
 
-_IN_STREAMS: Final = (NAMESPACE_PREFIX, REVOKED_PREFIX, TOKEN_PREFIX)  # keys of system rows
+# The keys of the system rows that streams have.
+_IN_STREAMS: Final = (CLUSTER_VERSION_KEY, NAMESPACE_PREFIX, REVOKED_PREFIX, TOKEN_PREFIX)
 
 
 class Reason(StrEnum):

@@ -58,6 +58,8 @@ class LastReport(ArrayStruct, frozen=True):
     holding: bytes = b""
     digest: int = 0
     fetching: Fetching = Fetching()
+    newest_cluster_version: int = 1
+    edge_protocol: int = 1
 
     def silent_ms(self, clock_ms: int) -> int:
         """Return its age. A relay can delay a report, and the edge can sign a future time."""
@@ -156,6 +158,8 @@ def _last_report(contact: Contact, now_ns: int) -> LastReport:
         holding=report.holding,
         digest=report.digest,
         fetching=report.fetching,
+        newest_cluster_version=report.newest_cluster_version,
+        edge_protocol=report.edge_protocol,
     )
 
 

@@ -34,6 +34,7 @@ from kvp2p.core.edges.shown import Fetching, Shown
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.formats import (
+    UINT32_MAX,
     ArrayStruct,
     ChunkField,
     Count,
@@ -73,6 +74,7 @@ _Digest = Annotated[bytes, exact_length(RUN_DIGEST_BYTES)]
 _Text = Annotated[str, Meta(max_length=EXPLANATION_CHARS_MAX, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
 _Label = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
 _Release = Annotated[str, Meta(max_length=32, pattern=r"^[0-9A-Za-z.+!-]*\Z")]
+VersionNumber = Annotated[int, between(1, UINT32_MAX)]
 _Small = Annotated[bytes, length(0, 4_096)]
 
 
@@ -146,7 +148,8 @@ class EdgeReport(ArrayStruct, frozen=True):
     """What an edge says about itself. `instance` is random for each start of its process.
 
     `key` is the signing key that it trusts. `holding` and `digest` are those of its store, as in a
-    `Delta`. The signature proves only who makes these claims [E9].
+    `Delta`. `version` is its release, and the last two fields are the newest versions that this
+    supports. The signature proves only who makes these claims [E9].
     """
 
     name: EdgeName
@@ -162,6 +165,8 @@ class EdgeReport(ArrayStruct, frozen=True):
     holding: Annotated[bytes, length(0, HOLDING_BYTES)] = b""
     digest: Count = 0
     fetching: Fetching = Fetching()
+    newest_cluster_version: VersionNumber = 1
+    edge_protocol: VersionNumber = 1
 
 
 BEYOND_FORK: Final = "the cluster has begun the epoch"  # the start of such an edge's `problem`

@@ -106,7 +106,7 @@ def test_proof_for_the_tls_key_of_a_relay_is_worthless_at_a_member() -> None:
     ("change", "expected"),
     [
         ({"cluster": bytes(16)}, "another cluster"),
-        ({"wire_version": 1}, "wire version 1"),
+        ({"wire_version": 9}, "wire version 9"),
         ({"proof": bytes(64)}, "not proved that it is a member"),
         ({"certificate": b"of an edge"}, "belongs to an edge"),
     ],

@@ -498,3 +498,13 @@ async def test_only_the_leader_asks_the_members_for_metrics(short_tmp_path: Path
         samples = await mesh.rest.api.edges.samples()
         assert samples['kvp2p_cluster_edges{state="behind"}'] == samples["kvp2p_cluster_sites"] == 1
         assert samples["kvp2p_cluster_edge_lag_seconds"] == pytest.approx(4.5)
+
+
+async def test_list_has_the_versions_that_an_edge_claims(short_tmp_path: Path) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        mesh.add("new")
+        mesh.add("silent")
+        mesh.report(N2, "new", newest_cluster_version=7, edge_protocol=3)
+        edges = (await mesh.listed())["edges"]
+        versions = [(edge["newest_cluster_version"], edge["edge_protocol"]) for edge in edges]
+        assert versions == [(7, 3), (None, None)]

@@ -57,7 +57,7 @@ from kvp2p.core.limits import (
     EXPLANATION_CHARS_MAX,
 )
 from kvp2p.core.places import Places
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.version import EDGE_PROTOCOLS
 
 # All of these are guesses.
 _RENEWAL_NS: Final = 3_600_000 * MS
@@ -448,7 +448,7 @@ class Links:
         state.send(
             link,
             Challenge(
-                wire_version=WIRE_VERSION,
+                wire_version=EDGE_PROTOCOLS.newest,
                 cluster=state.cluster,
                 name=state.name,
                 nonce=link.nonce,
@@ -461,10 +461,10 @@ class Links:
         state = self.state
         if challenge.cluster != state.cluster:
             raise RemoteProtocolError("it belongs to another cluster")
-        if challenge.wire_version != WIRE_VERSION:
+        if challenge.wire_version != EDGE_PROTOCOLS.newest:
             raise RemoteProtocolError(
-                f"it has wire version {challenge.wire_version}, and this edge {WIRE_VERSION}; run "
-                "the same release of kvp2p on both"
+                f"it has wire version {challenge.wire_version}, and this edge "
+                f"{EDGE_PROTOCOLS}; run the same release of kvp2p on both"
             )
         covered = listener_context(state.cluster, link.tls_key)
         if link.is_member and challenge.certificate:

@@ -54,7 +54,7 @@ from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import Random
 from kvp2p.core.state.batches import LogTrim
-from kvp2p.version import __version__
+from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS, __version__
 
 _FULL_RETRY_NS: Final = 2_000 * MS  # guess
 _NOT_COMPARED: Final = "it has not finished comparing its rows with those of a member"
@@ -439,6 +439,8 @@ class EdgeMachine:
             holding=state.store.progress.holding,
             digest=state.store.digest,
             fetching=self._fetching(),
+            newest_cluster_version=CLUSTER_VERSIONS.newest,
+            edge_protocol=EDGE_PROTOCOLS.newest,
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode(report))))

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Final, TypeVar
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, literal_of, matches
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.row import is_value, row_body
@@ -178,7 +179,7 @@ class Holdings:
         """Return the keys of the system rows that a stream may have, each with that at members."""
         tokens = {key for topic in _topics_of(holding) for key in self._tokens.get(topic, ())}
         revocations = (key for key, _ in system_rows_under(txn, REVOKED_PREFIX))
-        same = (*map(namespace_key, holding.namespaces), *revocations, *tokens)
+        same = (CLUSTER_VERSION_KEY, *map(namespace_key, holding.namespaces), *revocations, *tokens)
         renamed = [(write_only_key(key), key) for key in map(namespace_key, holding.write_only)]
         return sorted([*((key, key) for key in same), *renamed])
 

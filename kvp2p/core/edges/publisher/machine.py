@@ -67,7 +67,7 @@ from kvp2p.core.places import Places
 from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import removed_members_of
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.version import EDGE_PROTOCOLS
 
 _SILENCE_NS: Final = 4 * REPORT_NS
 _REVIEW_NS: Final = 1_000 * MS
@@ -274,7 +274,7 @@ class PublisherMachine:
         self._send(
             session,
             messages.Challenge(
-                wire_version=WIRE_VERSION,
+                wire_version=EDGE_PROTOCOLS.newest,
                 cluster=self._cluster,
                 name=self._txn.identity.name,
                 nonce=nonce,

@@ -23,6 +23,7 @@ from itertools import groupby, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId
 from kvp2p.core.data.log_entry import PURGE_MARK
 from kvp2p.core.data.sites import Rights, decode_revocation
@@ -219,7 +220,7 @@ class OpenStreams:
         namespace, key = logged.row_key
         if namespace != SYSTEM_NAMESPACE:
             return (namespace,)
-        if logged.row is None or key.startswith(PURGE_MARK):
+        if logged.row is None or key.startswith(PURGE_MARK) or key == CLUSTER_VERSION_KEY:
             return (EVERYBODY,)
         if key.startswith(REVOKED_PREFIX):
             stream, _ = decode_revocation(key)

@@ -4,7 +4,8 @@ Decides: which rows belong to a stream, and how its log and its rows are cut int
 Keeps true
 * E3: a stream has the rows of its namespaces, their system rows, the tokens that concern them, and
   the revocations of edges and of its sites. Of any other revoked token it has only the public id.
-  Of a write-only namespace it has the system row and the tokens, and no key.
+  Of a write-only namespace it has the system row and the tokens, and no key. Every stream has the
+  cluster version.
 * E2: a delta ends only where no write is cut, and none of its rows is newer than its end.
 * I9: each call reads a limited number of rows and positions. A damaged row is never sent.
 In and out: a read transaction in; the content of deltas out, still without clock and signature.
@@ -20,6 +21,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, matches
 from kvp2p.core.data.log_entry import KeyedRow, Purge, RowKey
 from kvp2p.core.data.row import (
@@ -108,6 +110,8 @@ def state_digest(txn: ReadTransaction, namespaces: Iterable[NamespaceId]) -> int
 
 def system_row_of(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
     """Return the form in which a stream has a system row, or None if it does not have it."""
+    if key == CLUSTER_VERSION_KEY:
+        return SYSTEM_NAMESPACE, key, row
     if key.startswith(REVOKED_PREFIX):
         stream, _ = decode_revocation(key)
         return (SYSTEM_NAMESPACE, key, row) if stream in (None, holding.stream) else None

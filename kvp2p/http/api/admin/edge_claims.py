@@ -67,6 +67,8 @@ def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     edge.silent_ms = report.silent_ms(facts.clock_ms)
     is_recent = edge.silent_ms <= SILENT_MS
     edge.version = report.version
+    edge.newest_cluster_version = report.newest_cluster_version
+    edge.edge_protocol = report.edge_protocol
     edge.signing_key = facts.keys.get(report.key, "unknown")
     if edge.signing_key in _KEY_PROBLEMS:
         edge.problems.append(_KEY_PROBLEMS[edge.signing_key])

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Final
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX, REWIND_KEY, edge_key
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.row import (
@@ -377,4 +378,5 @@ def _concerned(key: bytes, row: bytes) -> list[NamespaceId]:
         namespaces = decode_token(key, row[ROW_HEAD_BYTES:]).namespaces
         return [SYSTEM_NAMESPACE] if namespaces is None else sorted(namespaces)
     is_token_id = key.startswith(TOKEN_PREFIX) and len(key) <= _TOKEN_ID_BYTES
-    return [SYSTEM_NAMESPACE] if is_token_id or key.startswith(REVOKED_PREFIX) else []
+    is_for_all = key == CLUSTER_VERSION_KEY or key.startswith(REVOKED_PREFIX)
+    return [SYSTEM_NAMESPACE] if is_token_id or is_for_all else []
