@@ -50,8 +50,9 @@ class RequestFailed(KvError):
 
     @property
     def is_misdirected(self) -> bool:
-        """Whether an edge has refused a request that another node may serve."""
-        return self.code in {"namespace_not_held", "member_required"}
+        """Whether an edge or an old node has refused a request that another node may serve."""
+        # The event that ends a watch has no status.
+        return self.status == 421 or self.code in {"namespace_not_held", "upgrade_required"}
 
     @property
     def is_missing_namespace(self) -> bool:

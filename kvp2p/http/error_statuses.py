@@ -92,6 +92,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "expectation_failed": ErrorStatus(417, "`Expect` is not `100-continue`"),
     "namespace_not_held": ErrorStatus(421, "this edge does not hold the namespace; ask a member"),
     "member_required": ErrorStatus(421, "this edge does not administer, or refuses this write"),
+    "upgrade_required": ErrorStatus(421, "the request needs a later release than this node has"),
     "overloaded": ErrorStatus(429, "too many requests are in progress", retryable=True),
     "too_many_writes": ErrorStatus(429, "the key was written a moment ago", retryable=True),
     "rate_limited": ErrorStatus(429, "the token is over its rate", retryable=True),

@@ -25,6 +25,7 @@ from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.data.system_rows import Permission, decode_value, encode_value
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.errors import ObjectDamaged
 from kvp2p.core.formats import ArrayStruct, MapStruct
@@ -53,7 +54,7 @@ class Example(NamedTuple):
     decode: Callable[[bytes], object]
 
 
-def system_row(record: MapStruct, id_in_key: bytes | None = None) -> Example:
+def system_row(record: Record, id_in_key: bytes | None = None) -> Example:
     return Example(
         record, encode_value, partial(decode_value, kind=type(record), id_in_key=id_in_key)
     )
@@ -358,7 +359,7 @@ def faults_in(value: object) -> Iterator[str]:
     kind = type(value).__name__
     if isinstance(value, ArrayStruct | MapStruct):
         for field in msgspec.structs.fields(value):
-            if getattr(value, field.name) == field.default:
+            if field.name != "unknown" and getattr(value, field.name) == field.default:
                 yield f"{kind}.{field.name} has its default"
             yield from faults_in(getattr(value, field.name))
     elif isinstance(value, msgspec.Struct) or is_dataclass(value):

@@ -81,7 +81,7 @@ class BucketKeeper:
         """Handle an event. `txn` is a new read transaction of the member's store."""
         state = self._state
         bucket = bucket_of(txn) if txn.bootstrapped else None
-        if bucket is None:
+        if bucket is None or bucket.critical_fields:  # such a field may forbid a removal
             self._serve(None)
             return []
         state.begin_step(txn, now, bucket)

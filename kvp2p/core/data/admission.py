@@ -25,7 +25,7 @@ from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import row_expires_at, row_version
 from kvp2p.core.data.system_rows import decode_value, encode_value, node_in_key
-from kvp2p.core.formats import MapStruct
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 
 # A node that copies all rows gets them in the order of their keys. This key comes after `removed/`.
@@ -39,7 +39,7 @@ _Hash = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 _Pem = Annotated[str, Meta(min_length=1)]
 
 
-class AdmittedRow(MapStruct, frozen=True, omit_defaults=True):
+class AdmittedRow(Record, frozen=True, omit_defaults=True):
     """A member that the cluster has admitted.
 
     key      its public key, as the SHA-256 hash of its SubjectPublicKeyInfo
@@ -51,7 +51,7 @@ class AdmittedRow(MapStruct, frozen=True, omit_defaults=True):
     provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
 
 
-class JoinTerms(MapStruct, frozen=True, omit_defaults=True):
+class JoinTerms(Record, frozen=True, omit_defaults=True):
     """What the row of a join token says.
 
     parent      the hash of the token that has created the join token, or "" if no token has
@@ -79,7 +79,7 @@ class JoinTerms(MapStruct, frozen=True, omit_defaults=True):
 _ONE_MEMBER: Final = JoinTerms()
 
 
-class Authority(MapStruct, frozen=True):
+class Authority(Record, frozen=True):
     """The certificate authority of a cluster. All certificates are PEM text.
 
     `sealed_key` is its private key, encrypted with the cluster's key. `previous` are older
@@ -184,7 +184,7 @@ def join_token_use(
     return tuple(structs.replace(operation, is_atomic=True) for operation in (use, *admitted))
 
 
-class Credentials(MapStruct, frozen=True):
+class Credentials(Record, frozen=True):
     """The secrets of a node. `repr` and error texts show no key.
 
     They are in the table `meta`, and are not replicated. `kvp2p init` creates them, and the node

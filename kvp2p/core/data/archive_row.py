@@ -17,7 +17,7 @@ from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.system_rows import decode_value, encode_value
-from kvp2p.core.formats import MapStruct
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 
 ARCHIVE_KEY: Final = b"archive"
@@ -25,7 +25,7 @@ _Hex = Annotated[str, Meta(pattern=r"^([0-9a-f]{2})*\Z")]
 _Position = Annotated[str, Meta(pattern=r"^([0-9a-f]{40})?\Z")]
 
 
-class ArchiveProgress(MapStruct, frozen=True, omit_defaults=True):
+class ArchiveProgress(Record, frozen=True, omit_defaults=True):
     """What the bucket has of one epoch. Times are unix milliseconds of the leader's clock.
 
     position        the log is uploaded up to here
@@ -61,7 +61,7 @@ class ArchiveProgress(MapStruct, frozen=True, omit_defaults=True):
         return Version(bytes.fromhex(self.position) or VERSION_ZERO)
 
 
-class ArchiveRow(MapStruct, frozen=True, omit_defaults=True):
+class ArchiveRow(Record, frozen=True, omit_defaults=True):
     """The archive of a cluster.
 
     sealed_key  the key of the archive, encrypted with the cluster's key

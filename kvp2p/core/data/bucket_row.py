@@ -23,7 +23,7 @@ from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import ValueObject, is_value, row_body
 from kvp2p.core.data.system_rows import decode_value, encode_value
-from kvp2p.core.formats import MapStruct
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.ids import SYSTEM_NAMESPACE, ClusterId, EpochId, Version, version_epoch
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_DEFAULT
 
@@ -32,7 +32,7 @@ MARKER_PREFIX: Final = "kvp2p-values-"
 _ListName = Annotated[str, Meta(pattern=r"^[0-9a-f]{12}-[0-9a-f]{16}\Z")]
 
 
-class BucketProgress(MapStruct, frozen=True, omit_defaults=True):
+class BucketProgress(Record, frozen=True, omit_defaults=True):
     """What the leader has done in the folder of one epoch. Times are those of `BucketRow`.
 
     epoch           its id in hex. Progress of another epoch than the store's counts as none
@@ -69,7 +69,7 @@ class BucketProgress(MapStruct, frozen=True, omit_defaults=True):
     removed_ms: int = field(name="removed_ms", default=0)
 
 
-class BucketRow(MapStruct, frozen=True, omit_defaults=True):
+class BucketRow(Record, frozen=True, omit_defaults=True):
     """The bucket of a cluster. Times are unix milliseconds of the leader's clock.
 
     keep_s     how long an object stays after the last row has named it [B11]

@@ -28,7 +28,8 @@ from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.system_rows import StoredNamespace, decode_value, encode_value
-from kvp2p.core.formats import ArrayStruct, MapStruct
+from kvp2p.core.data.unknown_fields import Record
+from kvp2p.core.formats import ArrayStruct
 from kvp2p.core.ids import (
     LOOKS_LIKE_ID,
     SYSTEM_NAMESPACE,
@@ -66,10 +67,10 @@ Patterns = Annotated[
     tuple[Annotated[str, Meta(min_length=1, max_length=NAMESPACE_TITLE_CHARS_MAX)], ...],
     Meta(max_length=EDGE_PATTERNS_MAX),
 ]
-_T = TypeVar("_T")
+_T = TypeVar("_T", bound=Record)
 
 
-class EdgeRow(MapStruct, frozen=True, omit_defaults=True):
+class EdgeRow(Record, frozen=True, omit_defaults=True):
     """An edge that the cluster has admitted.
 
     public_key       its Ed25519 key. A machine that replaces the edge has another one
@@ -87,7 +88,7 @@ class EdgeRow(MapStruct, frozen=True, omit_defaults=True):
     provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
 
 
-class EdgeTerms(MapStruct, frozen=True, omit_defaults=True):
+class EdgeTerms(Record, frozen=True, omit_defaults=True):
     """What a join token grants to each of its edges. `EdgeRow` explains the fields."""
 
     site: EdgeName = field(name="site")
@@ -122,7 +123,7 @@ class Succession(ArrayStruct, frozen=True):
 Successions = Annotated[tuple[Succession, ...], Meta(max_length=SIGNING_KEYS_MAX)]
 
 
-class SigningRow(MapStruct, frozen=True):
+class SigningRow(Record, frozen=True):
     """The key with which members sign. Its secret is derived from `salt` and the cluster's key.
 
     The last of `keys` is its public key. The earlier ones lead to it. `occasion` is the
@@ -161,7 +162,7 @@ class Address(ArrayStruct, frozen=True):
     url: Url
 
 
-class Enrolment(MapStruct, frozen=True):
+class Enrolment(Record, frozen=True):
     """What an edge knows of its cluster. A store that has it is that of an edge.
 
     key           the newest public signing key that it knows
@@ -180,7 +181,7 @@ class Enrolment(MapStruct, frozen=True):
     refusal: str = field(name="refusal", default="")
 
 
-class Caching(MapStruct, frozen=True):
+class Caching(Record, frozen=True):
     """The namespaces whose large values an edge only caches.
 
     patterns         its setting `cached_namespaces`
@@ -199,7 +200,7 @@ class Caching(MapStruct, frozen=True):
         return namespace in self.namespaces or namespace in self.converting
 
 
-class EdgeProgress(MapStruct, frozen=True):
+class EdgeProgress(Record, frozen=True):
     """How complete and how current the rows of an edge are.
 
     holding       the hash of the ids of its namespaces

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import field
+from msgspec import field, structs
 
-from kvp2p.core.formats import MapStruct
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.limits import PROVENANCE_IDS_MAX
 
 
-class Provenance(MapStruct, frozen=True, omit_defaults=True):
+class Provenance(Record, frozen=True, omit_defaults=True):
     """The ids of tokens, with those of their ancestors.
 
     created_by  the last one has created the row. For a machine, the first one is its join token.
@@ -33,7 +33,7 @@ class Provenance(MapStruct, frozen=True, omit_defaults=True):
         A thief cannot push out the id of the stolen token: each of its changes adds that id again.
         """
         earlier = [token_id for token_id in self.changed_by if token_id not in lineage]
-        return Provenance(self.created_by, (*earlier, *lineage)[-PROVENANCE_IDS_MAX:])
+        return structs.replace(self, changed_by=(*earlier, *lineage)[-PROVENANCE_IDS_MAX:])
 
 
 NO_PROVENANCE: Final = Provenance()

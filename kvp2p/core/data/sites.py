@@ -19,7 +19,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from msgspec import field
+from msgspec import field, structs
 
 from kvp2p.core.data.edges import (
     REVOKED_PREFIX,
@@ -41,7 +41,7 @@ from kvp2p.core.data.system_rows import (
     namespace_of_key,
     shows_namespace,
 )
-from kvp2p.core.formats import MapStruct
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, Version
 from kvp2p.core.limits import EDGE_PATTERNS_MAX
 
@@ -50,7 +50,7 @@ WRITE_ONLY_PREFIX: Final = b"write-only/"
 _OF_SITE: Final = re.compile("([0-9a-f]{32})(/.*)")
 
 
-class Rights(MapStruct, frozen=True, omit_defaults=True):
+class Rights(Record, frozen=True, omit_defaults=True):
     """The patterns of a site: ids, or titles in the first account, where `*` matches any text.
 
     read         its edges hold these namespaces
@@ -97,7 +97,8 @@ class Rights(MapStruct, frozen=True, omit_defaults=True):
             {*map(normal_pattern, patterns)}
             for patterns in (self.read, self.write, self.write_only)
         )
-        return Rights(
+        return structs.replace(
+            self,
             read=tuple(sorted(read - write)),
             write=tuple(sorted(write)),
             write_only=tuple(sorted(write_only)),
@@ -120,7 +121,7 @@ class Rights(MapStruct, frozen=True, omit_defaults=True):
 NO_RIGHTS: Final = Rights()
 
 
-class SiteRow(MapStruct, frozen=True, omit_defaults=True):
+class SiteRow(Record, frozen=True, omit_defaults=True):
     """A site. All its edges have its rights, and link to each other."""
 
     rights: Rights = field(name="rights")

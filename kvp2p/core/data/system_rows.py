@@ -7,6 +7,7 @@ Keeps true: I7: a namespace is deleted when a tombstone replaces its system row,
 that row. The id of a deleted namespace is never used again. Only the hash of a token is stored, not
 the token itself.
 In and out: converts typed values to (key, compact JSON), and back. In JSON, bytes are in base64.
+`unknown_fields.py` says what happens to the fields of later releases.
 
     namespace/{32 hex}   a `StoredNamespace`. Without this value, the rows of the namespace count as
                          deleted. If the row has an expiry, the namespace is hidden.
@@ -21,22 +22,23 @@ In and out: converts typed values to (key, compact JSON), and back. In JSON, byt
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Final, TypeGuard, TypeVar
+from typing import Annotated, ClassVar, Final, TypeGuard, TypeVar
 
-from msgspec import Meta, convert, field, structs, to_builtins
+from msgspec import Meta, field, structs
 
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.row import is_value, row_expires_at
+from kvp2p.core.data.unknown_fields import Record, document_of, record_of
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.formats import (
+    UINT32_MAX,
     AccountField,
     ArrayStruct,
     DiskField,
-    MapStruct,
     NamespaceField,
     NodeField,
     between,
@@ -69,7 +71,7 @@ SETTINGS_KEY = b"settings"
 LEADER_KEY = b"leader"
 VOTERS_KEY = b"voters"
 ALL_KEYS: Final = (b"",)  # as prefixes
-_T = TypeVar("_T")
+_T = TypeVar("_T", bound=Record)
 # The name of a field that is stored in the key of its row, and not in the value.
 _IN_KEY: Final = "in_key"
 _VoterIds = Annotated[tuple[tuple[NodeField, DiskField], ...], length(1, VOTERS_MAX)]
@@ -89,7 +91,7 @@ class Permission(StrEnum):
     __hash__ = str.__hash__  # faster than the hash of Enum; every write computes this hash
 
 
-class StoredNamespace(MapStruct, frozen=True, omit_defaults=True):
+class StoredNamespace(Record, frozen=True, omit_defaults=True):
     """A namespace that is not deleted. Its row leaves out the fields that have their defaults.
 
     bucket_threshold  values of more bytes are stored in the bucket. 0: all values are local
@@ -97,6 +99,13 @@ class StoredNamespace(MapStruct, frozen=True, omit_defaults=True):
     has_flags         its values must be feature flags, and gateways evaluate them
     """
 
+    stand_ins: ClassVar[Mapping[str, object]] = {
+        "jurisdiction": "",
+        "mode": "",
+        "bucket_threshold": 0,
+        "is_moving": False,
+        "has_flags": False,
+    }
     namespace: NamespaceField = field(name=_IN_KEY)
     account: AccountField = field(name="account")
     title: str = field(name="title")
@@ -108,7 +117,7 @@ class StoredNamespace(MapStruct, frozen=True, omit_defaults=True):
     has_flags: bool = field(name="has_flags", default=False)
 
 
-class Quota(MapStruct, frozen=True, omit_defaults=True):
+class Quota(Record, frozen=True, omit_defaults=True):
     """How much an account may have. None means no limit. `core/state/quotas.py` enforces it.
 
     `tokens` binds the account's own admins, and not those of the cluster.
@@ -121,16 +130,18 @@ class Quota(MapStruct, frozen=True, omit_defaults=True):
 
 
 DEFAULT_QUOTA: Final = Quota()
+_NO_ROOM: Final = Quota(0, 0, 0, 0)
 _ANY_ACCOUNT: Final = AccountId(bytes(ID_BYTES))  # where only the value of a row matters
 
 
-class Account(MapStruct, frozen=True, omit_defaults=True):
+class Account(Record, frozen=True, omit_defaults=True):
     """An owner of namespaces and tokens.
 
     The first account is created with the cluster. The admin tokens of this account also manage the
     cluster.
     """
 
+    stand_ins: ClassVar[Mapping[str, object]] = {"quota": _NO_ROOM}
     account: AccountField = field(name=_IN_KEY)
     name: str = field(name="name")
     quota: Quota = field(name="quota", default=DEFAULT_QUOTA)
@@ -140,7 +151,7 @@ class Ancestor(ArrayStruct, frozen=True):
     """A token that has created another one, directly or through others. It may be revoked.
 
     The ancestor and all its descendants share these rates. A rate is 0 if the ancestor has none, or
-    has only inherited it.
+    has only inherited it. This array never grows: a further shared limit needs a field of `Token`.
     """
 
     token_id: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
@@ -152,21 +163,32 @@ class Ancestor(ArrayStruct, frozen=True):
         return bool(self.requests_per_second or self.bytes_per_second)
 
 
-class Token(MapStruct, frozen=True, omit_defaults=True):
+class Token(Record, frozen=True, omit_defaults=True):
     """A stored token. Without a list of `namespaces`, it is valid for its whole account.
 
     `expires_at` is in unix seconds. 0 means that the token never expires. A limit of 0 means that
     there is none. `addresses` are the IP ranges from which the token may be used, such as
     `10.0.0.0/8`. A range that begins with "!" is excluded. Without ranges, every address may use
     the token. The stored row has only the limits and ranges that are set.
+
+    A token with a critical unknown field permits nothing. An unknown permission is harmless,
+    because a permission only grants.
     """
 
+    stand_ins: ClassVar[Mapping[str, object]] = {
+        "requests_per_second": 0,
+        "bytes_per_second": 0,
+        "addresses": (),
+        "ancestors": (),
+        "prefixes": (),
+        "only_in": {},
+    }
     token_hash: bytes = field(name=_IN_KEY)
     # the first 16 hex digits of the hash. They are public: `token list` shows them.
     token_id: str = field(name="id")
     name: str = field(name="name")
     account: AccountField = field(name="account")
-    permissions: frozenset[Permission] = field(name="permissions")
+    permissions: frozenset[str] = field(name="permissions")
     namespaces: frozenset[NamespaceField] | None = field(name="namespaces")
     expires_at: int = field(name="expires_at")
     created_ms: int = field(name="created_ms")
@@ -178,9 +200,7 @@ class Token(MapStruct, frozen=True, omit_defaults=True):
     # it may use only keys with one of these. Empty: all keys
     prefixes: tuple[bytes, ...] = field(name="prefixes", default=())
     # these permissions hold only in some of its namespaces. An empty set means: in none
-    only_in: dict[Permission, frozenset[NamespaceField]] = field(
-        name="only_in", default_factory=dict
-    )
+    only_in: dict[str, frozenset[NamespaceField]] = field(name="only_in", default_factory=dict)
 
     @property
     def lineage(self) -> tuple[str, ...]:
@@ -202,6 +222,8 @@ class Token(MapStruct, frozen=True, omit_defaults=True):
 
     def has(self, permission: Permission) -> bool:
         """Return whether the token has a permission, or one that includes it, anywhere."""
+        if self.unknown and self.critical_fields:
+            return False
         granted = self.permissions
         if permission in granted or Permission.ADMIN in granted:
             return True
@@ -248,7 +270,7 @@ class Token(MapStruct, frozen=True, omit_defaults=True):
         )
 
 
-class ClusterSettings(MapStruct, frozen=True):
+class ClusterSettings(Record, frozen=True):
     """Settings that hold for the whole cluster.
 
     voters           how many voters the cluster should have, or which nodes
@@ -257,6 +279,12 @@ class ClusterSettings(MapStruct, frozen=True):
     keep_deleted_s   a namespace that a client deletes is hidden for this long. 0: it goes at once
     """
 
+    stand_ins: ClassVar[Mapping[str, object]] = {
+        "voters": (),  # the present voters stay
+        "acknowledge": Acknowledge.ALL,
+        "replace_after_s": UINT32_MAX,
+        "keep_deleted_s": KEEP_DELETED_S_MAX,
+    }
     voters: _VoterCount | _VoterNodes = field(name="voters", default=VOTERS_DEFAULT)
     acknowledge: Acknowledge = field(name="acknowledge", default=Acknowledge.MAJORITY)
     replace_after_s: Annotated[int, Meta(ge=1)] = field(
@@ -271,38 +299,38 @@ class ClusterSettings(MapStruct, frozen=True):
             raise ValueError("the setting acknowledge must be MAJORITY or ALL")
 
 
-class _OwnedRow(MapStruct, frozen=True):
+class _OwnedRow(Record, frozen=True):
     """The field that the rows of namespaces and tokens share. Quotas need no other."""
 
     account: AccountField = field(name="account")
 
 
-class _LeaderRow(MapStruct, frozen=True):
+class _LeaderRow(Record, frozen=True):
     """The last leader, and its term."""
 
     node: NodeField = field(name="node")
     term: int = field(name="term", default=0)
 
 
-class _VotersRow(MapStruct, frozen=True, omit_defaults=True):
+class _VotersRow(Record, frozen=True, omit_defaults=True):
     """The voters, in ascending order. `next` exists while they change."""
 
     nodes: _VoterIds = field(name="nodes")
     next: _VoterIds | None = field(name="next", default=None)
 
 
-class _RemovedRow(MapStruct, frozen=True):
+class _RemovedRow(Record, frozen=True):
     """A member that an operator has removed."""
 
     name: str = field(name="name")
     removed_ms: int = field(name="removed_ms")
 
 
-def encode_value(value: MapStruct) -> bytes:
+def encode_value(value: Record) -> bytes:
     """Return the value of a system row: compact JSON in ASCII, with sorted keys and sets."""
-    document = to_builtins(value, order="sorted")
+    document = document_of(value)
     document.pop(_IN_KEY, None)
-    return json.dumps(document, separators=(",", ":")).encode()
+    return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
 
 
 def decode_value(value: bytes, kind: type[_T], id_in_key: bytes | None = None) -> _T | None:
@@ -310,7 +338,10 @@ def decode_value(value: bytes, kind: type[_T], id_in_key: bytes | None = None) -
     bytes. A namespace, a token or an account is invalid without the id from the key of its row.
     """
     try:
-        return convert(json.loads(value) | {_IN_KEY: id_in_key}, kind)
+        document = json.loads(value) | {_IN_KEY: id_in_key}
+        if _IN_KEY not in kind.__struct_encode_fields__:
+            del document[_IN_KEY]
+        return record_of(document, kind)
     except (ValueError, TypeError, RecursionError):  # TypeError: the JSON is not an object
         return None
 
@@ -404,7 +435,7 @@ def account_key(account: AccountId) -> bytes:
 
 
 def encode_account(name: str, quota: Quota = DEFAULT_QUOTA) -> bytes:
-    """Return the value of an account's row."""
+    """Return the value of a new account's row."""
     # msgspec omits a default only if it is the same object.
     return encode_value(
         Account(_ANY_ACCOUNT, name, DEFAULT_QUOTA if quota == DEFAULT_QUOTA else quota)
@@ -412,9 +443,14 @@ def encode_account(name: str, quota: Quota = DEFAULT_QUOTA) -> bytes:
 
 
 def decode_quota(value: bytes) -> Quota:
-    """Return the quota in an account's row. An invalid row has the default."""
+    """Return the quota in an account's row. An invalid row has the default.
+
+    An account with a critical unknown field cannot grow: that field may be a further limit.
+    """
     row = decode_value(value, Account, _ANY_ACCOUNT)
-    return DEFAULT_QUOTA if row is None else row.quota
+    if row is None:
+        return DEFAULT_QUOTA
+    return _NO_ROOM if row.critical_fields else row.quota
 
 
 def decode_owner(value: bytes) -> AccountId | None:
@@ -432,7 +468,7 @@ def decode_account(key: bytes, value: bytes) -> Account:
 
 
 def encode_leader(node: NodeId, term: int) -> bytes:
-    """Return the value of the leader row."""
+    """Return the value of the leader row. It keeps no field of an earlier leader's row."""
     return encode_value(_LeaderRow(node, term))
 
 

@@ -107,7 +107,8 @@ def next_signing_row(
     signature = old.sign(_succession(cluster, generation, new.public_key))
     keys = (*keys, Succession(generation, new.public_key, signature))
     withheld = generation if old_cluster_key or present is None else present.withheld
-    return SigningRow(salt, keys[-SIGNING_KEYS_MAX:], occasion, withheld)
+    unknown = () if present is None else present.unknown
+    return SigningRow(salt, keys[-SIGNING_KEYS_MAX:], occasion, withheld, unknown=unknown)
 
 
 def newest_key(cluster: ClusterId, known: Succession, keys: Sequence[Succession]) -> Succession:

@@ -22,13 +22,13 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.row import ChunkId
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.errors import RowsLost
 from kvp2p.core.formats import (
     UINT32_MAX,
     AccountField,
     ArrayStruct,
     ClusterField,
-    MapStruct,
     NamespaceField,
     NodeField,
     Unsigned,
@@ -48,7 +48,7 @@ from kvp2p.core.ids import (
 Replacement = tuple[bytes, bytes, bytes]  # a full key, its stored row, and the row that follows
 
 
-class Identity(MapStruct, frozen=True):
+class Identity(Record, frozen=True):
     """The identity of a data directory. `kvp2p init` writes it once."""
 
     cluster: ClusterField = field(name="cluster")

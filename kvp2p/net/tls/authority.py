@@ -132,6 +132,7 @@ def create_authority(
     nonce = os.urandom(_NONCE_BYTES)
     sealed = nonce + AESGCM(cluster_key).encrypt(nonce, _private_pem(key).encode(), _SEAL)
     authority = Authority(certificate, sealed, bridges, previous, names, lasting_names)
+    authority = structs.replace(authority, unknown=replaced.unknown if replaced else ())
     while len(encode_authority(authority)) > INLINE_VALUE_BYTES_MAX:  # with many names
         previous = previous[:-1]
         authority = structs.replace(authority, previous=previous, bridges=bridges[: len(previous)])

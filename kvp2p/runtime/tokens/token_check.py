@@ -6,6 +6,8 @@ Keeps true:
   state hash of the system namespace changes, which each request checks in its own transaction.
 * A token with prefixes is refused, unless the caller names the `keys` of the request. So a new
   route is closed for such tokens. Their permissions are not cached.
+* A token or a namespace with a critical unknown field gets `upgrade_required`, and is never cached
+  as permitted.
 * I9. The caches are limited.
 * Until this node has received the tokens of the cluster, every request gets 503 and not 401.
 
@@ -39,6 +41,7 @@ from kvp2p.core.data.system_rows import (
     hash_token,
     token_key,
 )
+from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.core.ids import LOOKS_LIKE_ID, SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import ACCESS_CACHED_MAX
@@ -124,7 +127,7 @@ class TokenChecker:
     def token(self, view: View, authorization: bytes) -> Token:
         """Return the token of an Authorization header.
 
-        Raises RequestError `unauthorized`, or `not_ready` if this node has no tokens yet.
+        Raises RequestError `unauthorized`, `upgrade_required`, or `not_ready` without any tokens.
         """
         if not self._is_bootstrapped:
             raise self._not_arrived()
@@ -198,7 +201,9 @@ class TokenChecker:
             key = token_key(hash_token(text.decode("utf-8", "surrogateescape")))
             row = view.stored_row(SYSTEM_NAMESPACE, key)
             if row is not None and is_value(row):
-                return _decoded_token(key, row)
+                token = _decoded_token(key, row)
+                require_supported(token, "this token")
+                return token
         has_tokens = self.is_edge or self._has_tokens(view)
         if has_tokens is None:
             raise self._not_arrived()
@@ -299,6 +304,7 @@ class TokenChecker:
                 "on this namespace",
             )
         require_keys(token, keys)
+        require_supported(found, f"the namespace {text[:80]!r}")
         if permission is Permission.EVALUATE and not found.has_flags:
             raise RequestError(
                 "bad_namespace",

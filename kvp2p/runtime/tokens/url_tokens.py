@@ -45,6 +45,7 @@ from kvp2p.core.data.system_rows import (
     client_key,
     hash_client_key,
 )
+from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.state.store_port import ReadTransaction
@@ -101,6 +102,7 @@ class UrlTokenClaims(NamedTuple):
         covered = context(Purpose.URL_TOKEN, txn.identity.cluster, parent.token_hash)
         if not is_signed(key.public_key, covered, self.signature + self._signed_bytes()):
             return None
+        require_supported(parent, "this token")
         if not parent.allows(Permission.READ, self.namespace, None, [self.prefix]):
             return None
         return structs.replace(
@@ -125,6 +127,7 @@ class StreamTokenClaims(NamedTuple):
         key = _masked(self.proof, parent.token_hash, self.name)
         if not compare_digest(hash_client_key(key), parent.token_hash):
             return None
+        require_supported(parent, "this token")
         allowed = frozenset(
             stored.namespace
             for stored in namespaces

@@ -18,7 +18,6 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-import msgspec
 import structlog
 import trio
 
@@ -47,7 +46,8 @@ from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put, 
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.sites import SiteRow, site_key
-from kvp2p.core.data.system_rows import decode_token, token_key
+from kvp2p.core.data.system_rows import decode_token, encode_value, token_key
+from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
@@ -76,7 +76,14 @@ _PARENT_ENDED: Final = (
 )
 _BUSY: Final = refused("overloaded", "too many machines join at once")
 _FINAL_CODES: Final = frozenset(
-    {"unauthorized", "address_not_allowed", "bad_request", "member_limit", "edge_limit"}
+    {
+        "unauthorized",
+        "address_not_allowed",
+        "bad_request",
+        "member_limit",
+        "edge_limit",
+        "upgrade_required",
+    }
 )
 
 _Writes = tuple[Put | Delete, ...]
@@ -127,7 +134,7 @@ class Admissions:
         await self._admit(secret, row, remote, edge.name, is_edge=True)
         log.info("edge_admitted", edge=edge.name, remote=remote)
         with self._store.read() as txn:
-            return msgspec.json.encode(_enrolment(txn))
+            return encode_value(_enrolment(txn))
 
     async def _admit(
         self, secret: bytes, row: _Admission, remote: str, subject: str, *, is_edge: bool
@@ -197,6 +204,7 @@ class Admissions:
                 why = "unknown: it has expired, was revoked, or is damaged"
                 why = why if stored is None or is_value(stored) else "revoked"
                 raise RequestError("unauthorized", f"the join token is {why}. {_CREATE}")
+            require_supported(terms, "the join token")
             lineage = self._parent_lineage(txn, bytes.fromhex(terms.parent), address)
             if not terms.is_for(_fingerprint(txn)):
                 message = "the join token is from before `kvp2p cluster rotate-ca`"
@@ -224,6 +232,7 @@ class Admissions:
             raise RequestError("unauthorized", _PARENT_ENDED) from error
         if 0 < parent.expires_at <= self._clock.now_ms() / 1_000:
             raise RequestError("unauthorized", _PARENT_ENDED)
+        require_supported(parent, "the token that created the join token")
         if parent.addresses and not is_allowed(parent.addresses, address):
             raise RequestError(
                 "address_not_allowed",

@@ -196,7 +196,9 @@ def _join_as_edge(name: str, edge: NewEdge) -> tuple[Welcome, Enrolment]:
     request = EdgeRequest(name, PrivateKey(key).public_key, edge.replaces)
     cluster, account, enrolment = join_as_edge(edge.token, request, edge.via)
     relays = () if edge.via is None else (f"wss://{edge.via}",)
-    return Welcome(cluster, account, key, b""), Enrolment(enrolment.key, enrolment.members, relays)
+    return Welcome(cluster, account, key, b""), Enrolment(
+        enrolment.key, enrolment.members, relays, unknown=enrolment.unknown
+    )
 
 
 def checked_settings(

@@ -119,7 +119,10 @@ def restore_archive(
                         return [Delete(SYSTEM_NAMESPACE, ARCHIVE_KEY)]
                     sealed = sealed_archive_key(cluster_key, reader.key)
                     row = ArchiveRow(reader.bucket.url, sealed, retention_s, key_place)
-                    row = structs.replace(row, is_append_only=bool(old and old.is_append_only))
+                    if old is not None:
+                        row = structs.replace(
+                            row, is_append_only=old.is_append_only, unknown=old.unknown
+                        )
                     return [Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(row))]
 
                 txn.set_identity(structs.replace(txn.identity, name=name))

@@ -1,13 +1,15 @@
 """Finds the namespace that a caller of a `Replica` names.
 
 Decides: which names a namespace has, and the error for a name that has none.
-Keeps true: an id wins over a title. An edge shows no namespace that it is still receiving.
+Keeps true: an id wins over a title. An edge shows no namespace that it is still receiving. A
+namespace with a critical unknown field cannot be read.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import ID_BYTES, LOOKS_LIKE_ID, AccountId, NamespaceId
 from kvp2p.core.state.namespace_table import NamespaceTable
@@ -34,8 +36,6 @@ class KnownNamespaces:
     def following(self, transaction: ReadTransaction, account: AccountId) -> KnownNamespaces:
         """Return the namespaces of another transaction."""
         table = self.table.following(transaction)
-        for key in table.invalid:
-            raise RemoteProtocolError(f"the system row {key[:80]!r} is not a namespace")
         thresholds = {
             record.namespace: record.bucket_threshold
             for record in (*table.shown.values(), *write_only_namespaces(transaction))
@@ -62,7 +62,10 @@ class KnownNamespaces:
         if self.loading is None or found in self.loading:
             raise still_loading(shown)
         if found is None:
+            for key in self.table.invalid:  # it may be the requested one
+                raise RemoteProtocolError(f"the system row {key[:80]!r} is not a namespace")
             raise missing_namespace(shown, is_edge=self.is_edge)
+        require_supported(self.table.shown[found], f"the namespace {shown[:80]!r}")
         if record is None or shown == shown.lower():  # cache only one spelling of an id
             self.ids[namespace] = found
         return found

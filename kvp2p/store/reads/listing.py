@@ -20,6 +20,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -32,13 +33,26 @@ from kvp2p.core.data.row import (
     ROW_VERSION,
     is_chunked,
     is_tombstone,
+    row_body,
     row_value_at,
 )
 from kvp2p.core.data.sites import WRITE_ONLY_PREFIX, decode_write_only
-from kvp2p.core.data.system_rows import StoredNamespace, namespace_key, shows_namespace
+from kvp2p.core.data.system_rows import (
+    StoredNamespace,
+    decode_value,
+    namespace_key,
+    shows_namespace,
+)
+from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
-from kvp2p.core.limits import FLAGS_BYTES_MAX, FLAGS_MAX, KEY_BYTES_MAX, LIST_ROWS_SCANNED_MAX
+from kvp2p.core.limits import (
+    ACCESS_CACHED_MAX,
+    FLAGS_BYTES_MAX,
+    FLAGS_MAX,
+    KEY_BYTES_MAX,
+    LIST_ROWS_SCANNED_MAX,
+)
 from kvp2p.core.state.chunk_rows import shown_of
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.store.tables.layout import NEVER
@@ -99,11 +113,19 @@ def is_missing_namespace(error: RequestError) -> bool:
 
 
 def require_namespace(transaction: ReadTransaction, namespace: NamespaceId) -> None:
-    """Raise RequestError if a namespace was deleted since it was found, or has left this edge."""
-    if not shows_namespace(transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))):
+    """Raise RequestError if a namespace cannot be read any more, although it was found."""
+    row = transaction.row(SYSTEM_NAMESPACE, namespace_key(namespace))
+    if not shows_namespace(row):
         raise missing_namespace(namespace.hex(), is_edge=transaction.enrolment is not None)
     if namespace in transaction.edge_progress.loading:
         raise still_loading(namespace.hex())
+    _require_supported_row(namespace, bytes(row))
+
+
+@lru_cache(ACCESS_CACHED_MAX)
+def _require_supported_row(namespace: NamespaceId, row: bytes) -> None:
+    if record := decode_value(row_body(row), StoredNamespace, namespace):
+        require_supported(record, f"the namespace {record.title[:80]!r}")
 
 
 def missing_namespace(name: str, *, is_edge: bool) -> RequestError:

@@ -258,7 +258,8 @@ class Replica:
     example from a read-only mount. MasterKeyError means that it cannot read the master key.
 
     On an edge, each method raises RequestError `namespace_not_held` in place of
-    `namespace_not_found`, and `not_ready` for a namespace that has not arrived completely.
+    `namespace_not_found`, and `not_ready` for a namespace that has not arrived completely. A
+    namespace that needs a later release of this library raises `upgrade_required`.
     """
 
     def __init__(
@@ -686,8 +687,10 @@ def _follow_name(view: View, name: str | bytes, watch: Watch) -> bool:
     try:
         watch.follow_title(view.resolve(name))
     except RequestError as error:
-        if not is_missing_namespace(error):
+        if error.code == "not_ready":
             return False  # an edge is still receiving it
+        if not is_missing_namespace(error):
+            raise
         is_title = isinstance(name, str) and name.lower() != watch.namespace.hex()
         if is_title and watch.wait_for_title(view.transaction, time.monotonic()):
             return False

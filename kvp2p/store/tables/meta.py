@@ -18,6 +18,8 @@ from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.system_rows import encode_value
+from kvp2p.core.data.unknown_fields import Record, needs_upgrade, record_of
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.core.formats import MapStruct
 from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, Version
@@ -28,6 +30,7 @@ from kvp2p.store.tables.records import intact_value
 from kvp2p.version import __version__
 
 T = TypeVar("T")
+_R = TypeVar("_R", bound=Record)
 
 FORMAT_VERSION: Final = 18  # raise it with each change of the layout or of an encoding
 FORMAT_KEY: Final = b"format"
@@ -113,6 +116,22 @@ def _record_field(name: bytes, kind: type[T], absent: T) -> Field[T]:
     return Field(name, msgspec.json.encode, msgspec.json.Decoder(kind).decode, absent)
 
 
+def _object_field(name: bytes, kind: type[_R], absent: T) -> Field[_R | T]:
+    """Return a field whose record keeps ignorable unknown fields. A critical one is an error."""
+
+    def encode(record: _R | T) -> bytes:
+        assert isinstance(record, Record), "an absent record is never written"
+        return encode_value(record)
+
+    def decode(raw: bytes) -> _R:
+        record = record_of(msgspec.json.decode(raw, type=dict), kind)
+        if record.critical_fields:
+            raise StoreFormatError(needs_upgrade(f"the store's {name.decode()}", record))
+        return record
+
+    return Field(name, encode, decode, absent)
+
+
 def _version_field(name: bytes) -> Field[Version]:
     return Field(name, bytes, _decode_version, VERSION_ZERO)
 
@@ -123,7 +142,7 @@ def _count_field(name: bytes) -> Field[int]:
     )
 
 
-IDENTITY: Final[Field[Identity | None]] = _record_field(b"identity", Identity, None)
+IDENTITY: Final[Field[Identity | None]] = _object_field(b"identity", Identity, None)
 EPOCH: Final = _record_field(b"epoch", Epoch, Epoch())
 POSITION: Final = _version_field(b"position")
 LOG_START: Final = _version_field(b"log_start")
@@ -155,11 +174,11 @@ CURRENT_AT: Final = _count_field(b"current_at_ms")
 TERM_VOTE: Final = _record_field(b"term_vote", TermVote, TermVote())
 DISK: Final[Field[DiskId]] = Field(b"disk", bytes, _decode_disk, ids.FIRST_DISK)
 MEMBERS: Final[Field[tuple[Member, ...]]] = _record_field(b"members", tuple[Member, ...], ())
-CREDENTIALS: Final[Field[Credentials | None]] = _record_field(
+CREDENTIALS: Final[Field[Credentials | None]] = _object_field(
     SECRET_PREFIX + b"credentials", Credentials, None
 )
-ENROLMENT: Final[Field[Enrolment | None]] = _record_field(b"enrolment", Enrolment, None)
-EDGE_PROGRESS: Final[Field[EdgeProgress]] = _record_field(
+ENROLMENT: Final[Field[Enrolment | None]] = _object_field(b"enrolment", Enrolment, None)
+EDGE_PROGRESS: Final[Field[EdgeProgress]] = _object_field(
     b"edge_progress", EdgeProgress, EdgeProgress()
 )
 

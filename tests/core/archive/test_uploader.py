@@ -484,3 +484,15 @@ def test_uploader_keeps_its_role_and_reports_it_if_only_deletes_fail() -> None:
         world.run(1, tick_ms=250)
         assert world.uploader == "a"
     assert world.progress.problem
+
+
+@pytest.mark.parametrize(("name", "uploads"), [("note?", True), ("legal_hold", False)])
+def test_uploader_keeps_an_ignorable_field_and_stops_at_a_critical_one(
+    name: str, uploads: bool
+) -> None:
+    world = started()
+    later = structs.replace(world.archive, unknown=((name, "1"),))
+    world.log.write(Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(later)))
+    world.log.put(b"k", b"v")
+    world.run(5)
+    assert (world.progress != later.progress, world.archive.unknown) == (uploads, later.unknown)

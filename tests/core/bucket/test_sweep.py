@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.bucket.keeper import ActionResult
 from kvp2p.core.bucket.keeper_state import KeeperAction, KeeperSettings, PutList
+from kvp2p.core.data.bucket_row import BUCKET_KEY, bucket_put
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome, Put, refused, unknown
 from kvp2p.core.errors import BucketError
-from kvp2p.core.ids import VERSION_ZERO
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from kvp2p.core.state.store_port import RECOUNT_DUE, WriteTransaction
 from tests.core.bucket.world import KEEP_S, LARGE, World
 from tests.core.harness import SPACE, version
@@ -242,3 +244,12 @@ def test_large_sweep_works_in_slices_and_writes_lists_of_a_limited_size() -> Non
     world.until(lambda: world.progress.swept_ms)
     assert [len(action.ids) for action in world.sent if isinstance(action, PutList)] == [2, 2, 1]
     assert len(world.progress.lists) == 1
+
+
+def test_nothing_is_removed_while_the_row_of_the_bucket_has_a_critical_field() -> None:
+    world = World()
+    name = world.orphan()
+    later = structs.replace(world.row, unknown=(("legal_hold", "true"),))
+    world.log.write(bucket_put(later, world.decoded_row(BUCKET_KEY, SYSTEM_NAMESPACE).version))
+    world.run(3 * KEEP_S)
+    assert name in world.bucket.objects

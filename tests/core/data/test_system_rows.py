@@ -21,7 +21,7 @@ from kvp2p.core.data.system_rows import (
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId
-from kvp2p.core.limits import VOTERS_MAX
+from kvp2p.core.limits import KEEP_DELETED_S_MAX, VOTERS_MAX
 from tests.core.harness import ACCOUNT, SPACE, node_id, version
 
 OTHER_ACCOUNT = AccountId(b"B" * 16)
@@ -190,25 +190,29 @@ def test_settings_row_is_decoded_again(settings: ClusterSettings) -> None:
     assert system_rows.decode_settings(system_rows.encode_settings(settings)) == settings
 
 
-@pytest.mark.parametrize(
-    "value",
-    [
-        b"{}",
-        b"[]",
-        b"[" * 100_000,
-        b'{"voters":0}',
-        b'{"voters":true}',
-        b'{"voters":[]}',
-        b'{"voters":["YQ=="]}',
-        b'{"acknowledge":3}',
-        b'{"acknowledge":0}',
-        b'{"acknowledge":["all"]}',
-        b'{"replace_after_s":0}',
-        b'{"replace_after_s":"soon"}',
-    ],
-)
+@pytest.mark.parametrize("value", [b"{}", b"[]", b"[" * 100_000])
 def test_invalid_settings_row_counts_as_the_default(value: bytes) -> None:
     assert system_rows.decode_settings(value) == ClusterSettings()
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "stand_in"),
+    [
+        ("voters", [0, True, [], ["YQ=="], {"zones": 3}], ()),
+        ("acknowledge", [3, 0, ["all"]], Acknowledge.ALL),
+        ("replace_after_s", [0, "soon"], 2**32 - 1),
+        ("keep_deleted_s", [-1, 10**12], KEEP_DELETED_S_MAX),
+    ],
+)
+def test_unreadable_setting_gets_its_safest_value_and_is_written_back(
+    name: str, values: list[object], stand_in: object
+) -> None:
+    known = ClusterSettings(5, Acknowledge.MAJORITY, 60, 70)
+    for value in values:
+        stored = json.loads(system_rows.encode_settings(known)) | {name: value}
+        settings = system_rows.decode_settings(json.dumps(stored).encode())
+        assert structs.replace(settings, unknown=()) == structs.replace(known, **{name: stand_in})
+        assert json.loads(system_rows.encode_settings(settings)) == stored
 
 
 def test_row_of_a_removed_member_has_its_node() -> None:

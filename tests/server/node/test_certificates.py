@@ -9,15 +9,20 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
+import trio
 
 from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
+    JoinTerms,
     admission,
     admitted_key,
     decode_authority,
     encode_authority,
+    join_token_key,
 )
+from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.data.row import Kind, encode_row
+from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import RequestError, StoreFormatError, StoreFull
 from kvp2p.core.ids import DISK_BYTES, SYSTEM_NAMESPACE, DiskId, NodeId, Version
 from kvp2p.core.state.apply import mark_restored
@@ -241,3 +246,17 @@ async def test_member_that_has_missed_an_added_name_still_gets_links(first: Crea
             for ends in ((present.server_context, old[1]), (old[0], present.client_context(None))):
                 for end in await connect(*ends):
                     end.close()
+
+
+async def test_join_token_with_a_critical_field_admits_nobody(first: Created) -> None:
+    terms = JoinTerms(unknown=(("only_from", '"10.0.0.0/8"'),))
+    put(first, join_token_key(bytes(32)), encode_value(terms))
+
+    async def read_index(*_: object) -> Outcome:
+        await trio.lowlevel.checkpoint()
+        return Outcome(Ending.ACKED)
+
+    with opened(first) as certificates:
+        certificates._admissions._submit = read_index
+        with pytest.raises(RequestError, match=r"the join token .*'only_from'.*upgrade"):
+            await certificates.admit(bytes(32), OTHER, OTHER_KEY, "10.0.0.1:5")

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.row import counted_bytes, is_tombstone, row_value_at
@@ -88,7 +90,7 @@ class Quotas(Feature):
         units = random.sample(list(used), random.choice((0, 1, 2)))
         limits = {unit: 1 + int(used[unit] * random.uniform(0.8, 1.3)) for unit in units}
         self._changed_ns = cluster.schedule.now_ns
-        cluster.write(host, self._put(Quota(**limits)))
+        cluster.write(host, self._put(structs.replace(Quota(), **limits)))
 
     def _put(self, quota: Quota) -> Put:
         return Put(SYSTEM_NAMESPACE, self._key, system_rows.encode_account("first", quota))

@@ -18,7 +18,12 @@ from msgspec import structs
 from kvp2p.core.data.edges import Caching, matches
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import ChunkId, row_body, row_chunks
-from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
+from kvp2p.core.data.system_rows import (
+    NAMESPACE_PREFIX,
+    StoredNamespace,
+    decode_value,
+    namespace_of_key,
+)
 from kvp2p.core.limits import CHUNKS_SWEPT_MAX
 from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction, system_rows_under
@@ -30,8 +35,9 @@ def follow_patterns(txn: WriteTransaction, patterns: tuple[str, ...]) -> None:
     if not (patterns or before.patterns or before.namespaces):
         return
     named = [
-        decode_namespace(key, row_body(row))
+        record
         for key, row in system_rows_under(txn, NAMESPACE_PREFIX)
+        if (record := decode_value(row_body(row), StoredNamespace, namespace_of_key(key)))
     ]
     cached = {
         record.namespace for record in named if matches(patterns, record, txn.identity.account)
@@ -46,7 +52,9 @@ def follow_patterns(txn: WriteTransaction, patterns: tuple[str, ...]) -> None:
             {*before.converting, *changed},
             key=lambda namespace: (namespace not in cached, namespace),
         )
-        caching = Caching(patterns, tuple(sorted(cached)), tuple(order))
+        caching = structs.replace(
+            caching, namespaces=tuple(sorted(cached)), converting=tuple(order), converted_upto=b""
+        )
     _store(txn, caching)
 
 
@@ -61,7 +69,9 @@ def convert_rows(txn: WriteTransaction, chunks: ChunkRows) -> None:
     while work < CHUNKS_SWEPT_MAX:
         found = next(txn.rows(namespace, after=upto or None), None)
         if found is None:
-            _store(txn, Caching(caching.patterns, caching.namespaces, caching.converting[1:]))
+            _store(
+                txn, structs.replace(caching, converting=caching.converting[1:], converted_upto=b"")
+            )
             return
         key, row = found
         if namespace not in caching.namespaces:

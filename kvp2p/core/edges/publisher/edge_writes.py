@@ -43,6 +43,7 @@ from kvp2p.core.data.system_rows import (
     shows_namespace,
     token_key,
 )
+from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.edges.connection import MS, NOT_WRITABLE
 from kvp2p.core.edges.events import LinkId, PublisherEffect, Submit, Transmit
 from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
@@ -210,6 +211,7 @@ def _token_of(txn: ReadTransaction, text: bytes, clock_ms: int) -> Token:
         raise RequestError("unauthorized", "unknown or revoked token") from error
     if 0 < token.expires_at * 1_000 <= clock_ms:
         raise RequestError("unauthorized", "the token has expired")
+    require_supported(token, "this token")
     return token
 
 
@@ -232,6 +234,7 @@ def _check(
         stored = _writable_namespace(txn, namespace, rights)
         if not token.allows(Permission.WRITE, namespace, stored.account, keys):
             raise RequestError("forbidden", f"the token {token.name!r} may not write here")
+        require_supported(stored, "the namespace")
         if rights.holds(stored, txn.identity.account):
             held.add(namespace)
     if any(write.namespace not in held and reads_its_key(write) for write in writes):

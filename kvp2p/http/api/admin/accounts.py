@@ -23,6 +23,7 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.system_rows import DEFAULT_QUOTA, Account, Permission, Quota
+from kvp2p.core.data.unknown_fields import with_values
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId
 from kvp2p.core.limits import ACCOUNT_NAME_CHARS_MAX, ACCOUNTS_MAX
@@ -77,9 +78,9 @@ class AdminAccounts:
                     "the first account has no quota of tokens, because its admins are those of "
                     "the cluster",
                 )
-            account = structs.replace(account, quota=_changed_quota(account.quota, changes))
+            account = with_values(account, quota=_changed_quota(account.quota, changes))
             info = account_info(view, account)
-        value = system_rows.encode_account(account.name, account.quota)
+        value = system_rows.encode_value(account)
         put = Put(
             SYSTEM_NAMESPACE,
             key,
@@ -99,13 +100,15 @@ def _changed_quota(quota: Quota, changes: Mapping[str, object]) -> Quota:
         name: getattr(DEFAULT_QUOTA, name) if value is None else value
         for name, value in changes.items()
     }
-    return structs.replace(quota, **values)
+    changed = structs.replace(quota, **values)
+    return DEFAULT_QUOTA if changed == DEFAULT_QUOTA else changed  # only this object is omitted
 
 
 def account_info(view: View, account: Account) -> AccountInfo:
     """Return an account with its usage and its quota."""
     usage = view.transaction.usage(account.account)
     quota = structs.asdict(account.quota)
+    del quota["unknown"]
     if account.account == view.transaction.identity.account:
         quota["tokens"] = None
     used = {name: getattr(usage, name) for name in quota}

@@ -12,7 +12,7 @@ import json
 import time
 from collections.abc import Callable
 
-from msgspec import UNSET, structs
+from msgspec import UNSET
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -31,6 +31,7 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, Permission
+from kvp2p.core.data.unknown_fields import with_values
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
 from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
@@ -189,13 +190,13 @@ def changed_settings(
 ) -> ClusterSettings:
     """Return the settings with the changes of a request. Raises RequestError for wrong voters."""
     if asked.voters is not UNSET:
-        settings = structs.replace(settings, voters=_checked_voters(asked.voters, members))
+        settings = with_values(settings, voters=_checked_voters(asked.voters, members))
     if asked.acknowledge is not UNSET:
-        settings = structs.replace(settings, acknowledge=ACKNOWLEDGE_NAMES[asked.acknowledge])
+        settings = with_values(settings, acknowledge=ACKNOWLEDGE_NAMES[asked.acknowledge])
     if asked.replace_after_s is not UNSET:
-        settings = structs.replace(settings, replace_after_s=asked.replace_after_s)
+        settings = with_values(settings, replace_after_s=asked.replace_after_s)
     if asked.keep_deleted_s is not UNSET:
-        settings = structs.replace(settings, keep_deleted_s=asked.keep_deleted_s)
+        settings = with_values(settings, keep_deleted_s=asked.keep_deleted_s)
     return settings
 
 

@@ -15,6 +15,7 @@ import re
 from collections.abc import Sequence
 
 import msgspec
+from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -147,9 +148,11 @@ def _setting(
     """Return the operations after which a site has these rights."""
     if known is None:
         return (site_creation(name, SiteRow(rights, Provenance(lineage))),)
+    rights = structs.replace(rights, unknown=known.row.rights.unknown)
     if known.row.rights == rights:
         return ()
-    changed = SiteRow(rights, known.row.provenance.changed(lineage))
+    provenance = known.row.provenance.changed(lineage)
+    changed = structs.replace(known.row, rights=rights, provenance=provenance)
     return site_change(name, changed, known.version)
 
 

@@ -151,11 +151,13 @@ def new_token(
 
 def _stored_scopes(
     scopes: Scopes,
-) -> tuple[frozenset[NamespaceId] | None, dict[Permission, frozenset[NamespaceId]]]:
+) -> tuple[frozenset[NamespaceId] | None, dict[str, frozenset[NamespaceId]]]:
     """Return the fields `namespaces` and `only_in` of a token. Raises RequestError."""
     limited = {permission: there for permission, there in scopes.items() if there is not None}
     namespaces = frozenset().union(*limited.values()) if len(limited) == len(scopes) else None
-    only_in = {permission: there for permission, there in limited.items() if there != namespaces}
+    only_in = {
+        permission.value: there for permission, there in limited.items() if there != namespaces
+    }
     if only_in and Permission.ADMIN in scopes:
         raise RequestError(
             "bad_request",
@@ -176,7 +178,7 @@ def _stored_scopes(
 def grouped_scopes(token: Token) -> dict[frozenset[NamespaceId] | None, list[Permission]]:
     """Return the permissions of a token, grouped by the namespaces in which they hold."""
     groups: dict[frozenset[NamespaceId] | None, list[Permission]] = {}
-    for permission in sorted(token.permissions):
+    for permission in sorted(known for known in Permission if known in token.permissions):
         groups.setdefault(token.only_in.get(permission, token.namespaces), []).append(permission)
     return groups
 
@@ -312,7 +314,7 @@ def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
         addresses=list(token.addresses),
         prefixes=[prefix.decode("utf-8", "replace") for prefix in token.prefixes],
         only_in={
-            permission.value: sorted(namespace.hex() for namespace in there)
+            permission: sorted(namespace.hex() for namespace in there)
             for permission, there in token.only_in.items()
         },
         ancestors=[ancestor.token_id for ancestor in token.ancestors],

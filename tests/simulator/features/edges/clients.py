@@ -48,6 +48,9 @@ from tests.simulator.world.virtual_time import MS
 _THINK_MS: Final = 300
 _UPLOAD_MS: Final = 120_000  # more than the chunks of a value can take
 _WRITES_FROM: Final = 1_000_000  # the cluster numbers the writes of its own clients from 1 on
+_CRITICAL: Final = (("hours", "[9, 17]"),)
+# Some tokens have the fields of a later release.
+_LATER_FIELDS: Final = {1: (("note?", "1"),), 3: _CRITICAL}
 _TOKENS_MAX: Final = 4
 
 
@@ -118,6 +121,7 @@ class EdgeClients:
             namespaces=namespaces,
             expires_at=0,
             created_ms=0,
+            unknown=_LATER_FIELDS.get(len(self._tokens) % 6, ()),
         )
         cluster.write(host, Put(SYSTEM_NAMESPACE, *encode_token(token)))
 
@@ -272,7 +276,7 @@ class EdgeClients:
         states = [log.states[first], *(state for _, state in log.between(first, version))]
         if self._cluster.recorder.ledger.may_fork:
             states = list(log.states.values())
-        if token is not None and token.allows(Permission.WRITE, namespace, None):
+        if token and token.unknown != _CRITICAL and token.allows(Permission.WRITE, namespace, None):
             for state in states:
                 rights = state.rights_of(write.edge.name, write.edge.public_key) or NO_RIGHTS
                 writable = state.matching(rights.write + rights.write_only)

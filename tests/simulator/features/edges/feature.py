@@ -12,6 +12,7 @@ Keeps true: it reports a violation of L unless, in this order,
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -315,13 +316,17 @@ class Edges(Feature):
 def _live_rows(txn: ReadTransaction) -> dict[RowKey, bytes]:
     """Return the values of a store, without the revocations of sites, which only some edges get.
 
-    Of a token it returns the version, because an edge has a shorter list of its namespaces.
+    Of a token it returns the version and the names of the fields, because an edge has a shorter
+    list of its namespaces.
     """
     found = {}
     for namespace, key, row in txn.all_rows():
         system_key = key if namespace == SYSTEM_NAMESPACE else b""
         if is_value(row) and not (system_key.startswith(REVOKED_PREFIX) and key.count(b"/") > 1):
-            found[namespace, key] = row[ROW_VERSION] if system_key.startswith(TOKEN_PREFIX) else row
+            found[namespace, key] = row
+            if system_key.startswith(TOKEN_PREFIX):
+                names = " ".join(json.loads(row[ROW_HEAD_BYTES:]))
+                found[namespace, key] = row[ROW_VERSION] + names.encode()
     return found
 
 

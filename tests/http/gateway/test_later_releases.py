@@ -1,0 +1,89 @@
+"""A gateway and a `Replica` meet tokens, namespaces and requests of a later release."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kvp2p.core.data.operations import Put, RenameNamespace
+from kvp2p.core.data.row import row_body
+from kvp2p.core.data.system_rows import hash_token, namespace_key, token_key
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.store.reads.listing import page_of
+from kvp2p.store.reads.replica import Replica
+from tests.http.gateway.event_streams import watching
+from tests.http.gateway.rig import ACCOUNT, ADMIN, NAMESPACE, Writer, request, rig
+from tests.http.gateway.test_binding import binding
+from tests.http.gateway.test_browsers import url_token
+
+TOKEN_ROW, NAMESPACE_ROW = token_key(hash_token(ADMIN)), namespace_key(NAMESPACE)
+REST = f"/client/v4/accounts/{ACCOUNT.hex()}/storage/kv/namespaces/{NAMESPACE.hex()}"
+
+
+def stored(writer: Writer, key: bytes) -> dict[str, object]:
+    with writer.store.read() as txn:
+        return dict(json.loads(row_body(txn.row(SYSTEM_NAMESPACE, key) or b"")))
+
+
+def add_fields(writer: Writer, key: bytes, fields: dict[str, object]) -> None:
+    writer.write(Put(SYSTEM_NAMESPACE, key, json.dumps(stored(writer, key) | fields).encode()))
+
+
+@pytest.mark.parametrize("row", [TOKEN_ROW, NAMESPACE_ROW], ids=["token", "namespace"])
+async def test_critical_field_stops_each_kind_of_request_and_an_ignorable_one_does_not(
+    short_tmp_path: Path, row: bytes
+) -> None:
+    async with rig(short_tmp_path) as r:
+        r.writer.put(b"f/k", b"1")
+        requests = [
+            *[request("GET", "/v1/words/f/k", token=ADMIN)] * 3,  # the later ones are repeated GETs
+            request("GET", f"/v1/words/f/k?token={await url_token(r)}", token=None),
+            request("GET", "/v1/words", token=ADMIN),
+            request("GET", "/v1/words/f/k?history", token=ADMIN),
+            request("GET", f"{REST}/values/f%2Fk", token=ADMIN),
+            request("PUT", "/v1/words/other", b"1", token=ADMIN),
+            request("DELETE", "/v1/words/other", token=ADMIN),
+            binding("GET", "/f%2Fk?urlencoded=true"),
+            binding("PUT", "/other?urlencoded=true", b"1"),
+        ]
+        add_fields(r.writer, row, {"note?": 1})
+        async with await r.connect() as wire, watching(r, "&prefix=f", ADMIN) as stream:
+            for sent in requests:
+                assert (await wire.ask(sent)).status < 300, sent
+            await stream.until_ready()
+            add_fields(r.writer, row, {"hours": [9, 17]})
+            r.writer.put(b"f/secret", b"2")
+            assert (await stream.next()).data["code"] == "upgrade_required"
+            assert (await wire.ask(requests[0])).json["error"]["code"] == "upgrade_required"
+        for sent in (*requests, request("GET", "/v1/words/absent", token=ADMIN)):
+            async with await r.connect() as wire:
+                reply = await wire.ask(sent)
+            assert reply.status == 421, sent
+            assert b"upgrade kvp2p on this node" in reply.body
+
+
+@pytest.mark.parametrize("fields", [{"codec": "zstd"}, {"bucket_threshold": "auto"}])
+async def test_replica_says_to_upgrade_for_one_namespace_and_reads_the_others(
+    short_tmp_path: Path, fields: dict[str, object]
+) -> None:
+    async with rig(short_tmp_path, node_runs=False) as r:
+        r.writer.put(b"k", b"1")
+        with Replica(short_tmp_path) as replica:
+            watch = replica.watch("words")
+            assert [next(watch).event, next(watch).event] == ["put", "ready"]
+            assert replica.get("words", "k") == b"1"
+            add_fields(r.writer, NAMESPACE_ROW, fields)
+            with r.writer.store.read() as txn:
+                for read in (
+                    lambda: replica.get("words", "k"),
+                    lambda: replica.get(NAMESPACE, "absent"),
+                    lambda: replica.list("words"),
+                    lambda: page_of(txn, NAMESPACE, b"", 1, None, replica.now),
+                    lambda: next(watch),
+                ):
+                    with pytest.raises(RequestError, match="upgrade kvp2p"):
+                        read()
+            assert replica.get("other", "k") is None
+        r.writer.write(RenameNamespace(NAMESPACE, "renamed"))
+        assert stored(r.writer, NAMESPACE_ROW).items() >= (fields | {"title": "renamed"}).items()
