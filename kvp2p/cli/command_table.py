@@ -140,8 +140,9 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
         },
     ),
     "cluster": ListedGroup(
-        "Manage the certificate authority.",
+        "Complete an upgrade, and manage the certificate authority.",
         {
+            "finalize": ListedCommand("cluster.finalize"),
             "ca": ListedCommand("cluster.show_authority", only_reads=True),
             "rotate-ca": ListedCommand("cluster.rotate_authority"),
         },

@@ -138,11 +138,9 @@ class _Command(click.Command):
 
 def _print_version(context: click.Context, _option: click.Parameter, is_asked: bool) -> None:
     if is_asked and not context.resilient_parsing:
-        from kvp2p.core.wire.mesh_format import WIRE_VERSION
-        from kvp2p.store.tables.meta import FORMAT_VERSION
-        from kvp2p.version import __version__
+        from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS, __version__
 
-        formats = f"wire version {WIRE_VERSION}, store format {FORMAT_VERSION}"
+        formats = f"cluster version {CLUSTER_VERSIONS}, edge protocol {EDGE_PROTOCOLS}"
         sys.stdout.write(f"kvp2p {__version__} ({formats})\n")
         context.exit()
 
@@ -177,7 +175,7 @@ def program() -> click.Group:
         is_eager=True,
         expose_value=False,
         callback=_print_version,
-        help="Print the release, its wire version and its store format.",
+        help="Print the release, and the versions that it supports.",
     )
     return _Group(
         "kvp2p",

@@ -16,8 +16,7 @@ class Health(Struct, kw_only=True):
     name: str
     node_id: str
     cluster_id: str
-    version: str = ""
-    wire_version: int = 0
+    release: str = ""
     data_url: str = ""
     through_proxy: bool = False  # whether the request had the header X-Forwarded-For
     is_edge: bool = False
@@ -195,8 +194,9 @@ class NodeStatus(Struct, kw_only=True):
     node_id: str = ""
     cluster_id: str = ""
     account_id: str = ""
-    version: str = ""
-    wire_version: int = 0  # of the protocol between nodes
+    release: str = ""
+    cluster_version: int = 0  # the one that the node has applied
+    newest_cluster_version: int = 0  # that its release supports
     # Leadership
     leader: bool = False
     role: str = ""
@@ -333,7 +333,7 @@ class EdgeInfo(EdgeSettings, kw_only=True):
     upstream: str | None = None  # the name of a member or of an edge
     lag_ms: int | None = None
     silent_ms: int | None = None
-    version: str = ""
+    release: str = ""
     newest_cluster_version: int | None = None  # the newest one that its release supports
     edge_protocol: int | None = None  # likewise
     signing_key: str | None = None  # the one that it trusts: `present`, `old` or `unknown`
@@ -366,6 +366,7 @@ class EdgeTotals(Struct, kw_only=True):
     edges: int = 0
     sites: int = 0
     states: dict[str, int] = {}
+    releases: dict[str, int] = {}  # how many edges report each
     copied: int = 0
     copied_names: list[str] = []
     beyond_fork: int = 0
@@ -408,6 +409,19 @@ class SettingsInfo(Struct, kw_only=True):
     acknowledge: str
     replace_after_s: int
     keep_deleted_s: int
+
+
+class Finalization(Struct, kw_only=True):
+    """The cluster version before and after `finalize`, and the edges that lack what it brings.
+
+    `older_edges` report a release that does not support the version. They keep working, without
+    its new features. `unknown_edges` have sent no report since the members started.
+    """
+
+    previous_cluster_version: int
+    cluster_version: int
+    older_edges: list[str]
+    unknown_edges: list[str]
 
 
 class DeletedNamespace(Struct, kw_only=True):

@@ -128,6 +128,12 @@ class RotationRequest(AdminRequest, frozen=True):
     remove_names: tuple[str, ...] = field(name="remove_names", default=())
 
 
+class FinalizeRequest(AdminRequest, frozen=True):
+    """With `dry_run`, the answer says what would happen, and nothing changes."""
+
+    dry_run: bool = field(name="dry_run", default=False)
+
+
 class SiteRequest(AdminRequest, frozen=True):
     """All rights of a site. A pattern is an id, or a title in which * matches any text.
 

@@ -36,6 +36,7 @@ from __future__ import annotations
 from typing import ClassVar, Literal
 
 from kvp2p.core.ids import NamespaceId
+from kvp2p.version import VersionRange
 
 Applied = Literal["no", "yes", "unknown"]
 Blame = Literal["caller", "peer", "us", "world"]
@@ -71,7 +72,7 @@ class HandshakeRefused(RemoteProtocolError):
     `by_peer` is True if the peer rejected this node. `reason` is one of the fixed words of
     `net/members/handshake.py`. If two processes run with one node id, `addresses` has the address
     of the process that keeps its links, then that of the rejected process. If the two nodes have no
-    wire version in common, `versions` has the lowest and the highest one of the peer.
+    cluster version in common, `versions` has those of the peer.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class HandshakeRefused(RemoteProtocolError):
         message: str,
         by_peer: bool = False,
         addresses: tuple[str, str] | None = None,
-        versions: tuple[int, int] | None = None,
+        versions: VersionRange | None = None,
     ) -> None:
         super().__init__(message)
         self.reason = reason

@@ -74,6 +74,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "shortens_time": ErrorStatus(
         409, "backups or the archive would reach back less far; `may_shorten` allows that"
     ),
+    "upgrade_incomplete": ErrorStatus(409, "a member is too old for `finalize`, or is silent"),
     "namespace_not_empty": ErrorStatus(409, "deleting a namespace with keys needs `?recursive`"),
     "title_taken": ErrorStatus(409, "another namespace has this title"),
     "not_a_counter": ErrorStatus(

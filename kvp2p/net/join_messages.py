@@ -2,6 +2,8 @@
 
 Decides: their fields and limits. They are arrays in CBOR. Their tags differ from those of
 `members/handshake.py`, because both use the mesh port.
+Keeps true: the first message and all answers can grow by fields at their end, which an older
+release ignores. A request cannot, because an ignored field could be a restriction.
 """
 
 from __future__ import annotations
@@ -14,12 +16,11 @@ from kvp2p.core.formats import (
     ArrayStruct,
     ClusterField,
     NodeField,
-    Unsigned,
     exact_length,
     length,
 )
 from kvp2p.core.wire.array_codec import ArrayCodec
-from kvp2p.net.members.handshake import KEY_BYTES, WordField
+from kvp2p.net.members.handshake import KEY_BYTES, VersionNumber, WordField
 
 SECRET_BYTES: Final = 32
 ANSWER_BYTES_MAX: Final = 65_536  # the authority with its predecessors has a few KB
@@ -29,14 +30,16 @@ _Secret = Annotated[bytes, exact_length(SECRET_BYTES)]
 _Reason = Annotated[str, length(0, REASON_CHARS_MAX)]
 
 
-class AskAuthority(ArrayStruct, frozen=True, tag=5):
-    """The first message of a new machine."""
+class AskAuthority(ArrayStruct, frozen=True, tag=5, forbid_unknown_fields=False):
+    """The first message of a new machine, with its edge protocols or its cluster versions."""
 
     protocol: WordField
-    wire_version: Unsigned
+    is_edge: bool
+    oldest_version: VersionNumber
+    newest_version: VersionNumber
 
 
-class AuthorityAnswer(ArrayStruct, frozen=True, tag=6):
+class AuthorityAnswer(ArrayStruct, frozen=True, tag=6, forbid_unknown_fields=False):
     """The certificate of the cluster's authority, in PEM."""
 
     certificate: str
@@ -59,7 +62,7 @@ class JoinAsEdge(ArrayStruct, frozen=True, tag=10):
     replaces: bool
 
 
-class Welcome(ArrayStruct, frozen=True, tag=8):
+class Welcome(ArrayStruct, frozen=True, tag=8, forbid_unknown_fields=False):
     """What a new member needs to know. `authority` is the value of the authority row."""
 
     cluster: ClusterField
@@ -68,7 +71,7 @@ class Welcome(ArrayStruct, frozen=True, tag=8):
     authority: bytes
 
 
-class EdgeWelcome(ArrayStruct, frozen=True, tag=12):
+class EdgeWelcome(ArrayStruct, frozen=True, tag=12, forbid_unknown_fields=False):
     """What a new edge needs to know. `enrolment` is an `Enrolment` in JSON. Nothing is secret."""
 
     cluster: ClusterField
@@ -76,13 +79,13 @@ class EdgeWelcome(ArrayStruct, frozen=True, tag=12):
     enrolment: bytes
 
 
-class JoinRefusal(ArrayStruct, frozen=True, tag=9):
+class JoinRefusal(ArrayStruct, frozen=True, tag=9, forbid_unknown_fields=False):
     """The cluster does not admit the machine."""
 
     reason: _Reason
 
 
-class JoinLater(ArrayStruct, frozen=True, tag=11):
+class JoinLater(ArrayStruct, frozen=True, tag=11, forbid_unknown_fields=False):
     """The member cannot admit the machine now."""
 
     reason: _Reason

@@ -2,7 +2,7 @@
 
     new machine                                        member
     TLS, still without certificates         <--->
-    ask: wire version                        --->
+    ask: the versions of its release         --->
                                             <---       authority: its certificate
     checks the authority's fingerprint, and
     that the member's certificate is from it
@@ -46,7 +46,6 @@ from kvp2p.core.errors import (
 )
 from kvp2p.core.ids import AccountId, ClusterId, NodeId
 from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.edges.tunnels import RelayBusy, open_way
 from kvp2p.net.join_messages import (
@@ -64,11 +63,11 @@ from kvp2p.net.join_messages import (
     Welcome,
 )
 from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_outgoing
-from kvp2p.net.members.handshake import CHECKS, PROTOCOL, Refusal
+from kvp2p.net.members.handshake import PROTOCOL, Refusal
 from kvp2p.net.tls.contexts import joining_context
 from kvp2p.net.websocket_transport import Transport, upgrade_client
+from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS, VersionRange, __version__
 
-VERSION: Final = WIRE_VERSION  # a node of another version could join, but never open a link
 _FINGERPRINT_BYTES: Final = 32
 _SECRET_MARK: Final = "kvj_"  # by this mark, the audit log and other tools find secrets
 _EDGE_MARK: Final = "edge"
@@ -246,7 +245,8 @@ async def _check_authority(transport: Transport, token: JoinToken) -> None:
     """Raise ConfigError unless the other end has a certificate from the token's authority."""
     from kvp2p.net.tls.authority import is_issued_by
 
-    await _send(transport, AskAuthority(PROTOCOL, VERSION))
+    versions = EDGE_PROTOCOLS if token.is_for_edges else CLUSTER_VERSIONS
+    await _send(transport, AskAuthority(PROTOCOL, token.is_for_edges, *versions))
     authority = _answer(await transport.receive(), AuthorityAnswer)
     # Decode the text only once. Two decoders could find two different certificates in it, and an
     # attacker could let each check see the certificate that it expects.
@@ -308,12 +308,13 @@ async def serve_joining(
             raise RemoteProtocolError(_ONLY_JOIN)
         if ask.protocol != PROTOCOL:
             raise RemoteProtocolError("the join request has another protocol")
-        if ask.wire_version != VERSION:
-            problem = f"the new machine has wire version {ask.wire_version} instead of {VERSION}"
-            await _send(transport, JoinRefusal(f"{problem}; {CHECKS[Refusal.OTHER_VERSION]}"))
-            raise RemoteProtocolError(problem)
         await _send(transport, AuthorityAnswer(security.authority_certificate))
-        admit = _admission(await transport.receive(), security)
+        request = await transport.receive()
+        # Refuse only now: the machine has checked this member, so it can trust the reason.
+        if problem := _version_problem(ask, security.cluster_version):
+            await _send(transport, JoinRefusal(problem))
+            raise HandshakeRefused(Refusal.OTHER_VERSION, problem)
+        admit = _admission(request, security)
         time_limit.deadline = trio.current_time() + JOIN_SECONDS
         try:
             welcome = await admit(remote)
@@ -324,8 +325,23 @@ async def serve_joining(
             await _send(transport, welcome)
         with suppress(LinkClosed), trio.move_on_after(_CLOSING_SECONDS):
             await transport.receive()  # the new machine closes the connection
+    except HandshakeRefused:
+        raise
     except RemoteProtocolError as error:
         raise HandshakeRefused(Refusal.NO_CERTIFICATE, str(error)) from error
+
+
+def _version_problem(ask: AskAuthority, cluster_version: int) -> str:
+    """Return why a machine could never open a link after it has joined, or ""."""
+    offered = VersionRange(ask.oldest_version, ask.newest_version)
+    needed = EDGE_PROTOCOLS if ask.is_edge else VersionRange(cluster_version, cluster_version)
+    if max(offered.oldest, needed.oldest) <= min(offered.newest, needed.newest):
+        return ""
+    what = "edge protocol" if ask.is_edge else "cluster version"
+    return (
+        f"the new machine supports {what} {offered}, and the cluster {needed}. Install the release "
+        f"of its members, {__version__}, and try again. The join token was not used"
+    )
 
 
 def _admission(data: bytes, security: LinkSecurity) -> Callable[[str], Awaitable[JoinMessage]]:

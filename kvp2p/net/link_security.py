@@ -83,6 +83,10 @@ class LinkSecurity(Protocol):
     def authority_certificate(self) -> str:
         """The certificate of the cluster's authority, in PEM."""
 
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version that this member has applied."""
+
 
 @contextmanager
 def place_in(places: Places[trio.CancelScope], address: str) -> Iterator[trio.CancelScope]:

@@ -17,14 +17,14 @@ from kvp2p.cli.session import Session
 from kvp2p.cli.standard_streams import Stdout
 from kvp2p.client.admin_documents import MemberInfo, NodeStatus
 from kvp2p.client.status.report import is_edge_well, remarks_about_edge
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
-from kvp2p.store.tables.meta import FORMAT_VERSION
+from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS
 from tests.cli.test_leader import add_members
 
 Run = Callable[..., Any]
 Node = Any
 
 ANOTHER = "a different node answers at the advertised address"
+RELEASE = "The release is 0.1.0, and the cluster version is 1."
 ALONE = "n1 leads. Writes stop if it is lost; with three members, they would go on."
 AWKWARD_KEYS = [
     "..x",
@@ -395,6 +395,7 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
             "n2 (22222222): no answer over the links.\n"
             "1 of 2 members does not answer. To remove a member that is lost for good, run "
             "`kvp2p member remove NODE`.\n"
+            f"{RELEASE}\n"
             "n1 leads. Writes stop if it is lost; with a third member, they would go on.\n"
             f"The console is at {node.url}/console/\n"
         )
@@ -426,10 +427,10 @@ def test_status_says_that_nodes_with_the_same_data_are_equal(kvp2p: Run, node: N
     one = {"name": "n1", "data_url": node.url, "node_id": "1" * 32}
     node.members = [one]
     console = f"The console is at {node.url}/console/\n"
-    assert kvp2p("status").err == f"The only member answers.\n{ALONE}\n{console}"
+    assert kvp2p("status").err == f"The only member answers.\n{RELEASE}\n{ALONE}\n{console}"
     node.members = [{**one, "name": "n0"}, one]
     same = "All members have the same data."
-    assert kvp2p("status").err == f"All 2 members answer.\n{ALONE}\n{same}\n{console}"
+    assert kvp2p("status").err == f"All 2 members answer.\n{RELEASE}\n{ALONE}\n{same}\n{console}"
 
 
 @pytest.mark.slow
@@ -440,7 +441,7 @@ def test_status_does_not_call_nodes_equal_while_large_values_are_missing(
     node.members = [one, {**one, "name": "n2"}]
     node.says = {"pending_values": 2}
     told = kvp2p("status").err.splitlines()
-    assert told[2:-1] == [
+    assert told[3:-1] == [
         f"{name} still lacks parts of 2 large values, and shows the previous values until they "
         "arrive."
         for name in ("n1", "n2")
@@ -453,7 +454,7 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     node.members = [one, {**one, "name": "n2"}]
     node.says = {"leader": False, "takes_writes": False, "write_refusal": "no leader is known"}
     node.has_other_hash_each_time = True
-    assert kvp2p("status").err.splitlines()[1:-1] == [
+    assert kvp2p("status").err.splitlines()[2:-1] == [
         "n1 and n2 take no writes: no leader is known.",
         "No node accepts writes. Reads still work.",
         "Members at the same POSITION have a different HASH: run `kvp2p scrub` at each member.",
@@ -489,7 +490,7 @@ def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> N
     node.members = [one, {**one, "name": "n2"}]
     node.has_writes_between_answers = True
     told = kvp2p("status").err.splitlines()
-    assert told[2:-1] == [
+    assert told[3:-1] == [
         "The members are not equal at this moment. LAG shows which ones are behind.",
     ]
 
@@ -717,9 +718,8 @@ def test_help_explains_the_permissions(kvp2p: Run) -> None:
 
 
 def test_version_is_printed_without_a_node(kvp2p: Run, node: Node) -> None:
-    assert kvp2p("--version").out.decode() == (
-        f"kvp2p {__version__} (wire version {WIRE_VERSION}, store format {FORMAT_VERSION})\n"
-    )
+    versions = f"cluster version {CLUSTER_VERSIONS}, edge protocol {EDGE_PROTOCOLS}"
+    assert kvp2p("--version").out.decode() == f"kvp2p {__version__} ({versions})\n"
     assert node.requests == []
 
 

@@ -37,7 +37,7 @@ def add(cli: Cli, *edges: SampleEdge) -> None:
     """Admit edges, let them report, and wait until n2 shows the reports."""
     admit(cli.cluster.node("n1"), edges)
     report(cli.cluster.state.nodes, edges)
-    wait_until(lambda: all(edge["version"] for edge in listed(cli, "--site", str(edges[0].site))))
+    wait_until(lambda: all(edge["release"] for edge in listed(cli, "--site", str(edges[0].site))))
 
 
 def listed(cli: Cli, *options: str) -> Any:

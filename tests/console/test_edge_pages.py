@@ -39,7 +39,7 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     page: Page, node: Node, cluster: Cluster
 ) -> None:
     report(cluster.state.nodes, EDGES)
-    wait_until(lambda: all(edge["version"] for edge in node.admin("GET", "edges")["edges"]))
+    wait_until(lambda: all(edge["release"] for edge in node.admin("GET", "edges")["edges"]))
     # On a busy machine, the first reports are too old by now.
     paris = [edge for edge in EDGES if edge.site == "paris-1"]
     report(cluster.state.nodes, [*EDGES[::20], *paris])

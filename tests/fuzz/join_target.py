@@ -45,7 +45,6 @@ from kvp2p.net.join_messages import (
     Welcome,
 )
 from kvp2p.net.joining import (
-    VERSION,
     JoinToken,
     _converse,
     _converse_as_edge,
@@ -58,6 +57,7 @@ from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue
 from kvp2p.net.tls.contexts import joining_context, link_server_context, public_key_in
 from kvp2p.net.websocket_transport import Transport, upgrade_server
+from kvp2p.version import CLUSTER_VERSIONS
 
 _SECRET: Final = b"s" * SECRET_BYTES
 _NODE: Final = NodeId(b"n" * 16)
@@ -153,6 +153,7 @@ class _Security:
     """The certificates of a member. It admits nodes that know the secret."""
 
     authority_certificate = property(lambda _: _own().authority)
+    cluster_version = CLUSTER_VERSIONS.newest
     server_context = property(lambda _: _own().context)
 
     def client_context(self, node: NodeId | None) -> ssl.SSLContext | None:
@@ -235,7 +236,7 @@ def _with_lengths(side: int, *messages: bytes) -> bytes:
 
 def join_seeds() -> list[bytes]:
     """Return complete and refused requests to begin with."""
-    ask = JOIN_CODEC.encode(AskAuthority(PROTOCOL, VERSION))
+    ask = JOIN_CODEC.encode(AskAuthority(PROTOCOL, False, *CLUSTER_VERSIONS))
     welcome = JOIN_CODEC.encode(_welcome())
     return [
         _with_lengths(0, ask, JOIN_CODEC.encode(JoinAsMember(_SECRET, _NODE, b"key"))),

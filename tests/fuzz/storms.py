@@ -37,9 +37,9 @@ from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import VERSION_ZERO, NodeId, moved_version
 from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.net.join_messages import JOIN_CODEC, SECRET_BYTES, AskAuthority, JoinAsMember
-from kvp2p.net.joining import VERSION
 from kvp2p.net.members.handshake import PROTOCOL
 from kvp2p.net.tls.contexts import joining_context
+from kvp2p.version import CLUSTER_VERSIONS
 from tests.fuzz.http_target import seeds
 from tests.fuzz.mutation import mutate
 from tests.system.bad_input.by_hand import (
@@ -221,7 +221,7 @@ async def _stop_in_tls(cluster: Cluster) -> None:
 async def _guess_tokens(cluster: Cluster) -> None:
     """Try to join with random join tokens."""
     context = joining_context()
-    ask = JOIN_CODEC.encode(AskAuthority(PROTOCOL, VERSION))
+    ask = JOIN_CODEC.encode(AskAuthority(PROTOCOL, False, *CLUSTER_VERSIONS))
 
     async def act() -> None:
         async with upgraded(cluster, context) as link:

@@ -14,7 +14,7 @@ from kvp2p.core.data.edges import Address, Enrolment, Succession
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import ConfigError, LinkClosed, RequestError
 from kvp2p.core.ids import AccountId, NodeId
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.core.wire import cbor
 from kvp2p.net import joining
 from kvp2p.net.edges.tunnels import Tunnels
 from kvp2p.net.join_messages import (
@@ -40,6 +40,7 @@ from kvp2p.net.members.mesh import Mesh
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.authority import create_authority
+from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS
 from tests.net.hosts import CLUSTER, DATA_URL, KEY, RecordingHost, node_id
 from tests.net.tls import connections
 from tests.net.tls.connections import AUTHORITY, contexts
@@ -56,6 +57,7 @@ class Security:
     def __init__(self, authority: Authority = AUTHORITY, shown: Authority = AUTHORITY) -> None:
         self.server_context: ssl.SSLContext = contexts(node_id("a"), authority)[0]
         self.authority_certificate = shown.certificate
+        self.cluster_version = CLUSTER_VERSIONS.newest
         self.admitted: dict[NodeId, bytes] = {}
         self.edges: list[EdgeRequest] = []
         self.failures: list[Exception] = []  # of the next requests of edges
@@ -192,14 +194,29 @@ async def test_secret_is_not_sent_to_somebody_who_only_shows_the_right_authority
     assert security.asked == 0
 
 
-async def test_machine_of_another_wire_version_learns_both_versions() -> None:
+async def test_member_that_is_too_old_learns_both_versions_but_an_edge_joins() -> None:
+    security = Security()
+    security.cluster_version = 99
+    async with member(security) as token:
+        both = f"refuses: .* cluster version {CLUSTER_VERSIONS}, and the cluster 99. Install"
+        with pytest.raises(ConfigError, match=both):
+            await _join(token, node_id("b"), b"key")
+        assert security.asked == 0
+        await _join_as_edge(token._replace(is_for_edges=True), EdgeRequest("till", b"k" * 32))
+    assert len(security.edges) == 1
+
+
+async def test_edge_of_a_much_later_release_learns_both_protocols() -> None:
+    """Its first message has a further field, and its request has an unknown form."""
     security = Security()
     async with member(security) as token, trio.open_nursery() as nursery:
         transport = await _connect(nursery, token)
-        await transport.send(JOIN_CODEC.encode(AskAuthority(PROTOCOL, WIRE_VERSION + 1)))
-        both = f"has wire version {WIRE_VERSION + 1} instead of {WIRE_VERSION}; run the same"
-        with pytest.raises(ConfigError, match=both):
-            _answer(await transport.receive(), AuthorityAnswer)
+        ask = JOIN_CODEC.to_array(AskAuthority(PROTOCOL, True, 98, 99))
+        await transport.send(cbor.encode([*ask, "more"]))
+        _answer(await transport.receive(), AuthorityAnswer)
+        await transport.send(b"unknown")
+        with pytest.raises(ConfigError, match=f"l 98 to 99, and the cluster {EDGE_PROTOCOLS}. "):
+            _answer(await transport.receive(), Welcome)
         await transport.close()
         nursery.cancel_scope.cancel()
     assert security.asked == 0

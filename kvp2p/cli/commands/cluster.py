@@ -1,4 +1,4 @@
-"""`kvp2p status`, `member`, `join-token` and `cluster`: the members and their authority.
+"""`kvp2p status`, `member`, `join-token` and `cluster`: the members, their version and authority.
 
 Decides: the exit code of `status`. Its table and the sentences below it come from `client/status/`.
 `join-token create` and `cluster ca` print only the token or the certificates to stdout, so that
@@ -22,12 +22,14 @@ from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import (
     AuthorityInfo,
+    Finalization,
     JoinTokenInfo,
     JoinTokenList,
     ListedMember,
     NewJoinToken,
 )
-from kvp2p.client.admin_requests import JoinTokenRequest, RotationRequest
+from kvp2p.client.admin_requests import FinalizeRequest, JoinTokenRequest, RotationRequest
+from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S
 from kvp2p.client.status.report import (
     COLUMNS,
@@ -320,6 +322,52 @@ def revoke_join_token(
         return
     for line in (f"Revoked the join token {token_id}.", *describe_left(grants, token_id)):
         say(line)
+
+
+@with_session
+def finalize(
+    session: Session,
+    dry_run: Annotated[
+        bool, Option("--dry-run", help="Only say what would happen, and change nothing.")
+    ] = False,
+    yes: Yes = False,
+) -> None:
+    """Complete an upgrade: raise the cluster version, so that new features can be used.
+
+    Until then, the members write only what the release before can read, and each can go back to
+    it. Afterwards none can, and neither can an upgraded edge that has heard of it.
+
+    All members must answer, and support the new version. Edges of older releases keep working,
+    without the new features. This command names them. Make a backup first.
+
+    Examples:
+      kvp2p cluster finalize --dry-run
+      kvp2p cluster finalize
+    """
+    result = session.ask(Finalization, "POST", "/cluster/finalize", FinalizeRequest(dry_run=True))
+    present, target = result.previous_cluster_version, result.cluster_version
+    if target == present:
+        newest = "the newest that its members support. Nothing was changed"
+        report(session, result, f"The cluster version is {present}, {newest}.")
+        return
+    for names, what in (
+        (result.older_edges, f"do not support cluster version {target}"),
+        (result.unknown_edges, "have not reported their release"),
+    ):
+        if names:
+            say(f"Edges that {what}: {some_of(names, len(names))}.")
+    if result.older_edges or result.unknown_edges:
+        say("An older edge keeps working, without the new features. `kvp2p edge list` shows all.")
+    if dry_run:
+        report(session, result, f"The cluster version would rise from {present} to {target}.")
+        return
+    if not yes:
+        confirm(
+            f"Raise the cluster version from {present} to {target}? No member can go back then.",
+            "nothing was changed",
+        )
+    result = session.ask(Finalization, "POST", "/cluster/finalize", FinalizeRequest())
+    report(session, result, f"The cluster version is now {result.cluster_version}.")
 
 
 @with_session

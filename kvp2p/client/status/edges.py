@@ -15,7 +15,7 @@ from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.core.data.sites import Rights
 
 LIST_COLUMNS: Final = (
-    *("EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "VERSION"),
+    *("EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "RELEASE"),
     "PROBLEM",
 )
 _NAMED_MAX: Final = 5
@@ -30,7 +30,7 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
         edge.upstream or "-",
         "?" if edge.lag_ms is None else shown_duration(edge.lag_ms),
         "-" if edge.silent_ms is None else f"{shown_duration(edge.silent_ms)} ago",
-        edge.version or "-",
+        edge.release or "-",
         "; ".join(filter(None, dict.fromkeys([edge.why_behind, *edge.problems]))) or "-",
     )
 
@@ -55,6 +55,9 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
     sites = f" in {counted(summary.sites, 'site')}" if summary.sites else ""
     states = ", ".join(f"{count} {state}" for state, count in summary.states.items() if count)
     yield f"{counted(summary.edges, 'edge')}{sites}: {states}, by their own reports.", False
+    if releases := sorted(summary.releases.items()):
+        parts = (f"{release} on {counted(count, 'edge')}" for release, count in releases)
+        yield f"Their {'releases are' if releases[1:] else 'release is'} {', '.join(parts)}.", False
     if summary.unanswered:
         lacking = f"The reports that reach {listed(summary.unanswered)} are missing."
         yield f"{lacking} No edge is forgotten until all members answer.", False

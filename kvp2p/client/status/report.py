@@ -30,6 +30,7 @@ from kvp2p.client.status.members import (
     unlinked_pairs,
 )
 from kvp2p.client.status.quotas import describe_quotas
+from kvp2p.client.status.releases import describe_releases
 from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.core.ids import Version, version_stamp, version_term
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
@@ -107,7 +108,8 @@ def remarks_about(
     yield from map(Remark, link_problems(answered, harmless))
     if harmless:
         yield _fact(f"{' '.join(cuts(answered, harmless))} The cluster does not need these links.")
-    yield from _releases(answered)
+    if answered:
+        yield Remark(*describe_releases(results))
     yield from map(Remark, leadership.describe_epochs(answered, names))
     are_writes_at_risk = any(_are_writes_at_risk(answer.status) for answer in answered)
     for line in leadership.describe_leadership(answered, names):
@@ -165,20 +167,6 @@ def _answers(
         yield Remark(f"All {nodes} answer, but some links are missing.")
     else:
         yield _fact(f"All {nodes} answer.")
-
-
-def _releases(answered: Sequence[Answer]) -> Iterator[Remark]:
-    """Yield which members run which release, if they differ."""
-    nodes: defaultdict[tuple[int, str], list[str]] = defaultdict(list)
-    for answer in answered:
-        nodes[answer.status.wire_version, answer.status.version].append(answer.name)
-    if len(nodes) > 1:
-        parts = "; ".join(
-            f"{release} with wire version {wire} on {listed(names)}"
-            for (wire, release), names in sorted(nodes.items())
-        )
-        is_problem = len({wire for wire, _ in nodes}) > 1
-        yield Remark(f"The members run different releases: {parts}.", is_problem)
 
 
 def _are_writes_at_risk(node_status: NodeStatus) -> bool:
@@ -413,6 +401,12 @@ def _is_behind(edge: NodeStatus) -> bool:
 def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
     """Yield the sentences below the table of an edge."""
     name = edge.name
+    yield f"It runs kvp2p {edge.release}, and knows of cluster version {edge.cluster_version}."
+    if edge.newest_cluster_version < edge.cluster_version:
+        yield (
+            f"This release supports only cluster version {edge.newest_cluster_version}. For the "
+            "newer features, install the release that the members run."
+        )
     if edge.patterns:
         yield f"{name} holds the namespaces that match {listed(edge.patterns)}."
     if edge.write_patterns:

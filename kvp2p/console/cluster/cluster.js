@@ -81,7 +81,7 @@ function nodeTable(members) {
     Skew: ({ cells }) => cells.SKEW,
     Keys: ofStatus(keys),
     Disk: ofStatus(disk),
-    Version: ofStatus((status) => [status.version, " ", dim(`wire ${status.wire_version}`)]),
+    Release: ofStatus((status) => status.release),
     "Data hash": ({ cells }) => el("span.id", {}, cells.HASH),
   });
 }

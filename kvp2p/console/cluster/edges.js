@@ -123,7 +123,7 @@ function edgeTable(edges, refresh) {
     Lag: lagOf,
     "Last contact": ({ silent_ms: ms }) => (ms === null ? "-" : `${duration(ms)} ago`),
     Upstream: ({ upstream }) => upstream ?? "-",
-    Version: ({ version }) => version || "-",
+    Release: ({ release }) => release || "-",
     "": (edge) => removeButton(edge, refresh),
   });
 }

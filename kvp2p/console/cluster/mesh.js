@@ -135,7 +135,7 @@ export function treePicture(edges, members, actionsOf) {
 
 function edgeCard(edge, actions) {
   const contact = edge.silent_ms === null ? "no report" : `seen ${duration(edge.silent_ms)} ago`;
-  const facts = [contact, edge.version];
+  const facts = [contact, edge.release];
   return el(
     "div.card",
     {},

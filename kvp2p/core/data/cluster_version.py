@@ -17,7 +17,9 @@ from typing import Final
 
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.row import is_value, row_body, row_version
+from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 CLUSTER_VERSION_KEY: Final = b"_version"
 FIRST_CLUSTER_VERSION: Final = 1
@@ -45,3 +47,13 @@ def cluster_version_put(version: int, replaced: bytes | None) -> Put:
         condition=Condition.ABSENT if replaced is None else Condition.VERSION_IS,
         if_version=None if replaced is None else row_version(replaced),
     )
+
+
+def require_supported(version: int) -> None:
+    """Raise StoreFormatError if a member of this release must not apply rows of this version."""
+    if version > CLUSTER_VERSIONS.newest:
+        raise StoreFormatError(
+            f"the cluster was finalized at version {version}, and kvp2p {__version__} supports "
+            f"only cluster version {CLUSTER_VERSIONS}. Nothing was changed. Install the release "
+            "that the other members run, and start this node again"
+        )

@@ -15,6 +15,7 @@ Keeps true
   The position rises only at its end.
 * Whenever the store skips states of the log, or leaves them, it notes a gap in its history.
 * I9: a part of a snapshot is compared with a limited number of stored rows in one transaction.
+* I13: a batch that brings a cluster version beyond this release raises StoreFormatError.
 In and out: a `Batch` in, a `BatchResult` out.
 """
 
@@ -28,6 +29,7 @@ from typing import assert_never
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX
 from kvp2p.core.data.bucket_row import BUCKET_KEY
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, require_supported
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail, entry_of
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import Operation, Outcome
@@ -82,6 +84,7 @@ from kvp2p.core.state.repair_rows import recount, repair_range
 from kvp2p.core.state.serving.snapshots import runs_after
 from kvp2p.core.state.store_port import Purged, ReadTransaction, TermVote, WriteTransaction
 from kvp2p.core.state.system_state import (
+    cluster_version_of,
     deleted_namespaces_with_rows,
     is_namespace_deleted,
     no_vote_members_of,
@@ -90,8 +93,9 @@ from kvp2p.core.state.system_state import (
     voters_of,
 )
 
-# Each epoch has its own leader, voters, archive and sweeps, so the journal omits these rows.
+# Each epoch has its own leader, voters, version, archive and sweeps, so the journal omits these.
 _NOT_JOURNALED = (
+    (SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY),
     (SYSTEM_NAMESPACE, system_rows.LEADER_KEY),
     (SYSTEM_NAMESPACE, system_rows.VOTERS_KEY),
     (SYSTEM_NAMESPACE, BUCKET_KEY),
@@ -277,6 +281,8 @@ class _BatchApplier:
         rows.chunks.show_rows_with_all_chunks()
         rows.finish()
         changed = rows.changed_settings
+        if CLUSTER_VERSION_KEY in changed:
+            require_supported(cluster_version_of(txn))
         if VERSION_ZERO < txn.uncovered <= txn.position:
             txn.set_uncovered(VERSION_ZERO)
         return batches.BatchResult(

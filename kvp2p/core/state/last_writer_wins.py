@@ -27,6 +27,7 @@ from xxhash import xxh3_128_intdigest
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import (
     ROW_EXPIRY,
@@ -63,6 +64,7 @@ _SETTINGS: Final = (
     system_rows.REMOVED_PREFIX,
     system_rows.SETTINGS_KEY,
     ADMITTED_PREFIX,
+    CLUSTER_VERSION_KEY,
 )
 _VALUE: Final = int(Kind.VALUE)
 _NEVER: Final = bytes(8)

@@ -1,4 +1,4 @@
-"""The version of the protocol between members, and the messages about a link itself.
+"""The messages about a link between members.
 
 One websocket message is one CBOR array of one or more messages. `core/data/messages.py` declares
 the messages of the replica. `DESIGN.md` describes how the format changes between versions.
@@ -13,7 +13,6 @@ from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.formats import UINT32_MAX, ArrayStruct, Count, Unsigned, between
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 
-WIRE_VERSION: Final = 21
 PACK_HEAD_BYTES: Final = 5  # the longest head that `pack` adds
 ELEMENT_BYTES_MAX: Final = MESH_MESSAGE_BYTES_MAX - PACK_HEAD_BYTES
 

@@ -34,6 +34,7 @@ from kvp2p.http.api.admin.authority import AdminAuthority
 from kvp2p.http.api.admin.bucket import AdminBucket, bucket_samples, bucket_status
 from kvp2p.http.api.admin.cluster import AdminCluster
 from kvp2p.http.api.admin.edges import AdminEdges, EdgeSurvey
+from kvp2p.http.api.admin.finalize import AdminFinalize
 from kvp2p.http.api.admin.join_tokens import AdminJoinTokens
 from kvp2p.http.api.admin.journal import JournalRoutes
 from kvp2p.http.api.admin.namespaces import AdminNamespaces, namespace_statuses
@@ -125,6 +126,7 @@ class Api:
             self.edges,
             str(self._config.directory / CA_FILE),
         )
+        finalize = AdminFinalize(permissions, node, nodes, self.edges).finalize
         routes = [
             route("/", GET=(console_files.redirect, SHOW_CLUSTER)),
             route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, SHOW_CLUSTER)),
@@ -135,6 +137,7 @@ class Api:
             route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
             route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
             route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),
+            route("/admin/v1/cluster/finalize", POST=(finalize, audit_log.FINALIZE)),
             route("/admin/v1/traffic", GET=(self.traffic.show, SHOW_CLUSTER)),
             route("/admin/v1/self", GET=(self.own_token, SHOW_CLUSTER)),
             route(

@@ -102,6 +102,12 @@ CERTIFICATE_EXPIRY: Final = "kvp2p_node_certificate_expiry_timestamp_seconds"
 # docs/reference/metrics.md.
 METRIC_HELP: Final = {
     # --- the node
+    "kvp2p_node_info": "Always 1. The label `release` is that of the running node.",
+    "kvp2p_node_cluster_version": "The cluster version that this node has applied.",
+    "kvp2p_node_newest_cluster_version": (
+        "The newest cluster version that its release supports. On a member, it is above the applied"
+        " one from an upgrade until `kvp2p cluster finalize`."
+    ),
     "kvp2p_node_ready": "1 if `/readyz` answers 200: the node has the data that its peers have.",
     "kvp2p_node_leads": "1 if this node is the leader. Without a leader, no node accepts writes.",
     "kvp2p_node_takes_writes": (

@@ -16,7 +16,6 @@ import msgspec
 
 from kvp2p.client.admin_documents import Health
 from kvp2p.core.errors import RequestError, ValueArriving
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.http.cloudflare.errors import method_not_allowed
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
 from kvp2p.http.gateway.flags.ofrep import OfrepHandler
@@ -263,8 +262,7 @@ class Router:
             name=identity.name,
             node_id=identity.node.hex(),
             cluster_id=identity.cluster.hex(),
-            version=__version__,
-            wire_version=WIRE_VERSION,
+            release=__version__,
             data_url=self._config.data_url,
             through_proxy=is_from_proxy(exchange.head),
             is_edge=self._view.replica.is_edge,

@@ -22,6 +22,8 @@ the dialler has got no hello.
 Decides: the protocol version of a link, the identity of the peer, and which node decides whether
 the link opens.
 Keeps true:
+* I13. A node offers the cluster versions from the one that it has applied to the newest of its
+  release. So after `finalize`, a member of an older release gets no link.
 * The MAC covers who proves itself, the agreed version, and both hellos. The hellos contain nonces
   (32 new random bytes for each connection) and the offered versions. So a proof is useless for
   another connection, and useless as the proof of the other node. And an attacker cannot make the
@@ -57,7 +59,7 @@ from kvp2p.core.ids import ID_BYTES, ClusterId, NodeId
 from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.array_codec import ArrayCodec
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
+from kvp2p.version import CLUSTER_VERSIONS, VersionRange
 
 NONCE_BYTES: Final = 32
 INSTANCE_BYTES: Final = 8
@@ -69,7 +71,7 @@ ADDRESS_CHARS_MAX: Final = 64
 _DOMAIN: Final = b"kvp2p link"
 
 WordField = Annotated[str, length(0, WORD_CHARS_MAX)]
-_WireVersion = Annotated[int, between(0, UINT32_MAX)]
+VersionNumber = Annotated[int, between(0, UINT32_MAX)]
 _Mac = Annotated[bytes, exact_length(MAC_BYTES)]
 _Address = Annotated[str, length(0, ADDRESS_CHARS_MAX)]
 
@@ -78,8 +80,8 @@ class LinkHello(ArrayStruct, frozen=True, tag=1, forbid_unknown_fields=False):
     """The first message. Fields of later versions are ignored, but the MAC covers them."""
 
     protocol: WordField
-    least_version: _WireVersion
-    greatest_version: _WireVersion
+    oldest_version: VersionNumber
+    newest_version: VersionNumber
     cluster: ClusterField
     node: NodeField
     instance: Annotated[bytes, exact_length(INSTANCE_BYTES)]
@@ -102,7 +104,7 @@ class LinkAccept(ArrayStruct, frozen=True, tag=3):
     """The deciding node opens the link."""
 
 
-class LinkRefusal(ArrayStruct, frozen=True, tag=4):
+class LinkRefusal(ArrayStruct, frozen=True, tag=4, forbid_unknown_fields=False):
     """Refuses the link. `reason` is a `Refusal`, or a word of a later version."""
 
     reason: WordField
@@ -113,11 +115,11 @@ class LinkRefusal(ArrayStruct, frozen=True, tag=4):
             raise RemoteProtocolError("the refusal of a copy has no MAC")
 
 
-class VersionRefusal(ArrayStruct, frozen=True, tag=13):
+class VersionRefusal(ArrayStruct, frozen=True, tag=13, forbid_unknown_fields=False):
     """Refuses the link with `other_version`, and names the versions of the sender."""
 
-    least_version: _WireVersion
-    greatest_version: _WireVersion
+    oldest_version: VersionNumber
+    newest_version: VersionNumber
 
 
 class CopyRefusal(ArrayStruct, frozen=True, tag=14):
@@ -160,7 +162,6 @@ CHECKS: Final[dict[str, str]] = {
     Refusal.OTHER_CLUSTER: (
         "the two nodes belong to different clusters: check the mesh URLs in `join`"
     ),
-    Refusal.OTHER_VERSION: "run the same release of kvp2p on all nodes",
     Refusal.WRONG_KEY: (
         "the two nodes have the same cluster id but different keys: replace the node that was"
         " restored or copied from elsewhere by a new one"
@@ -185,8 +186,7 @@ class LocalIdentity:
     node: NodeId
     instance: bytes
     key: bytes = field(repr=False)
-    # the lowest and highest protocol version that this node supports
-    versions: tuple[int, int] = (WIRE_VERSION, WIRE_VERSION)
+    versions: VersionRange = CLUSTER_VERSIONS  # the cluster versions with which it opens a link
 
     def __post_init__(self) -> None:
         """Reject fields of a wrong length. The error text does not contain the cluster key."""
@@ -233,8 +233,8 @@ class Handshake:
         self._own_hello = _encode(
             LinkHello(
                 protocol=PROTOCOL,
-                least_version=identity.versions[0],
-                greatest_version=identity.versions[1],
+                oldest_version=identity.versions.oldest,
+                newest_version=identity.versions.newest,
                 cluster=identity.cluster,
                 node=identity.node,
                 instance=identity.instance,
@@ -279,8 +279,8 @@ class Handshake:
                 # Any program may have sent the reason, and it is logged. So keep only known words.
                 word = message.reason if message.reason in set(Refusal) else "unknown"
                 raise HandshakeRefused(word, f"the peer refused the link: {word}", by_peer=True)
-            case VersionRefusal(least, greatest):
-                raise self._other_version((least, greatest), by_peer=True)
+            case VersionRefusal(oldest, newest):
+                raise self._other_version(VersionRange(oldest, newest), by_peer=True)
             case CopyRefusal():
                 raise self._refused_as_copy(message)
             case LinkHello() if self.phase is HandshakePhase.HELLO:
@@ -327,9 +327,12 @@ class Handshake:
         mac = self._mac(self._is_dialler, cbor.encode([first, second]))
         return _encode(CopyRefusal(mac, (first, second)))
 
-    def _other_version(self, versions: tuple[int, int], *, by_peer: bool) -> HandshakeRefused:
-        own = versions_text(self._identity.versions)
-        message = f"the peer has wire version {versions_text(versions)} instead of {own}"
+    def _other_version(self, versions: VersionRange, *, by_peer: bool) -> HandshakeRefused:
+        own = self._identity.versions
+        message = (
+            f"the peer needs cluster version {versions}, and this node {own}; install a newer "
+            f"release on {'this node' if own.newest < versions.oldest else 'the peer'}"
+        )
         return HandshakeRefused(Refusal.OTHER_VERSION, message, by_peer, versions=versions)
 
     def _refused_as_copy(self, refusal: CopyRefusal) -> HandshakeRefused:
@@ -344,13 +347,12 @@ class Handshake:
         )
 
     def _read_hello(self, data: bytes, hello: LinkHello) -> None:
-        least = hello.least_version
-        greatest = hello.greatest_version
+        offered = VersionRange(hello.oldest_version, hello.newest_version)
         cluster = hello.cluster
         local = self._identity
-        self.version = min(greatest, local.versions[1])
-        if self.version < max(least, local.versions[0]):
-            raise self._other_version((least, greatest), by_peer=False)
+        self.version = min(offered.newest, local.versions.newest)
+        if self.version < max(offered.oldest, local.versions.oldest):
+            raise self._other_version(offered, by_peer=False)
         if cluster != local.cluster:
             raise HandshakeRefused(
                 Refusal.OTHER_CLUSTER,
@@ -377,11 +379,6 @@ class Handshake:
         direction = b"D" if by_dialler else b"A"
         message = _DOMAIN + direction + self.version.to_bytes(4, "big") + transcript + refusal
         return hmac.digest(self._identity.key, message, "sha256")
-
-
-def versions_text(versions: tuple[int, int]) -> str:
-    """Return the lowest and the highest wire version of a node as "9" or "9 to 10"."""
-    return " to ".join(map(str, dict.fromkeys(versions)))
 
 
 def refuse(reason: str) -> bytes:

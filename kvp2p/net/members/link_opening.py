@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import structlog
@@ -37,6 +37,7 @@ from kvp2p.net.members.link_registry import LinkRegistry, RegisteredLink
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.net.websocket_transport import CODE_NORMAL, Transport
+from kvp2p.version import VersionRange
 
 # Two nodes may dial each other at the same time. The node that decides which link opens then waits
 # until its own dial has succeeded or failed, but not longer than this. Only then does it answer the
@@ -67,13 +68,13 @@ _log = structlog.get_logger("kvp2p.mesh")
 class FailedDial:
     """Why a dial has opened no link. `problem` is a text for the operator.
 
-    `versions` are the wire versions of a peer that has none in common with this node. They are set
-    only if the peer has shown the certificate of the member that was dialled.
+    `versions` are the cluster versions of a peer that has none in common with this node. They are
+    set only if the peer has shown the certificate of the member that was dialled.
     """
 
     url: str
     problem: str
-    versions: tuple[int, int] | None = None
+    versions: VersionRange | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +159,7 @@ class LinkOpener:
         timeout_ms = self._settings.handshake_timeout_ms * (_MEMBER_FACTOR if is_member else 1)
         is_dialled = own_dial is not None
         handshake = Handshake(
-            self._identity, is_dialled, self._token_bytes(NONCE_BYTES), self._is_copy
+            self._present_identity(), is_dialled, self._token_bytes(NONCE_BYTES), self._is_copy
         )
         transport: Transport | None = None
         versions = None
@@ -201,11 +202,16 @@ class LinkOpener:
         # The peer may claim falsely that a link is open already, because a refusal needs no proof.
         # That does no harm: the dialler then finds no open link to the node, and dials again.
         linked_with = handshake.peer if reason == Refusal.ALREADY_LINKED else None
-        problem = CHECKS.get(reason, detail)
-        if reason == Refusal.OTHER_VERSION:
-            problem = f"{detail}; {problem}"
         node = None if linked_with is None else linked_with.node
-        return Opening(None, node, reason, FailedDial(remote, problem, versions))
+        return Opening(None, node, reason, FailedDial(remote, CHECKS.get(reason, detail), versions))
+
+    def _present_identity(self) -> LocalIdentity:
+        """Return the identity without the versions below the one that this node has applied."""
+        if self._security is None:
+            return self._identity
+        oldest, newest = self._identity.versions
+        applied = self._security.cluster_version
+        return replace(self._identity, versions=VersionRange(max(oldest, applied), newest))
 
     def _is_member(self, node: NodeId | None, transport: Transport | None) -> bool:
         """Return whether the other end of a dial has shown the certificate of this member."""

@@ -52,6 +52,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import Identity, ReadTransaction, system_rows_under
 from kvp2p.core.state.system_state import (
+    cluster_version_of,
     occasion_for_new_signing_key,
     removed_members_of,
     voters_of,
@@ -221,6 +222,12 @@ class Certificates:
         return self._clock.now_ms() / 1_000
 
     # --- the rules for links
+
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version that this member has applied."""
+        with self._store.read() as txn:
+            return cluster_version_of(txn.ignoring_losses())
 
     def client_context(self, node: NodeId | None) -> ssl.SSLContext:
         """Return the settings for a link to a member."""

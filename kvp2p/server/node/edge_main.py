@@ -26,7 +26,6 @@ from kvp2p.core.edges.events import Resync, Wake
 from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.core.state.apply import state_of
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
 from kvp2p.net.edges.links import EdgeLinks
 from kvp2p.net.tcp import TcpSockets
@@ -48,7 +47,6 @@ from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver
 from kvp2p.server.node.ipc_server import LocalConnection, LocalServer
 from kvp2p.server.node.member_driver import MS
 from kvp2p.server.node.process import ProcessFacts, node_process
-from kvp2p.version import __version__
 
 _WARNING_NS: Final = 60_000 * MS  # between two warnings that no member is reached; guess
 # The number under which this process reports the cache reads that it makes for neighbours.
@@ -238,8 +236,6 @@ class Reports:
             node_id=identity.node.hex(),
             cluster_id=identity.cluster.hex(),
             account_id=identity.account.hex(),
-            version=__version__,
-            wire_version=WIRE_VERSION,
             role="edge",
             takes_writes=not refusal,
             write_refusal=refusal,

@@ -21,6 +21,7 @@ from kvp2p.client.admin_documents import (
 )
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.errors import ConfigError, KvError
+from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.tls.names import advice_on_missing
 from kvp2p.runtime.audit.audit_log import AuditLog
@@ -33,6 +34,7 @@ from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauge
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 CHECK_SECONDS: Final = 1.0  # how often `StoreEncryption` checks the master key
 # How often the store looks for read transactions of dead processes, and removes them. As long as a
@@ -125,6 +127,9 @@ class ProcessFacts:
         uses_authority = credentials.authority and config.http.certificate_file is None
         if uses_authority and (missing := config.names_missing_in(credentials.names)):
             status.problems.append(advice_on_missing(missing))
+        status.release = __version__
+        status.cluster_version = self._cluster_version()
+        status.newest_cluster_version = CLUSTER_VERSIONS.newest
         status.certificate_expires_at = credentials.expires_at
         status.plain_http = config.answers_plain_http_to_others
         status.audit_log = audit_log_problem(sums)
@@ -138,8 +143,19 @@ class ProcessFacts:
         return status
 
     def metrics(self) -> dict[str, float]:
-        """Return the metrics of the other processes, of the logs and of the store."""
-        return {**self._sums(), **store_gauges(self.store), **self._encryption.gauges()}
+        """Return the metrics of the other processes, the logs, the store and the release."""
+        return {
+            **self._sums(),
+            **store_gauges(self.store),
+            **self._encryption.gauges(),
+            f'kvp2p_node_info{{release="{__version__}"}}': 1,
+            "kvp2p_node_cluster_version": self._cluster_version(),
+            "kvp2p_node_newest_cluster_version": CLUSTER_VERSIONS.newest,
+        }
+
+    def _cluster_version(self) -> int:
+        with self.store.read() as txn:
+            return cluster_version_of(txn.ignoring_losses())
 
 
 class StoreEncryption:

@@ -34,14 +34,12 @@ from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.store_port import Identity
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
-from kvp2p.net.members.handshake import CHECKS, Refusal, versions_text
 from kvp2p.net.members.link import Traffic
 from kvp2p.net.members.link_opening import FailedDial
 from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.store_writer import Store
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.version import __version__
+from kvp2p.version import CLUSTER_VERSIONS, VersionRange, __version__
 
 # The reason why a node is not ready names at most this many URLs that it cannot dial. Guess.
 _FAILED_DIALS_SHOWN_MAX = 3
@@ -98,14 +96,14 @@ def readiness(
 
 
 def _other_version(machine: MemberMachine, failed_dials: FailedDials) -> tuple[bool, str]:
-    """Return whether the cluster goes on without this node, with another wire version. Also return
-    a text with both versions, unless this node works together with other nodes.
+    """Return whether the cluster goes on without this node, at another cluster version. Also
+    return a text with both versions, unless this node works together with other nodes.
 
     A node is left out if the members with one other version are at least half of all members, and
     include a majority of the voters. So at most half of the nodes become unready, and never those
     that can lead. A member counts only while it refuses dials: after a partition, reads go on.
     """
-    others: defaultdict[tuple[int, int], set[NodeId]] = defaultdict(set)
+    others: defaultdict[VersionRange, set[NodeId]] = defaultdict(set)
     for node, failed in failed_dials.items():
         if failed.versions and not isinstance(node, str):
             others[failed.versions].add(node)
@@ -119,10 +117,11 @@ def _other_version(machine: MemberMachine, failed_dials: FailedDials) -> tuple[b
     )
     if shared.peers and machine.takes_writes and not is_left_out:
         return False, ""
+    is_too_old = CLUSTER_VERSIONS.newest < versions.oldest
     return is_left_out, (
-        f"this node has wire version {WIRE_VERSION}, and gets no data from the nodes with wire "
-        f"version {versions_text(versions)}: {machine.members.names_of(nodes)}; "
-        + CHECKS[Refusal.OTHER_VERSION]
+        f"this node runs kvp2p {__version__} with cluster version {CLUSTER_VERSIONS}, and gets no "
+        f"data from the nodes with cluster version {versions}: {machine.members.names_of(nodes)}; "
+        f"install a newer release on {'this node' if is_too_old else 'them'}"
     )
 
 
@@ -296,8 +295,6 @@ def status_document(
         node_id=identity.node.hex(),
         cluster_id=identity.cluster.hex(),
         account_id=identity.account.hex(),
-        version=__version__,
-        wire_version=WIRE_VERSION,
         leader=shared.leads,
         role=str(machine.election.role),
         waiting=machine.epochs.waiting,

@@ -36,6 +36,7 @@ from kvp2p.core.data.admission import (
     decode_authority,
     encode_authority,
 )
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
 from kvp2p.core.data.edges import SIGNING_KEY, Enrolment, signing_occasion
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.voters import VoterId
@@ -73,6 +74,7 @@ from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.version import CLUSTER_VERSIONS
 
 NAME_FORM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TOKEN_MARK = "kv_"
@@ -376,6 +378,7 @@ def _first_rows(
     signing = next_signing_row(identity.cluster, credentials.cluster_key, salt, None, occasion)
     admitted = admission(identity.node, public_key_of(credentials.private_key))
     rows: tuple[tuple[bytes, bytes], ...] = (
+        (CLUSTER_VERSION_KEY, encode_cluster_version(CLUSTER_VERSIONS.newest)),
         system_rows.encode_token(token),
         (AUTHORITY_KEY, credentials.authority),
         (SIGNING_KEY, system_rows.encode_value(signing)),

@@ -1,7 +1,7 @@
 """Saved bytes of each kind of message, so that no format changes by accident.
 
 A line of `saved_messages.txt` has a protocol, the bytes in hex, and the message that they mean.
-After renaming a field, change only the last column. If bytes change, raise WIRE_VERSION.
+After renaming a field, change only the last column. The bytes of a release never change.
 """
 
 import re

@@ -37,7 +37,6 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
 from kvp2p.core.state.apply import apply_batch, write_alone
 from kvp2p.core.state.batches import JournalTrim, NodeStateBatch
 from kvp2p.core.state.store_port import Identity
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.http.api import server
 from kvp2p.runtime.config import load_config
 from kvp2p.runtime.ipc.messages import (
@@ -217,8 +216,7 @@ async def test_healthz_identifies_the_node_and_needs_no_token(short_tmp_path: Pa
             "name": "n1",
             "node_id": served.identity.node.hex(),
             "cluster_id": served.identity.cluster.hex(),
-            "version": kvp2p.__version__,
-            "wire_version": WIRE_VERSION,
+            "release": kvp2p.__version__,
             "data_url": str(served.client.base_url).rstrip("/"),
             "through_proxy": False,
             "is_edge": False,

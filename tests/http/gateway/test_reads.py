@@ -333,8 +333,7 @@ async def test_healthz_and_readyz_need_no_token(short_tmp_path: Path) -> None:
                 "is_edge",
                 "node_id",
                 "cluster_id",
-                "version",
-                "wire_version",
+                "release",
                 "data_url",
                 "through_proxy",
             )

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from kvp2p.core.errors import HandshakeRefused, LocalProtocolError
 from kvp2p.core.ids import ClusterId, NodeId
 from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net.members.handshake import Handshake, HandshakePhase, LocalIdentity, refuse
+from kvp2p.version import CLUSTER_VERSIONS, VersionRange
 
 KEY = b"k" * 32
 SMALL = LocalIdentity(ClusterId(b"c" * 16), NodeId(b"a" * 16), b"small..1", KEY)
@@ -53,7 +53,7 @@ def test_two_members_open_a_link_and_the_smaller_id_decides(
     assert acceptor.start() is None
     prove(dialler, acceptor)
     assert dialler.phase is acceptor.phase is HandshakePhase.PROVEN
-    assert dialler.version == acceptor.version == WIRE_VERSION
+    assert dialler.version == acceptor.version == CLUSTER_VERSIONS.newest
     decider, other = (dialler, acceptor) if dials is SMALL else (acceptor, dialler)
     assert decider.decides
     assert not other.decides
@@ -155,8 +155,8 @@ def test_handshake_uses_the_highest_common_version(
     dialler_versions: tuple[int, int], acceptor_versions: tuple[int, int], agreed: int | None
 ) -> None:
     dialler, acceptor = pair(
-        dataclasses.replace(SMALL, versions=dialler_versions),
-        dataclasses.replace(GREAT, versions=acceptor_versions),
+        dataclasses.replace(SMALL, versions=VersionRange(*dialler_versions)),
+        dataclasses.replace(GREAT, versions=VersionRange(*acceptor_versions)),
     )
     if agreed is None:
         refused = refusal_of(acceptor, start(dialler))
@@ -168,9 +168,17 @@ def test_handshake_uses_the_highest_common_version(
         assert dialler.version == acceptor.version == agreed
 
 
+def test_refusal_of_a_later_release_may_have_more_fields() -> None:
+    dialler, _ = pair(SMALL, GREAT)
+    start(dialler)
+    told = refusal_of(dialler, cbor2.dumps([13, 8, 9, "more"]))
+    assert (told.versions, str(told).endswith("a newer release on this node")) == ((8, 9), True)
+
+
 def test_attacker_on_the_path_cannot_force_an_older_version() -> None:
     dialler, acceptor = pair(
-        dataclasses.replace(SMALL, versions=(1, 2)), dataclasses.replace(GREAT, versions=(1, 2))
+        dataclasses.replace(SMALL, versions=VersionRange(1, 2)),
+        dataclasses.replace(GREAT, versions=VersionRange(1, 2)),
     )
     hello = cbor2.loads(start(dialler))
     hello[3] = 1

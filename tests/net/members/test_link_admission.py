@@ -19,6 +19,7 @@ class Security:
     def __init__(self, name: str) -> None:
         self.refused: set[NodeId] = set()
         self.authority_certificate = AUTHORITY.certificate
+        self.cluster_version = 1
         self.server_context: ssl.SSLContext
         self.server_context, self._client_context = contexts(node_id(name))
 

@@ -18,7 +18,6 @@ from kvp2p.core.data.messages import Forward, Lane, Message
 from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import ClusterId, NamespaceId, NodeId
 from kvp2p.core.limits import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX, LINK_PROGRESS_BYTES_MIN
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from kvp2p.net import rate_limited_log
 from kvp2p.net.join_messages import EdgeWelcome, Welcome
 from kvp2p.net.link_security import EdgeRequest
@@ -27,6 +26,7 @@ from kvp2p.net.members.handshake import CHECKS, Refusal
 from kvp2p.net.members.link_opening import FailedDial
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate
+from kvp2p.version import CLUSTER_VERSIONS, VersionRange
 from scripts.programs.cluster.ports import choose_ports
 from tests.net.hosts import (
     Node,
@@ -433,15 +433,17 @@ async def test_dial_that_fails_just_as_its_node_is_removed_is_not_kept() -> None
         assert a.mesh.failed_dials == {}
 
 
-async def test_wire_version_of_a_peer_counts_only_with_the_certificate_of_the_member() -> None:
-    """Node b answers at the address of c, with a certificate of the cluster."""
-    a, b = Node("a", security=Members(node_id("a"))), Node("b", security=Members(B))
-    b.mesh._opener._identity = replace(b.mesh._opener._identity, versions=(98, 99))
+async def test_versions_of_a_peer_count_only_with_the_certificate_of_the_member() -> None:
+    """Node b has applied version 98, and also answers at the address of c."""
+    finalized = Members(B)
+    finalized.cluster_version = 98
+    a, b = Node("a", security=Members(node_id("a"))), Node("b", security=finalized)
+    b.mesh._opener._identity = replace(b.mesh._opener._identity, versions=VersionRange(1, 99))
     async with running(a, b):
         failed = a.mesh.failed_dials
         a.mesh.connect(B, b.url)
         a.mesh.connect(C, b.url)
-        both = f"the peer has wire version 98 to 99 instead of {WIRE_VERSION}"
+        both = f"the peer needs cluster version 98 to 99, and this node {CLUSTER_VERSIONS}"
         await until(lambda: sum(both in target.problem for target in failed.values()) == 2)
         assert (failed[B].versions, failed[C].versions) == ((98, 99), None)
         assert b.mesh.failed_dials == {}, "incoming connections do not count"
@@ -451,6 +453,7 @@ class Members:
     """Admits each node that has a certificate of the cluster with its own id."""
 
     authority_certificate = ""
+    cluster_version = 1
 
     def __init__(self, node: NodeId) -> None:
         self.server_context, self._client_context = contexts(node)

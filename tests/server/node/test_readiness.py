@@ -1,4 +1,4 @@
-"""What `/readyz` and `status` say about a wrong clock, and about other wire versions."""
+"""What `/readyz` and `status` say about a wrong clock, and about other cluster versions."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from kvp2p.net.members.link_opening import FailedDial
 from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.status import FailedDials, readiness, skew_problem
+from kvp2p.version import VersionRange
 from tests.core.harness import Cluster, Node
 
 HOUR_MS = 3_600_000
@@ -84,7 +85,7 @@ def test_follower_reports_a_clock_that_differs_from_the_leaders() -> None:
         pytest.param("abcde", dict.fromkeys("abd", 99), False, id="most voters and members"),
     ],
 )
-def test_node_is_unready_only_if_most_voters_and_members_have_one_other_wire_version(
+def test_node_is_unready_only_if_most_voters_and_members_have_one_other_cluster_version(
     members: str, versions: dict[str, int | None], is_ready: bool
 ) -> None:
     cluster = Cluster()
@@ -97,9 +98,9 @@ def test_node_is_unready_only_if_most_voters_and_members_have_one_other_wire_ver
     assert (len(machine.members.all()), len(machine.shared.voters.nodes())) == (len(members), 3)
     failed: FailedDials = {
         nodes[name].machine.shared.me.node: FailedDial(
-            "", "", (version, version) if version else None
+            "", "", VersionRange(version, version) if version else None
         )
         for name, version in versions.items()
     }
     found, reason = readiness(cast(MemberDriver, SimpleNamespace(machine=machine)), None, failed)
-    assert (found, "wire version 99" in reason) == (is_ready, not is_ready)
+    assert (found, "cluster version 99" in reason) == (is_ready, not is_ready)

@@ -22,10 +22,11 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId
 from kvp2p.core.wire.cbor import encode
 from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.net.join_messages import SECRET_BYTES, AskAuthority, JoinAsEdge, JoinAsMember, Welcome
-from kvp2p.net.joining import VERSION, JoinToken, _join, fingerprint_of
+from kvp2p.net.joining import JoinToken, _join, fingerprint_of
 from kvp2p.net.members.handshake import PROTOCOL
 from kvp2p.net.tls.authority import create_private_key, public_key_of
 from kvp2p.net.tls.contexts import joining_context
+from kvp2p.version import CLUSTER_VERSIONS
 from tests.system.bad_input.by_hand import identity, shake_hands, upgraded
 from tests.system.bad_input.cluster import EXPIRING_KEY, EXPIRING_SECRET, Cluster, write
 from tests.system.bad_input.mesh_plays import Play, one_of
@@ -140,7 +141,7 @@ async def join_as_another_member(cluster: Cluster) -> str:
 
 
 async def invalid_join_requests(cluster: Cluster) -> str:
-    ask = encode([_ASK, PROTOCOL, VERSION])
+    ask = encode([_ASK, PROTOCOL, False, *CLUSTER_VERSIONS])
     secret = bytes(SECRET_BYTES)
     node = bytes(16)
     key = b"key"
@@ -150,8 +151,8 @@ async def invalid_join_requests(cluster: Cluster) -> str:
         (b"garbage",),
         (bytes(513),),
         (ask[:-1],),
-        (encode([_ASK, "other", VERSION]),),
-        (encode([_ASK, PROTOCOL, VERSION + 1]),),
+        (encode([_ASK, "other", False, *CLUSTER_VERSIONS]),),
+        (encode([_ASK, PROTOCOL]),),
         (encode([_JOIN, secret, node, key]),),
         (ask, ask),
         (ask, b"garbage"),

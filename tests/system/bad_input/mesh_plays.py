@@ -55,11 +55,11 @@ from kvp2p.core.limits import (
     UNAUTHENTICATED_LINKS_MAX,
     WALL_MS_MAX,
 )
-from kvp2p.core.wire import mesh_format
 from kvp2p.core.wire.cbor import CborValue, encode
 from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.net.members.handshake import LocalIdentity
 from kvp2p.net.tcp import TcpStream
+from kvp2p.version import CLUSTER_VERSIONS, VersionRange
 from scripts.programs.bench.bare_edges import BareEdges
 from tests.system.bad_input.by_hand import (
     ENDS_WITHIN_S,
@@ -218,8 +218,7 @@ async def no_hello(cluster: Cluster) -> str:
         [
             1,
             "kvp2p",
-            mesh_format.WIRE_VERSION,
-            mesh_format.WIRE_VERSION,
+            *CLUSTER_VERSIONS,
             cluster.nodes.known.cluster,
             NODE_PREFIX * 2,
             b"byhand.1",
@@ -260,10 +259,10 @@ async def other_cluster(cluster: Cluster) -> str:
 async def other_version(cluster: Cluster) -> str:
     return one_of(
         {
-            await _dials(cluster, replace(identity(cluster), versions=versions))
+            await _dials(cluster, replace(identity(cluster), versions=VersionRange(*versions)))
             for versions in (
-                (0, mesh_format.WIRE_VERSION - 1),
-                (mesh_format.WIRE_VERSION + 1, 99),
+                (0, CLUSTER_VERSIONS.oldest - 1),
+                (CLUSTER_VERSIONS.newest + 1, 99),
                 (1_000, 1_000),
             )
         }

@@ -7,13 +7,10 @@ import json
 import os
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kvp2p import __version__
-from kvp2p.core.wire.mesh_format import WIRE_VERSION
 from scripts.programs.cluster.node_status import ask_status, http_request
 from scripts.programs.cluster.signals import stop_node
 from scripts.programs.cluster.start_nodes import launch
@@ -21,8 +18,6 @@ from tests.system.cluster.rig import Cluster, running_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
-NEXT_RELEASE = "from kvp2p.core.wire import mesh_format\nmesh_format.WIRE_VERSION += 1\n"
-OLD, NEW = f"wire version {WIRE_VERSION}", f"wire version {WIRE_VERSION + 1}"
 
 
 @pytest.fixture(scope="module")
@@ -61,41 +56,6 @@ def test_status_and_metrics_report_a_gateway_that_has_died(cluster: Cluster) -> 
     os.kill(cluster.pids("n2")["gateways"][0], signal.SIGKILL)
     wait_until(lambda: "n2 has logged child_died within the last hour" in remarks(cluster, "n1"))
     assert cluster.metric("n2", 'kvp2p_node_logged_problems{event="child_died"}') == 1
-
-
-@pytest.mark.long
-def test_node_of_another_wire_version_is_not_ready_and_all_nodes_name_both_versions(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "sitecustomize.py").write_text(NEXT_RELEASE)
-    stop_node(cluster.node("n3"))
-    with monkeypatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-        launch(cluster.directory, "n3")
-    reason = f"this node has {NEW}, and gets no data from the nodes with {OLD}: n1 and n2"
-    wait_until(lambda: reason in document(cluster, "n3", "/readyz").get("reason", ""))
-    assert document(cluster, "n3", "/readyz")["code"] == 503
-    assert cluster.metric("n3", "kvp2p_node_ready") == 0
-    assert document(cluster, "n3", "/healthz")["wire_version"] == WIRE_VERSION + 1
-    assert document(cluster, "n3", "/v1")["code"] == 200, "it still answers reads"
-    assert [document(cluster, name, "/readyz")["code"] for name in ("n1", "n2")] == [200, 200]
-    link = f"n1 and n2 cannot open a link to n3 at {cluster.node('n3').mesh_url}: the peer has"
-    wait_until(lambda: f"{link} {NEW} instead of {WIRE_VERSION};" in remarks(cluster, "n1"))
-    releases = f"with {OLD} on n1 and n2; {__version__} with {NEW} on n3."
-    wait_until(lambda: releases in remarks(cluster, "n3"))
-    assert f"n3 is not ready: {reason}" in cluster.kvp2p("status", node="n3", status=1)
-
-    # Now no side has a majority. Both go on with reads, and no node must be forced to lead.
-    stop_node(cluster.node("n2"))
-    wait_until(lambda: document(cluster, "n3", "/readyz")["code"] == 200)
-    wait_until(lambda: "repair the links" in remarks(cluster, "n1"))
-    for name in ("n1", "n3"):
-        answer = document(cluster, name, "/readyz")
-        assert (answer["code"], OLD in answer["reason"], NEW in answer["reason"]) == (
-            200,
-            True,
-            True,
-        )
 
 
 def test_all_reports_agree_that_a_node_which_lags_is_not_ready(cluster: Cluster) -> None:

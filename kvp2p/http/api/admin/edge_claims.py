@@ -66,7 +66,7 @@ def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     """Fill in what the last report of an edge says."""
     edge.silent_ms = report.silent_ms(facts.clock_ms)
     is_recent = edge.silent_ms <= SILENT_MS
-    edge.version = report.version
+    edge.release = report.version
     edge.newest_cluster_version = report.newest_cluster_version
     edge.edge_protocol = report.edge_protocol
     edge.signing_key = facts.keys.get(report.key, "unknown")

@@ -262,10 +262,12 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
     unknown_key = [edge.name for edge in edges if edge.signing_key == "unknown"]
     old_key = [edge.name for edge in edges if _runs_with_old_key(edge)]
     staying_behind = [edge.name for edge in edges if edge.stays_behind]
+    releases = Counter(edge.release for edge in edges if edge.release)
     return EdgeTotals(
         edges=len(edges),
         sites=len({edge.site for edge in edges}),
         states=_states(edges),
+        releases=dict(releases.most_common(_NAMES_MAX)),
         copied=len(copied),
         copied_names=copied[:_NAMES_MAX],
         beyond_fork=len(beyond_fork),

@@ -3,7 +3,7 @@
 Decides: which requests may be sent on to another member, and by which way.
 Keeps true:
 * The status and the traffic of a member come over the links. If they bring no answer, this node
-  tries the data port, because the member may run with another wire version, or be cut off.
+  tries the data port, because the member may run a release that is too old, or be cut off.
 * Members that do not answer delay the status of the cluster by 4 s in total.
 * At its data port, a member gets the token of the request and checks it. This node lends no rights.
 * The token goes only to the advertised address of a member.
@@ -105,22 +105,37 @@ class AdminNodes:
         self._edges = edges
         self._ca_file = ca_file
 
-    async def cluster(self, request: Request) -> Response:
-        """Return what `kvp2p status` prints: each member with its status, and the remarks."""
-        me, others = self._members(request)
+    async def reports(self, request: Request) -> list[MemberReport]:
+        """Return each member with its status, ordered by name."""
+        return await self._reports(*self._members(request), _token_of(request))
+
+    async def _reports(
+        self, me: list[ListedMember], others: list[ListedMember], token: str
+    ) -> list[MemberReport]:
         results: list[MemberReport] = []
 
         async def add(member: ListedMember) -> None:
             if member in me:
                 results.append(await self._own_report(member))
             else:
-                results.append(await self._report(member, _token_of(request)))
+                results.append(await self._report(member, token))
 
         async with trio.open_nursery() as nursery:
             for member in (*me, *others):
                 nursery.start_soon(add, member)
+        return sorted(results, key=lambda report: (report.name, report.node_id))
+
+    async def cluster(self, request: Request) -> Response:
+        """Return what `kvp2p status` prints: each member with its status, and the remarks."""
+        me, others = self._members(request)
+        results: list[MemberReport] = []
+
+        async def ask_members() -> None:
+            results.extend(await self._reports(me, others, _token_of(request)))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask_members)
             _, edges = await self._edges.survey()
-        results.sort(key=lambda report: (report.name, report.node_id))
         answered = answers_in(results)
         # With a majority, the voters elect a leader by themselves, and nothing is lost.
         has_majority = any(

@@ -187,6 +187,9 @@ _ADMIN: Final = {
     ),
     "DELETE join-tokens/{token_id}": RequestForm("Revoke join token", schemas.REVOKED),
     "GET access": RequestForm("List access", admin.AccessList, None, "granted_by"),
+    "POST cluster/finalize": RequestForm(
+        "Finalize upgrade", admin.Finalization, bodies.FinalizeRequest
+    ),
     "GET authority": RequestForm("Get authority", admin.AuthorityInfo),
     "POST authority/rotate": RequestForm(
         "Rotate authority", admin.AuthorityInfo, bodies.RotationRequest

@@ -1,0 +1,79 @@
+"""`POST /admin/v1/cluster/finalize`: raises the cluster version at the end of an upgrade.
+
+Decides: nothing by itself. `client/status/releases.py` has the rule.
+Keeps true
+* I13. The version never falls: the write has a condition on the row that was read.
+* A member may go back between its answer and the write. It then stops before it applies the write
+  (`core/state/apply.py`), and continues when it has the new release again.
+"""
+
+from __future__ import annotations
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import Finalization
+from kvp2p.client.admin_requests import FinalizeRequest
+from kvp2p.client.status.releases import upgrade_state
+from kvp2p.core.data.cluster_version import (
+    CLUSTER_VERSION_KEY,
+    cluster_version_put,
+    decode_cluster_version,
+)
+from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.http.api.admin.bodies import read_request
+from kvp2p.http.api.admin.edges import EdgeSurvey
+from kvp2p.http.api.admin.other_nodes import AdminNodes
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.runtime.ipc.node_client import NodeClient
+
+
+class AdminFinalize:
+    """The route /admin/v1/cluster/finalize."""
+
+    def __init__(
+        self,
+        permissions: ClusterPermissions,
+        node: NodeClient,
+        members: AdminNodes,
+        edges: EdgeSurvey,
+    ) -> None:
+        self._permissions = permissions
+        self._node = node
+        self._members = members
+        self._edges = edges
+
+    async def finalize(self, request: Request) -> Response:
+        """Raise the cluster version to the greatest one that all members support."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        asked = await read_request(request, FinalizeRequest)
+        require_acked(await self._node.read_index())
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            row = view.stored_row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY)
+        present = decode_cluster_version(row)
+        edges, _ = await self._edges.survey(waits=False)
+        state = upgrade_state(await self._members.reports(request))
+        target = max(state.target, present)
+        if target > present and state.obstacle:
+            message = f"the cluster stays at version {present}: {state.obstacle}"
+            raise RequestError("upgrade_incomplete", message)
+        guarded(request).subject = f"version {target}{' (dry run)' if asked.dry_run else ''}"
+        if target > present and not asked.dry_run:
+            put = cluster_version_put(target, row)
+            require_acked(
+                await submit_write(request, self._node, [put], acknowledge=Acknowledge.MAJORITY)
+            )
+        newest = {edge.name: edge.newest_cluster_version for edge in edges}
+        return json_response(
+            Finalization(
+                previous_cluster_version=present,
+                cluster_version=target,
+                older_edges=[name for name, known in newest.items() if known and known < target],
+                unknown_edges=[name for name, known in newest.items() if not known],
+            )
+        )
