@@ -33,10 +33,10 @@ from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.session import Session, failure_for, print_json
 from kvp2p.cli.spool import SpooledValue
 from kvp2p.client import (
-    AtomicDelete,
-    AtomicPut,
     BatchIncomplete,
     ConditionFailed,
+    KeyDelete,
+    KeyPut,
     OutcomeUnknown,
     RequestFailed,
     Unavailable,
@@ -289,9 +289,9 @@ class _KeySender:
 
         threading.Thread(target=run, daemon=True).start()  # Ctrl-C does not wait for it
 
-    def _write(self, operations: list[AtomicPut | AtomicDelete]) -> _Errors:
-        puts = [operation for operation in operations if isinstance(operation, AtomicPut)]
-        deletes = [operation for operation in operations if isinstance(operation, AtomicDelete)]
+    def _write(self, operations: list[KeyPut | KeyDelete]) -> _Errors:
+        puts = [operation for operation in operations if isinstance(operation, KeyPut)]
+        deletes = [operation for operation in operations if isinstance(operation, KeyDelete)]
         try:
             if self._is_atomic:
                 self._client.write(self._namespace, operations)
@@ -383,10 +383,10 @@ def _fixed_expiry(write: KeyWrite) -> float:
     return math.inf if write.expires_in_s or not write.expires_at else write.expires_at
 
 
-def _operation_of(write: KeyWrite) -> AtomicPut | AtomicDelete:
+def _operation_of(write: KeyWrite) -> KeyPut | KeyDelete:
     if write.value is None:
-        return AtomicDelete(write.key, if_version=write.if_version)
-    return AtomicPut(
+        return KeyDelete(write.key, if_version=write.if_version)
+    return KeyPut(
         write.key,
         write.value.read(),
         metadata=write.metadata,

@@ -33,14 +33,14 @@ from kvp2p.client.admin_documents import (
 from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest, SiteRequest
 from kvp2p.client.documents import (
     Arrival,
-    AtomicDelete,
-    AtomicIncrement,
-    AtomicOperation,
-    AtomicPut,
     Change,
     Found,
+    KeyDelete,
+    KeyIncrement,
     KeyInfo,
+    KeyOperation,
     KeyPage,
+    KeyPut,
     Namespace,
     PageAt,
     PastVersion,
@@ -251,38 +251,36 @@ class Calls:
         return _version((yield from self._write("DELETE", target_of(namespace, key), headers)))
 
     def put_many(
-        self, namespace: str, values: Mapping[str, bytes | str] | Iterable[AtomicPut]
+        self, namespace: str, values: Mapping[str, bytes | str] | Iterable[KeyPut]
     ) -> Plan[dict[str, str]]:
         """Store any number of values of any size, and return the version of each key.
 
-        Pass a mapping, or an `AtomicPut` for each key to give it options. The call is not atomic:
+        Pass a mapping, or an `KeyPut` for each key to give it options. The call is not atomic:
         a key that is refused does not stop the others. Unless all are written, it raises
         BatchIncomplete, which has the outcome of each key. A title is looked up once, at the start;
         that may raise RequestFailed.
         """
-        puts = starmap(AtomicPut, values.items()) if isinstance(values, Mapping) else values
+        puts = starmap(KeyPut, values.items()) if isinstance(values, Mapping) else values
         return self._write_many(namespace, puts)
 
-    def delete_many(
-        self, namespace: str, keys: Iterable[str | AtomicDelete]
-    ) -> Plan[dict[str, str]]:
+    def delete_many(self, namespace: str, keys: Iterable[str | KeyDelete]) -> Plan[dict[str, str]]:
         """Delete any number of keys, and return the version of each deletion.
 
-        An `AtomicDelete` gives a key a condition. Errors are those of `put_many`.
+        An `KeyDelete` gives a key a condition. Errors are those of `put_many`.
         """
         if isinstance(keys, str):
             raise TypeError("keys must be a list of keys, not one text")
-        deletes = (AtomicDelete(key) if isinstance(key, str) else key for key in keys)
+        deletes = (KeyDelete(key) if isinstance(key, str) else key for key in keys)
         return self._write_many(namespace, deletes)
 
     def _write_many(
-        self, namespace: str, operations: Iterable[AtomicPut | AtomicDelete]
+        self, namespace: str, operations: Iterable[KeyPut | KeyDelete]
     ) -> Plan[dict[str, str]]:
         many = ManyWrites(self._nodes, self._write_headers, operations)
         if many.keys and not LOOKS_LIKE_ID.fullmatch(namespace):
             namespace = yield from self.namespace_id(namespace, linearizable=True)
 
-        def put_large(put: AtomicPut) -> Plan[WrittenVersion]:
+        def put_large(put: KeyPut) -> Plan[WrittenVersion]:
             return self.put(
                 namespace,
                 put.key,
@@ -297,7 +295,7 @@ class Calls:
 
         return (yield from many.send(namespace, put_large))
 
-    def write(self, namespace: str, operations: Iterable[AtomicOperation]) -> Plan[WrittenVersion]:
+    def write(self, namespace: str, operations: Iterable[KeyOperation]) -> Plan[WrittenVersion]:
         """Apply all operations or none, and return their common version, with the new `values` of
         the counters.
 
@@ -323,7 +321,7 @@ class Calls:
         An absent key counts as 0, and gets the lifetime `expires_in_s`. A counter that exists keeps
         its expiry. Raises RequestFailed `not_a_counter` if the value is no whole number.
         """
-        operation = AtomicIncrement(key, by, expires_in_s=expires_in_s)
+        operation = KeyIncrement(key, by, expires_in_s=expires_in_s)
         return (yield from self.write(namespace, [operation])).values[key]
 
     def list(

@@ -140,8 +140,8 @@ def _value_of(data: dict[str, Any]) -> bytes | None:
 
 
 @dataclass(frozen=True, slots=True)
-class AtomicPut:
-    """A part of an atomic write. The fields work as the parameters of `Client.put`."""
+class KeyPut:
+    """A put for `write` or `put_many`. The fields work as in `Client.put`."""
 
     key: str
     value: bytes | str
@@ -155,8 +155,8 @@ class AtomicPut:
 
 
 @dataclass(frozen=True, slots=True)
-class AtomicDelete:
-    """A part of an atomic write. The fields work as the parameters of `Client.delete`."""
+class KeyDelete:
+    """A delete for `write` or `delete_many`. The fields work as in `Client.delete`."""
 
     key: str
     _: KW_ONLY
@@ -165,8 +165,8 @@ class AtomicDelete:
 
 
 @dataclass(frozen=True, slots=True)
-class AtomicIncrement:
-    """A part of an atomic write. The fields work as in `Client.increment` and `Client.put`."""
+class KeyIncrement:
+    """An increment for `write`. The fields work as in `Client.increment` and `Client.put`."""
 
     key: str
     by: int = 1
@@ -178,7 +178,7 @@ class AtomicIncrement:
     if_exists: bool | None = None
 
 
-AtomicOperation = AtomicPut | AtomicDelete | AtomicIncrement
+KeyOperation = KeyPut | KeyDelete | KeyIncrement
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,7 +298,7 @@ class UrlToken:
     expires_at: int
 
 
-def operation_document(operation: AtomicOperation) -> dict[str, Any]:
+def operation_document(operation: KeyOperation) -> dict[str, Any]:
     """Return an operation as the body of an atomic write lists it."""
     document: dict[str, Any] = {
         "op": "delete",
@@ -306,7 +306,7 @@ def operation_document(operation: AtomicOperation) -> dict[str, Any]:
         "if_version": operation.if_version,
         "if_exists": operation.if_exists,
     }
-    if isinstance(operation, AtomicPut):
+    if isinstance(operation, KeyPut):
         value = operation.value
         document |= {
             "op": "put",
@@ -314,9 +314,9 @@ def operation_document(operation: AtomicOperation) -> dict[str, Any]:
             "base64": None if isinstance(value, str) else True,
             "headers": dict(operation.headers or {}) or None,
         }
-    if isinstance(operation, AtomicIncrement):
+    if isinstance(operation, KeyIncrement):
         document |= {"op": "increment", "by": operation.by}
-    if not isinstance(operation, AtomicDelete):
+    if not isinstance(operation, KeyDelete):
         document |= {
             "metadata": operation.metadata,
             "expires_in": operation.expires_in_s,

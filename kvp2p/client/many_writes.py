@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from kvp2p.client.documents import AtomicDelete, AtomicPut, WrittenVersion, operation_document
+from kvp2p.client.documents import KeyDelete, KeyPut, WrittenVersion, operation_document
 from kvp2p.client.errors import (
     BatchIncomplete,
     OutcomeUnknown,
@@ -51,13 +51,13 @@ class ManyWrites:
     """The writes of one call. Raises TypeError and ValueError for invalid operations."""
 
     def __init__(
-        self, nodes: Nodes, headers: Headers, operations: Iterable[AtomicPut | AtomicDelete]
+        self, nodes: Nodes, headers: Headers, operations: Iterable[KeyPut | KeyDelete]
     ) -> None:
         self._nodes = nodes
         self._headers = headers
-        self.keys: dict[str, AtomicPut | AtomicDelete] = {}
+        self.keys: dict[str, KeyPut | KeyDelete] = {}
         self._batches: list[dict[str, str]] = []  # the JSON of each operation, by its key
-        self._large: list[AtomicPut] = []
+        self._large: list[KeyPut] = []
         self._ends: dict[str, _KeyEnd] = {}
         batch_bytes = 0
         for operation in operations:
@@ -66,7 +66,7 @@ class ManyWrites:
                     raise ValueError(f"the key {operation.key!r} has two different operations")
                 continue
             self.keys[operation.key] = operation
-            if isinstance(operation, AtomicPut) and _is_large(operation.value):
+            if isinstance(operation, KeyPut) and _is_large(operation.value):
                 _ENCODER.encode(operation_document(replace(operation, value="")))  # may raise
                 self._large.append(operation)
                 continue
@@ -79,7 +79,7 @@ class ManyWrites:
             self._batches[-1][operation.key] = text
 
     def send(
-        self, namespace: str, put_large: Callable[[AtomicPut], Plan[WrittenVersion]]
+        self, namespace: str, put_large: Callable[[KeyPut], Plan[WrittenVersion]]
     ) -> Plan[dict[str, str]]:
         """Send all requests, one after the other. Raises BatchIncomplete.
 
@@ -117,7 +117,7 @@ class ManyWrites:
         )
 
     def _send_large(
-        self, put: AtomicPut, put_large: Callable[[AtomicPut], Plan[WrittenVersion]]
+        self, put: KeyPut, put_large: Callable[[KeyPut], Plan[WrittenVersion]]
     ) -> Plan[None]:
         try:
             self._ends[put.key] = yield from put_large(put)

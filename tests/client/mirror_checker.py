@@ -12,7 +12,7 @@ from contextlib import suppress
 from itertools import count
 
 from kvp2p import Client
-from kvp2p.client import AtomicDelete, AtomicPut, ConditionFailed, OutcomeUnknown
+from kvp2p.client import ConditionFailed, KeyDelete, KeyPut, OutcomeUnknown
 
 WRITERS = "abc"
 SLOTS = 4
@@ -43,8 +43,8 @@ def write_until(stop: threading.Event, client: Client, space: str, writer: str) 
     for number in count(1):
         old, new = keys_after(writer, number - 1), keys_after(writer, number)
         changed = [key for key in new if new[key] == number]
-        puts = [AtomicPut(key, str(number), if_exists=key in old) for key in changed]
-        deletes = [AtomicDelete(key, if_exists=True) for key in old.keys() - new.keys()]
+        puts = [KeyPut(key, str(number), if_exists=key in old) for key in changed]
+        deletes = [KeyDelete(key, if_exists=True) for key in old.keys() - new.keys()]
         with suppress(ConditionFailed):
             while True:
                 with suppress(OutcomeUnknown):

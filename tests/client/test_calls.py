@@ -20,11 +20,11 @@ import trio
 
 from kvp2p import AsyncClient, Client
 from kvp2p.client import (
-    AtomicDelete,
-    AtomicIncrement,
-    AtomicPut,
     Change,
     ConditionFailed,
+    KeyDelete,
+    KeyIncrement,
+    KeyPut,
     RequestFailed,
     Unavailable,
 )
@@ -111,8 +111,8 @@ def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str)
         lambda: client.put(space, "a", "x", if_version=old),
         lambda: client.delete(space, "a", if_version=old),
         lambda: client.delete(space, "b", if_exists=True),
-        lambda: client.write(space, [AtomicPut("b", "x"), AtomicDelete("a", if_version=old)]),
-        lambda: client.write(space, [AtomicPut("b", "x"), AtomicPut("a", "x", if_exists=False)]),
+        lambda: client.write(space, [KeyPut("b", "x"), KeyDelete("a", if_version=old)]),
+        lambda: client.write(space, [KeyPut("b", "x"), KeyPut("a", "x", if_exists=False)]),
     ]
     for call in failing:
         with pytest.raises(ConditionFailed):
@@ -121,9 +121,9 @@ def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str)
     both = client.write(
         space,
         [
-            AtomicDelete("a", if_version=new),
-            AtomicPut("b", b"\xff", metadata=0),
-            AtomicPut("c", "é", expires_in_s=600),
+            KeyDelete("a", if_version=new),
+            KeyPut("b", b"\xff", metadata=0),
+            KeyPut("c", "é", expires_in_s=600),
         ],
     )
     assert [(k.name, k.version, k.metadata, bool(k.expires_at)) for k in client.list(space)] == [
@@ -136,7 +136,7 @@ def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str)
 def test_list_follows_pages_and_groups_keys(admin: Client, space: str) -> None:
     names = [f"{folder}/{number:03}" for folder in "abcde" for number in range(250)]
     for start in range(0, len(names), 250):
-        admin.write(space, [AtomicPut(name, "") for name in names[start : start + 250]])
+        admin.write(space, [KeyPut(name, "") for name in names[start : start + 250]])
     assert [key.name for key in admin.list(space)] == names
     first = admin.list_page(space, delimiter="/", limit=3)
     last = admin.list_page(space, delimiter="/", cursor=first.cursor)
@@ -166,7 +166,7 @@ def test_watch_yields_the_state_then_changes_and_resumes(connect: Connect, space
     (existing,) = until_ready(events)
     assert existing == Change("put", "f +/a", first, "é\u2028\n".encode(), 6, [1], position="0")
     client.put(space, "other", "")
-    client.write(space, [AtomicDelete("f +/a"), AtomicPut("f +/b", b"\xff")])
+    client.write(space, [KeyDelete("f +/a"), KeyPut("f +/b", b"\xff")])
     client.put(space, "f +/large", bytes(40_000))
     seen = changes(events, 3)
     assert [
@@ -226,7 +226,7 @@ def test_watch_has_all_large_values_when_it_is_ready(connect: Connect, space: st
         ("delete", "deleted", None),
         ("put", "replaced", large[1:]),
     ]
-    client.write(space, [AtomicPut("b", large[:50_000]), AtomicPut("c", large[:60_000])])
+    client.write(space, [KeyPut("b", large[:50_000]), KeyPut("c", large[:60_000])])
     client.put(space, "c", "replaced")
     assert [(change.value, change.has_more) for change in changes(events, 2)] == [
         (large[:50_000], True),
@@ -246,7 +246,7 @@ def test_watch_waits_until_its_token_may_read_a_large_value(admin: Client, space
 
 
 def test_url_token_reads_only_below_its_prefix(admin: Client, space: str, urls: list[str]) -> None:
-    admin.write(space, [AtomicPut("open/a", "1"), AtomicPut("secret", "2")])
+    admin.write(space, [KeyPut("open/a", "1"), KeyPut("secret", "2")])
     with pytest.raises(RequestFailed, match="prefix is empty"):
         admin.url_token(space, "")
     made = admin.url_token(space, "open/", expires_in_s=300)
@@ -309,7 +309,7 @@ def test_compressed_value_keeps_its_bytes_and_headers(connect: Connect, space: s
     client, value = connect(), gzip.compress(os.urandom(40_000))
     headers = {"content-type": "text/css", "content-encoding": "gzip"}
     client.put(space, "a", value, headers=headers)
-    client.write(space, [AtomicPut("b", value, headers=headers)])
+    client.write(space, [KeyPut("b", value, headers=headers)])
     for key in "ab":
         found = client.find(space, key)
         assert found is not None
@@ -345,7 +345,7 @@ def test_many_keys_and_lists_have_their_values(connect: Connect, space: str) -> 
 def test_many_keys_never_show_half_of_an_atomic_write(
     admin: Client, urls: list[str], space: str
 ) -> None:
-    transfer = [AtomicIncrement("from", -1), AtomicIncrement("to")]
+    transfer = [KeyIncrement("from", -1), KeyIncrement("to")]
     with Client(urls[1]) as follower, ThreadPoolExecutor(3) as pool:
         writes = [pool.submit(admin.write, space, transfer) for _ in range(100)]
         while not writes[-1].done():

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from kvp2p import Client
-from kvp2p.client import AtomicPut, OutcomeUnknown, Unavailable
+from kvp2p.client import KeyPut, OutcomeUnknown, Unavailable
 from tests.cli.conftest import Result
 from tests.client.conftest import Connect
 from tests.client.rig import (
@@ -155,7 +155,7 @@ def test_group_that_is_cut_in_two_is_delivered_whole_and_once(
     with CuttingProxy(urls[0], b"middle", stays_silent=stays_silent) as proxy:
         events = connect([proxy.url, urls[1]]).watch(space, on_break=breaks.append)
         until_ready(events)
-        admin.write(space, [AtomicPut("first", ""), AtomicPut("middle", "")])
+        admin.write(space, [KeyPut("first", ""), KeyPut("middle", "")])
         admin.put(space, "third", "")
         seen = changes(events, 3)
         assert proxy.has_stopped

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from kvp2p import Client
-from kvp2p.client import AtomicDelete, AtomicPut, BatchIncomplete, ConditionFailed, RequestFailed
+from kvp2p.client import BatchIncomplete, ConditionFailed, KeyDelete, KeyPut, RequestFailed
 from kvp2p.client.calls import Calls
 from kvp2p.client.failover import Nodes
 from kvp2p.client.steps import NotSent, Pause, Response, SendRequest, Unanswered
@@ -119,12 +119,12 @@ def test_many_keys_of_any_size_are_written_and_read_at_once(
 def test_error_has_the_outcome_of_each_key(admin: Client, space: str) -> None:
     old = admin.put(space, "old", "1")
     puts = [
-        AtomicPut("old", "2", if_exists=False),
-        AtomicPut("..", "2"),
-        AtomicPut("large", bytes(40_000), if_exists=True),
-        AtomicPut("\ud800", bytes(40_000)),
-        AtomicPut("huge", "2", metadata="m" * 600_000),
-        AtomicPut("new", "2", metadata=[1], headers={"content-type": "a/b"}, expires_in_s=60),
+        KeyPut("old", "2", if_exists=False),
+        KeyPut("..", "2"),
+        KeyPut("large", bytes(40_000), if_exists=True),
+        KeyPut("\ud800", bytes(40_000)),
+        KeyPut("huge", "2", metadata="m" * 600_000),
+        KeyPut("new", "2", metadata=[1], headers={"content-type": "a/b"}, expires_in_s=60),
     ]
     with pytest.raises(BatchIncomplete) as raised:
         admin.put_many(space, puts)
@@ -140,9 +140,9 @@ def test_error_has_the_outcome_of_each_key(admin: Client, space: str) -> None:
     assert raised.value.written == {"new": found.version}
     assert (found.metadata, found.headers) == ([1], {"content-type": "a/b"})
     with pytest.raises(BatchIncomplete, match="1 written, 1 refused, 0 unknown"):
-        admin.delete_many(space, [AtomicDelete(key, if_version=old) for key in ("old", "new")])
+        admin.delete_many(space, [KeyDelete(key, if_version=old) for key in ("old", "new")])
     with pytest.raises(ValueError, match="two different operations"):
-        admin.put_many(space, [AtomicPut("a", "1"), AtomicPut("a", "2")])
+        admin.put_many(space, [KeyPut("a", "1"), KeyPut("a", "2")])
     with pytest.raises(RequestFailed, match="no namespace"):
         admin.put_many("missing", {"a": "1"})
     assert [key.name for key in admin.list(space)] == ["new"]

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from kvp2p import AsyncClient, Client
-from kvp2p.client import AtomicDelete, AtomicPut, RequestFailed, Unavailable
+from kvp2p.client import KeyDelete, KeyPut, RequestFailed, Unavailable
 from tests.client.conftest import Connect
 from tests.client.fake_server import Caller, fake_server
 from tests.client.rig import NOWHERE, CuttingProxy
@@ -34,7 +34,7 @@ def test_mirror_calls_back_with_whole_writes_and_outlives_a_failed_callback(
         assert (put.version, put.metadata) == (version, [1])
         mirror.on_change(lambda _: 1 / 0)
         mirror.on_change(calls.append)
-        admin.write(space, [AtomicDelete("m/large"), AtomicPut("m/a", ""), AtomicDelete("m/never")])
+        admin.write(space, [KeyDelete("m/large"), KeyPut("m/a", ""), KeyDelete("m/never")])
         assert wait_until(lambda: calls) == [{"m/large": None, "m/a": b""}]
     assert (mirror["m/a"], mirror.get("m/large"), len(mirror), mirror.error) == (b"", None, 1, None)
     assert "ZeroDivisionError" in caplog.text
@@ -63,7 +63,7 @@ def test_mirror_starts_from_its_file_and_catches_up(
     file.write_text("damaged")
     with connect().mirror(space, file=file) as mirror:
         headers = {"content-encoding": "br"}
-        admin.write(space, [AtomicPut("kept", b"\xff", headers=headers), AtomicPut("gone", "")])
+        admin.write(space, [KeyPut("kept", b"\xff", headers=headers), KeyPut("gone", "")])
         wait_until(lambda: len(mirror))
     assert (list(tmp_path.iterdir()), file.stat().st_mode & 0o777) == ([file], 0o600)
     monkeypatch.setattr("kvp2p.client.mirror.FILE_AFTER_S", 60)

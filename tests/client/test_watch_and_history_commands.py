@@ -20,7 +20,7 @@ import trio
 from kvp2p import Client
 from kvp2p.cli.commands import history
 from kvp2p.cli.commands.watch import _with_whole_states
-from kvp2p.client import AtomicDelete, AtomicPut, Change, RequestFailed
+from kvp2p.client import Change, KeyDelete, KeyPut, RequestFailed
 from tests.cli.conftest import Result
 from tests.cli.test_lost_output import FULL, closed_pipe, descriptor_replaced, full_disk
 from tests.client.rig import KVP2P, NOWHERE, CuttingProxy, changes, json_lines
@@ -58,9 +58,7 @@ def test_watch_prints_each_line_at_once_until_ctrl_c(
                     "position": "0",
                 }
                 assert next(lines)["event"] == "ready"
-                admin.write(
-                    space, [AtomicPut("other", ""), AtomicDelete("f/a"), AtomicPut("f/b", b"\xff")]
-                )
+                admin.write(space, [KeyPut("other", ""), KeyDelete("f/a"), KeyPut("f/b", b"\xff")])
                 deleted, put = (next(line for line in lines if "key" in line) for _ in range(2))
                 assert (deleted["event"], deleted["more"]) == ("delete", True)
                 assert (put["value"], put["base64"]) == ("/w==", True)

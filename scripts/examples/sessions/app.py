@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, urlsplit
 
 import kvp2p
-from kvp2p.client import AtomicDelete, AtomicIncrement, AtomicPut, ConditionFailed
+from kvp2p.client import ConditionFailed, KeyDelete, KeyIncrement, KeyPut
 
 LIFETIME_S = 3600
 kv = kvp2p.Client()  # uses KVP2P_URL and KVP2P_TOKEN
@@ -26,8 +26,8 @@ def log_in(name: str) -> str | None:
     if kv.increment("sessions", f"attempts/{name}", expires_in_s=30) > 5:
         return None
     session = secrets.token_urlsafe()
-    user = AtomicPut(f"user/{session}", name, expires_in_s=LIFETIME_S)
-    kv.write("sessions", [user, AtomicPut(f"visits/{session}", "0", expires_in_s=LIFETIME_S)])
+    user = KeyPut(f"user/{session}", name, expires_in_s=LIFETIME_S)
+    kv.write("sessions", [user, KeyPut(f"visits/{session}", "0", expires_in_s=LIFETIME_S)])
     return session
 
 
@@ -35,7 +35,7 @@ def visit(session: str) -> dict[str, object] | None:
     """Count a visit. Return None if the session has ended."""
     counter = f"visits/{session}"
     try:
-        visits = kv.write("sessions", [AtomicIncrement(counter, if_exists=True)]).values[counter]
+        visits = kv.write("sessions", [KeyIncrement(counter, if_exists=True)]).values[counter]
     except ConditionFailed:
         return None
     name = kv.get("sessions", f"user/{session}")
@@ -43,7 +43,7 @@ def visit(session: str) -> dict[str, object] | None:
 
 
 def log_out(session: str) -> None:
-    kv.write("sessions", [AtomicDelete(f"user/{session}"), AtomicDelete(f"visits/{session}")])
+    kv.write("sessions", [KeyDelete(f"user/{session}"), KeyDelete(f"visits/{session}")])
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -108,4 +108,4 @@ def test_document_has_the_headers_that_a_gateway_reads_and_exposes() -> None:
 
 def test_document_has_the_fields_of_bodies_that_are_parsed_by_hand() -> None:
     schemas = json.loads(openapi_json())["components"]["schemas"]
-    assert set(schemas["AtomicOperation"]["properties"]) == set().union(*writes._FIELDS.values())
+    assert set(schemas["KeyOperation"]["properties"]) == set().union(*writes._FIELDS.values())

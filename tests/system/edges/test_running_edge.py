@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from kvp2p import Client, Replica
-from kvp2p.client import AtomicDelete, AtomicPut, BatchIncomplete, RequestError, RequestFailed
+from kvp2p.client import BatchIncomplete, KeyDelete, KeyPut, RequestError, RequestFailed
 from kvp2p.core.data.admission import decode_authority
 from kvp2p.core.data.system_rows import hash_token
 from kvp2p.http.api.metrics import METRIC_HELP
@@ -154,7 +154,7 @@ def test_writes_through_an_edge_are_visible_there_at_once(
     assert edge.ask("PUT", f"{menu}/bulk", json.dumps(items).encode()).status == 200
     with edge.client() as client:
         client.put("menu", "gone", "x")
-        version = client.write("menu", [AtomicPut("atomic", "a"), AtomicDelete("gone")])
+        version = client.write("menu", [KeyPut("atomic", "a"), KeyDelete("gone")])
     expected = {"large": large, "worker": b"w", "rest": b"r", "bulk": b"b", "atomic": b"a"}
     for key, value in (expected | {"bulk-large": b"l" * 100_000}).items():
         assert edge.ask("GET", f"/v1/menu/{key}").body == value
@@ -171,7 +171,7 @@ def test_batch_through_an_edge_has_the_outcome_of_each_key(
     # The first edge is not writable.
     with Client([reader.url, edge.url], cluster.token) as client:
         with pytest.raises(BatchIncomplete) as raised:
-            client.put_many("menu", [AtomicPut(key, "b", if_exists=False) for key in keys])
+            client.put_many("menu", [KeyPut(key, "b", if_exists=False) for key in keys])
         listed = {key.name: key.version for key in client.list("menu", "batch/")}
         assert (list(raised.value.refused), raised.value.written) == (["early"], listed)
         client.delete_many("menu", listed)

@@ -11,7 +11,7 @@ from subprocess import CompletedProcess
 import pytest
 
 from kvp2p import Client, Replica
-from kvp2p.client import AtomicDelete, AtomicPut, RequestFailed
+from kvp2p.client import KeyDelete, KeyPut, RequestFailed
 from kvp2p.core.errors import RequestError
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
@@ -51,8 +51,8 @@ def test_till_writes_to_a_namespace_that_it_does_not_hold(
         )
         assert client.namespace_id("secrets") == cluster.secrets
         assert not client.put(cluster.secrets, "berlin/large", large).is_visible
-        client.put_many("secrets", [AtomicPut("berlin/1", "a", expires_in_s=600)])
-        client.write("secrets", [AtomicPut("berlin/2", "b"), AtomicDelete("berlin/0")])
+        client.put_many("secrets", [KeyPut("berlin/1", "a", expires_in_s=600)])
+        client.write("secrets", [KeyPut("berlin/2", "b"), KeyDelete("berlin/0")])
         with pytest.raises(RequestFailed, match="only for keys that begin with"):
             client.delete("secrets", "paris/1")
     assert cluster.admin.get("secrets", "berlin/large") == large

@@ -67,7 +67,7 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
     epoch, node = {"epoch": values["epoch"]}, {"node_id": values["node_id"]}
     stored = {"metadata": [1], "headers": {"content-type": "text/css"}, "expires_at": LARGE}
     bodies = {
-        "write_atomically": [
+        "write_keys": [
             {"op": "put", "key": "a", "value": "/w==", "base64": True, **stored},
             {"op": "increment", "key": "count", "by": LARGE, "if_exists": False},
             {"op": "delete", "key": "b"},
@@ -96,8 +96,8 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
         "list_keys?at": {"at": version, "values": True},
         "list_keys?key": {"key": ["a", "count"]},
         "list_keys?watch": {"values": True},
-        "write_atomically?url_token": {"body": [], "key": "a"},
-        "write_atomically?batch": {
+        "write_keys?url_token": {"body": [], "key": "a"},
+        "write_keys?batch": {
             "body": [{"op": "put", "key": "c", "value": "1"}, {"op": "delete", "key": "."}]
         },
         "delete_namespace": {"recursive": True},

@@ -101,7 +101,7 @@ _NATIVE: Final = {
         parameters="prefix values skip_existing after lastEventId Last-Event-ID",
     ),
     "POST /v1/{namespace}": RequestForm(
-        "Write atomically", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_WRITE
+        "Write keys", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_WRITE
     ),
     "POST /v1/{namespace}?batch": RequestForm(
         "Put and delete keys, each with its own outcome. 207 means that some have an error",

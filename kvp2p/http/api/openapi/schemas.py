@@ -221,7 +221,7 @@ POSTED: Final = record(
     "`results`, in the order of the operations. `url_token` returns the others.",
 )
 _OPERATION: Final = _closed(
-    "AtomicOperation",
+    "KeyOperation",
     {"op": Literal["put", "increment", "delete"], "key": _KEY},
     {
         "if_version": VERSION,
