@@ -231,7 +231,7 @@ class NodeConfig:
     clock_offset_ms: int | None = None
     store: StoreSettings = field(default_factory=StoreSettings)
     mesh: MeshSettings = field(default_factory=MeshSettings)
-    replica: ReplicaSettings = field(default_factory=ReplicaSettings)
+    replication: ReplicaSettings = field(default_factory=ReplicaSettings)
     http: HttpSettings = field(default_factory=HttpSettings)
     audit: AuditSettings = field(default_factory=AuditSettings)
 
@@ -348,7 +348,7 @@ class NodeConfig:
 _SECTIONS: Final[dict[str, type]] = {
     "store": StoreSettings,
     "mesh": MeshSettings,
-    "replica": ReplicaSettings,
+    "replication": ReplicaSettings,
     "http": HttpSettings,
     "audit": AuditSettings,
 }

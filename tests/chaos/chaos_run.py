@@ -87,14 +87,14 @@ async def run(
 
 def _settings_of(preset: Preset, directory: Path) -> dict[str, object]:
     settings: dict[str, object] = {
-        "replica.purge_after_ms": preset.purge_after_ms,
-        "replica.purge_interval_ms": preset.purge_after_ms // 5,
+        "replication.purge_after_ms": preset.purge_after_ms,
+        "replication.purge_interval_ms": preset.purge_after_ms // 5,
     }
     if preset.has_bucket:
         settings["store.cache_bytes_max"] = CACHE_BYTES
     if preset.has_bucket and "undo" not in preset.kinds:
         # The history holds objects, too. With a short one, sweeps remove the first after 4 minutes.
-        settings["replica.log_age_ms"] = 30_000
+        settings["replication.log_age_ms"] = 30_000
     if preset.is_encrypted:
         settings["master_key"] = master_key(directory)
     return settings

@@ -213,7 +213,7 @@ def test_expired_value_reaches_watches_and_cannot_be_restored(
     run_command: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The shared cluster must keep its clock.
-    follows_jumps: dict[str, object] = {"replica.leader_skew_ms_max": 3_600_000}
+    follows_jumps: dict[str, object] = {"replication.leader_skew_ms_max": 3_600_000}
     with running_cluster(nodes=1, has_faults=True, settings=follows_jumps) as alone:
         monkeypatch.setenv("KVP2P_URL", alone.node("n1").data_url)
         monkeypatch.setenv("KVP2P_TOKEN", alone.state.admin_token)

@@ -37,13 +37,13 @@ def test_empty_file_gives_the_defaults(tmp_path: Path) -> None:
 
 
 def test_flags_override_the_file(tmp_path: Path) -> None:
-    path = write(tmp_path, "data_port = 9000\ngateways = 3\n[replica]\nhold_ms = 5\n")
+    path = write(tmp_path, "data_port = 9000\ngateways = 3\n[replication]\nhold_ms = 5\n")
     config = load_config(
         path,
-        {"data_port": 9001, "mesh_port": None, "replica.hold_ms": 7, "http.connections_max": 9},
+        {"data_port": 9001, "mesh_port": None, "replication.hold_ms": 7, "http.connections_max": 9},
     )
     assert (config.data_port, config.mesh_port, config.gateways) == (9001, 8789, 3)
-    assert (config.replica.hold_ms, config.http.connections_max) == (7, 9)
+    assert (config.replication.hold_ms, config.http.connections_max) == (7, 9)
 
 
 def test_directory_is_the_folder_of_the_file(
@@ -61,8 +61,8 @@ def test_directory_is_the_folder_of_the_file(
         ("dataport = 1", ": unknown setting 'dataport'; did you mean 'data_port'?"),
         ("replicas = 1", ": unknown setting 'replicas'; did you mean 'replica'?"),
         (
-            "[replica]\nhold = 1",
-            ": [replica] unknown setting 'hold'; did you mean 'hold_ms'?",
+            "[replication]\nhold = 1",
+            ": [replication] unknown setting 'hold'; did you mean 'hold_ms'?",
         ),
         ("[htpp]\na = 1", ": unknown setting 'htpp'; did you mean 'http'?"),
         ("http = 3", ": [http] must be a table, not 3"),
@@ -138,14 +138,14 @@ def test_directory_is_the_folder_of_the_file(
             "[http]\nidle_timeout_seconds = 0",
             ": [http] idle_timeout_seconds must be from 0.1 to 3600, not 0.0",
         ),
-        ("[replica]\nbusy_ms = 1.5", ": [replica] busy_ms must be a whole number, not 1.5"),
+        ("[replication]\nbusy_ms = 1.5", ": [replication] busy_ms must be a whole number, not 1.5"),
         (
             "[mesh]\nbackoff_ms_max = 10001",
             ": [mesh] backoff_ms_max is 10001; it must not exceed 10000",
         ),
         (
-            "[replica]\ndigest_idle_ms = 100",
-            ": [replica] digest_busy_ms must not exceed digest_idle_ms",
+            "[replication]\ndigest_idle_ms = 100",
+            ": [replication] digest_busy_ms must not exceed digest_idle_ms",
         ),
     ],
 )

@@ -47,9 +47,9 @@ from tests.soak.steady_use import SteadyUse
 # With these settings, nodes purge deleted and expired values within half a minute. With the default
 # settings it would take an hour, longer than most soaks.
 SETTINGS: Final = {
-    "replica.purge_after_ms": 20_000,
-    "replica.purge_interval_ms": 2_000,
-    "replica.log_age_ms": 30_000,
+    "replication.purge_after_ms": 20_000,
+    "replication.purge_interval_ms": 2_000,
+    "replication.log_age_ms": 30_000,
 }
 SAMPLES_MAX: Final = 1_000  # the most samples in each series; longer runs take them less often
 SAMPLE_SECONDS_MIN: Final = 3.0

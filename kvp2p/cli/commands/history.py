@@ -49,7 +49,7 @@ def history(
       gone     the value has expired, or was replaced before this node had all of it
       deleted  the key was deleted at this time
 
-    A node keeps old versions for a day, within 64 MiB: see [replica] log_age_ms and
+    A node keeps old versions for a day, within 64 MiB: see [replication] log_age_ms and
     [store] history_bytes_max in kvp2p.toml. The token that wrote a version is shown if the
     node that took the write logs keys ([audit] keys = "writes"), and if your token may write.
 

@@ -1,4 +1,4 @@
-"""The settings `[replica]`, for the machines of members and edges. Times are in milliseconds.
+"""The settings `[replication]`, for the machines of members and edges. Times are in milliseconds.
 
 Decides: how long the machine waits, and how much it keeps. The defaults suit LAN and WAN.
 """

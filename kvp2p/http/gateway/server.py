@@ -113,7 +113,7 @@ class Gateway:
         replica.use_clock(ExpiryClock(node, replica.leader_time_from_file).now)
         view = CurrentView(replica, checker)
         pauses = PauseDetector(clock)
-        puts = MergedPuts(node, pauses, is_enabled=config.replica.key_write_interval_ms == 0)
+        puts = MergedPuts(node, pauses, is_enabled=config.replication.key_write_interval_ms == 0)
         batch = RequestBatch(view, puts)
         resume_queue = ResumeQueue(nursery, batch)
         puts.on_ended_at_once = resume_queue.resume_all_soon

@@ -68,7 +68,7 @@ async def _serve(
         writes = BucketWrites(nursery, node, objects, clock_s)
         nursery.start_soon(writes.serve, write_listener)
         nursery.start_soon(cache.run, read_listener)
-        settings = KeeperSettings(history_ms=config.replica.log_age_ms)
+        settings = KeeperSettings(history_ms=config.replication.log_age_ms)
         nursery.start_soon(
             Housekeeping(replica.store, node, objects, writes, clock_s).run, settings
         )

@@ -90,7 +90,7 @@ class EdgeDriver:
             summary=summary,
             secret=credentials.cluster_key,
             url=config.mesh_url,
-            settings=config.replica,
+            settings=config.replication,
             random=random.SystemRandom(),
             now=self._now(),
             join=config.join,

@@ -68,7 +68,7 @@ async def _serve(
     me = Member(identity.node, incarnation, identity.name, config.mesh_url, config.data_url)
     moved_from = stored.mesh_url if stored and stored.mesh_url != me.mesh_url else ""
     certificates = Certificates(store, identity, config, clock, audit)
-    driver = MemberDriver(store, config.replica, me, config.join, clock)
+    driver = MemberDriver(store, config.replication, me, config.join, clock)
     mesh = Mesh(
         cluster=identity.cluster,
         node=identity.node,

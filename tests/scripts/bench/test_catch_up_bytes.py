@@ -72,7 +72,7 @@ def test_node_that_was_cut_off_receives_only_what_it_missed() -> None:
     settings = {
         "mesh.ping_interval_ms": 200,
         "mesh.link_timeout_ms": 4_000,
-        "replica.election_timeout_ms": 4_000,
+        "replication.election_timeout_ms": 4_000,
     }
     effort = Effort(repetitions=1, is_quick=True)
     # No writes after the cut: how many of them arrive twice depends on the speed of this machine.

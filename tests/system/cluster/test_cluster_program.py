@@ -417,7 +417,7 @@ def test_start_names_a_taken_port_and_leaves_nothing_behind(
             1,
             "unknown setting 'purge_after'; did you mean 'purge_after_ms'?",
         ),
-        ("replica.purge_after_ms=soon", 1, "purge_after_ms must be a whole number, not 'soon'"),
+        ("replication.purge_after_ms=soon", 1, "purge_after_ms must be a whole number, not 'soon'"),
         ("mesh_port=8789", 2, "mesh_port cannot be set: this program chooses it for each node"),
         ("log_level", 2, "must be NAME=VALUE"),
     ],

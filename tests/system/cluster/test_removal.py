@@ -51,11 +51,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
 def cluster() -> Iterator[Cluster]:
     """Run a cluster that purges tombstones and trims log positions when they are 100 s old."""
     settings: dict[str, object] = {
-        "replica.purge_after_ms": PURGE_AFTER_MS,
-        "replica.purge_interval_ms": 200,
-        "replica.log_age_ms": PURGE_AFTER_MS,
+        "replication.purge_after_ms": PURGE_AFTER_MS,
+        "replication.purge_interval_ms": 200,
+        "replication.log_age_ms": PURGE_AFTER_MS,
         # The cluster's clock follows the leader's clock when a test sets that clock forward.
-        "replica.leader_skew_ms_max": 365 * 24 * HOUR_MS,
+        "replication.leader_skew_ms_max": 365 * 24 * HOUR_MS,
         "mesh.ping_interval_ms": 500,
         "mesh.link_timeout_ms": 2_000,
         "log_level": "debug",

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.long
 
 
 def test_second_write_to_a_key_is_refused_at_every_node() -> None:
-    with running_cluster(settings={"replica.key_write_interval_ms": 600_000}) as cluster:
+    with running_cluster(settings={"replication.key_write_interval_ms": 600_000}) as cluster:
         cluster.kvp2p("namespace", "create", "things")
         trio.run(until_equal, cluster)
         headers = {

@@ -20,9 +20,9 @@ DAY_S = 86_400
 AHEAD_MS = 2 * DAY_S * 1_000
 NAMES = ("n1", "n2", "n3")
 SETTINGS: dict[str, object] = {
-    "replica.first_contact_ms": 500,
-    "replica.purge_interval_ms": 200,
-    "replica.purge_after_ms": 4_000,  # a watcher may stall this long on a busy machine
+    "replication.first_contact_ms": 500,
+    "replication.purge_interval_ms": 200,
+    "replication.purge_after_ms": 4_000,  # a watcher may stall this long on a busy machine
 }
 
 

@@ -65,7 +65,7 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
         place, file = nodes.directory / "n1", short_tmp_path / "backup"
         with (place / "kvp2p.toml").open("a") as settings:
             # A node that hears from no complete peer leads after this time. The default is 3 s.
-            settings.write("[replica]\nfirst_contact_ms = 500\n")
+            settings.write("[replication]\nfirst_contact_ms = 500\n")
         assert nodes.put("early", b"before the backup").status == 200
         assert nodes.put("goes", os.urandom(MIB)).status == 200
         assert nodes.put("large", os.urandom(2 * MIB)).status == 200

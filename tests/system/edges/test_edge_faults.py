@@ -45,7 +45,7 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
     with edge_cluster(tmp_path) as cluster:
         cluster.admin.put("menu", "tea", "a value that the disk must not show")
         cluster.admin.put("menu", "offer", "for an hour", expires_in_s=3_600)
-        edge = cluster.add_edge("till", {"replica.first_contact_ms": 100}, is_writable=True)
+        edge = cluster.add_edge("till", {"replication.first_contact_ms": 100}, is_writable=True)
         encrypt_node(edge.directory, f"file:{key}")
         assert edge.status()["encryption"]["is_encrypted"]
         cluster.member.stop()
