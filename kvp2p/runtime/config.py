@@ -110,11 +110,11 @@ class HttpSettings:
     #: Open connections of each gateway. Further clients get 503.
     connections_max: int = HTTP_CONNECTIONS_MAX
     #: Time for the head of a request or for a TLS handshake, from its first byte.
-    head_timeout_seconds: float = HTTP_HEAD_TIMEOUT_SECONDS
+    head_timeout_ms: int = int(HTTP_HEAD_TIMEOUT_SECONDS * 1_000)
     #: A connection is closed if a body or a response makes no progress for this long.
-    body_timeout_seconds: float = HTTP_BODY_TIMEOUT_SECONDS
+    body_timeout_ms: int = int(HTTP_BODY_TIMEOUT_SECONDS * 1_000)
     #: A connection without a request is closed after this time.
-    idle_timeout_seconds: float = HTTP_IDLE_TIMEOUT_SECONDS
+    idle_timeout_ms: int = int(HTTP_IDLE_TIMEOUT_SECONDS * 1_000)
     #: Who may use the data port without TLS: "loopback" (programs on this machine), "always" or
     #: "never".
     plain_http: str = "loopback"
@@ -135,8 +135,8 @@ class HttpSettings:
 
     def __post_init__(self) -> None:
         _require_range("connections_max", self.connections_max, 1, 65_536)
-        for name in ("head_timeout_seconds", "body_timeout_seconds", "idle_timeout_seconds"):
-            _require_range(name, getattr(self, name), 0.1, 3_600)
+        for name in ("head_timeout_ms", "body_timeout_ms", "idle_timeout_ms"):
+            _require_range(name, getattr(self, name), 100, 3_600_000)
         _require_one_of("plain_http", self.plain_http, PLAIN_HTTP)
         if (self.certificate_file is None) != (self.key_file is None):
             raise ConfigError("certificate_file and key_file must be set together")
@@ -470,9 +470,7 @@ def _checked(
 def _of_type(value: object, declared: Any, what: str) -> object:
     kinds = get_args(declared) if get_origin(declared) in {types.UnionType, Union} else (declared,)
     for kind in kinds:
-        if kind is float and isinstance(value, int) and not isinstance(value, bool):
-            return float(value)
-        if kind in {int, float, str, bool} and type(value) is kind:
+        if kind in {int, str, bool} and type(value) is kind:
             return value
         if (
             get_origin(kind) is tuple
@@ -488,7 +486,6 @@ def _of_type(value: object, declared: Any, what: str) -> object:
 
 _WORDS: Final[dict[object, str]] = {
     int: "a whole number",
-    float: "a number",
     str: "a string",
     bool: "true or false",
 }

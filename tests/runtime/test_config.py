@@ -135,8 +135,8 @@ def test_directory_is_the_folder_of_the_file(
             f": [store] map_bytes must be from {1 << 26} to {1 << 46}, not 4096",
         ),
         (
-            "[http]\nidle_timeout_seconds = 0",
-            ": [http] idle_timeout_seconds must be from 0.1 to 3600, not 0.0",
+            "[http]\nidle_timeout_ms = 0",
+            ": [http] idle_timeout_ms must be from 100 to 3600000, not 0",
         ),
         ("[replication]\nbusy_ms = 1.5", ": [replication] busy_ms must be a whole number, not 1.5"),
         (
@@ -190,7 +190,7 @@ def test_printed_configuration_reads_back_to_the_same(tmp_path: Path) -> None:
         ready_lag_ms_max=5,
         clock_offset_ms=-5,
         store=StoreSettings(map_bytes=1 << 30),
-        http=HttpSettings(idle_timeout_seconds=1.5),
+        http=HttpSettings(idle_timeout_ms=1_500),
     )
     for original in (config, NodeConfig(directory=tmp_path)):
         assert load_config(write(tmp_path, dump(original))) == original

@@ -151,7 +151,7 @@ def _hypercorn_config(config: NodeConfig) -> Config:
     settings.h11_max_incomplete_size = (
         HTTP_URL_BYTES_MAX + HTTP_HEADER_BYTES_MAX + _ADDED_HEAD_BYTES_MAX
     )
-    settings.keep_alive_timeout = config.http.idle_timeout_seconds
+    settings.keep_alive_timeout = config.http.idle_timeout_ms / 1_000
     return settings
 
 

@@ -312,12 +312,10 @@ class Gateway:
     async def _keep_time(self) -> None:
         """Check the deadlines, and tick every second. An idle gateway wakes only for this."""
         settings = self.context.settings
-        shortest = min(
-            settings.head_timeout_seconds,
-            settings.body_timeout_seconds,
-            settings.idle_timeout_seconds,
+        shortest_ms = min(
+            settings.head_timeout_ms, settings.body_timeout_ms, settings.idle_timeout_ms
         )
-        interval = min(TICK_SECONDS, shortest / 4)
+        interval = min(TICK_SECONDS, shortest_ms / 4_000)
         tick_at = monotonic()
         while True:
             self.context.pauses.check()

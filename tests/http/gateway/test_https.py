@@ -131,7 +131,7 @@ def test_setting_decides_who_may_use_plain_http(plain_http: str, allowed: str | 
 
 
 async def test_slow_handshakes_end_and_delay_nobody(short_tmp_path: Path) -> None:
-    settings = HttpSettings(head_timeout_seconds=0.3, connections_max=60)
+    settings = HttpSettings(head_timeout_ms=300, connections_max=60)
     async with rig(short_tmp_path, settings) as r:
         renew(r)
         slow = [await trio.open_tcp_stream("127.0.0.1", r.port) for _ in range(50)]

@@ -269,7 +269,7 @@ async def test_draining_gateway_sends_all_responses_to_a_pipelining_client(
 
 
 async def test_busy_connection_is_not_idle(short_tmp_path: Path) -> None:
-    settings = HttpSettings(idle_timeout_seconds=0.4, body_timeout_seconds=20.0)
+    settings = HttpSettings(idle_timeout_ms=400, body_timeout_ms=20_000)
     async with rig(short_tmp_path, settings) as r:
         r.writer.put(b"k", bytes(32_000))
         async with await used(r, GET) as wire:

@@ -276,7 +276,7 @@ async def test_large_write_that_waits_too_long_is_429_and_leaves_no_chunks(
 ) -> None:
     monkeypatch.setattr(uploads, "HTTP_LARGE_WRITE_WAIT_SECONDS", 0.9)
     # In the queue, a client waits for longer than these timeouts. They must not end its connection.
-    settings = HttpSettings(body_timeout_seconds=0.5, idle_timeout_seconds=0.6)
+    settings = HttpSettings(body_timeout_ms=500, idle_timeout_ms=600)
     async with rig(short_tmp_path, settings) as r, await r.connect() as first:
         await fill_queue(r, first)
         for key in ("second", "third"):

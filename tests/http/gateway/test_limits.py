@@ -30,9 +30,7 @@ from kvp2p.store.reads.replica import Replica
 from tests.http.gateway.rig import NAMESPACE, Rig, Wire, hex_version, request, rig
 from tests.waiting import until
 
-IMPATIENT = HttpSettings(
-    head_timeout_seconds=0.2, body_timeout_seconds=0.3, idle_timeout_seconds=0.4
-)
+IMPATIENT = HttpSettings(head_timeout_ms=200, body_timeout_ms=300, idle_timeout_ms=400)
 
 
 @pytest.mark.slow
@@ -84,7 +82,7 @@ async def test_head_that_arrives_too_slowly_is_408(short_tmp_path: Path) -> None
 
 @pytest.mark.slow
 async def test_body_is_408_only_when_no_bytes_arrive(short_tmp_path: Path) -> None:
-    settings = HttpSettings(body_timeout_seconds=1)
+    settings = HttpSettings(body_timeout_ms=1_000)
     async with (
         rig(short_tmp_path, settings) as r,
         await r.connect() as slow,
@@ -181,7 +179,7 @@ async def test_connection_of_a_client_that_reads_nothing_is_reset(
 async def test_slow_reader_gets_no_timeout_for_requests_that_wait_in_the_kernel(
     short_tmp_path: Path,
 ) -> None:
-    impatient = HttpSettings(head_timeout_seconds=0.2, body_timeout_seconds=2)
+    impatient = HttpSettings(head_timeout_ms=200, body_timeout_ms=2_000)
     async with rig(short_tmp_path, impatient) as r, await r.connect() as wire:
         r.writer.write(Put(NAMESPACE, b"k", bytes(190_000)))
         count = 120

@@ -186,7 +186,7 @@ async def test_stream_for_a_slow_reader_holds_one_chunk(
 async def test_stream_ends_when_the_client_reads_nothing(
     short_tmp_path: Path,
 ) -> None:
-    impatient = HttpSettings(body_timeout_seconds=0.5, idle_timeout_seconds=0.2)
+    impatient = HttpSettings(body_timeout_ms=500, idle_timeout_ms=200)
     async with rig(short_tmp_path, impatient) as r:
         # Store the value before the client connects: this takes longer than the idle timeout.
         r.writer.put_large(b"k", os.urandom(20 * MIB))
@@ -203,7 +203,7 @@ async def test_stream_ends_after_its_time_limit(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams_module, "HTTP_STREAM_SECONDS_MAX", 1.0)
-    settings = HttpSettings(body_timeout_seconds=10, idle_timeout_seconds=0.2)
+    settings = HttpSettings(body_timeout_ms=10_000, idle_timeout_ms=200)
     async with rig(short_tmp_path, settings) as r:
         value = os.urandom(20 * MIB)
         # Store the value before the client connects: this takes longer than the idle timeout.
@@ -225,7 +225,7 @@ async def test_stream_ends_after_its_time_limit(
 
 @pytest.mark.slow
 async def test_slow_steady_reader_of_a_stream_is_not_idle(short_tmp_path: Path) -> None:
-    settings = HttpSettings(body_timeout_seconds=5, idle_timeout_seconds=0.2)
+    settings = HttpSettings(body_timeout_ms=5_000, idle_timeout_ms=200)
     async with rig(short_tmp_path, settings) as r:
         value = os.urandom(12 * MIB)
         # Store the value before the client connects: this takes longer than the idle timeout.

@@ -32,7 +32,7 @@ MIB = 1 << 20
 GET = request("GET", "/v1/words/k")
 ACKED = Outcome(Ending.ACKED)
 END_OF_CHUNKS = b"0\r\n\r\n"
-IMPATIENT = HttpSettings(head_timeout_seconds=0.8, body_timeout_seconds=0.8, idle_timeout_seconds=2)
+IMPATIENT = HttpSettings(head_timeout_ms=800, body_timeout_ms=800, idle_timeout_ms=2_000)
 
 
 async def no_upload_is_left(r: Rig, chunks: int = 0) -> None:
@@ -668,7 +668,7 @@ async def test_upload_that_waits_too_long_for_a_buffer_is_429(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value_bytes: int
 ) -> None:
     monkeypatch.setattr(uploads, "HTTP_BUFFER_WAIT_SECONDS", 0.5)
-    settings = HttpSettings(body_timeout_seconds=0.4, idle_timeout_seconds=20)
+    settings = HttpSettings(body_timeout_ms=400, idle_timeout_ms=20_000)
     async with (
         rig(short_tmp_path, settings) as r,
         await r.connect() as slow,
@@ -724,7 +724,7 @@ async def test_buffer_of_a_client_that_left_is_free_at_once(
     # the buffer.
     monkeypatch.setattr(server, "TICK_SECONDS", 60)
     patient = HttpSettings(
-        head_timeout_seconds=300, body_timeout_seconds=300, idle_timeout_seconds=300
+        head_timeout_ms=300_000, body_timeout_ms=300_000, idle_timeout_ms=300_000
     )
     async with (
         rig(short_tmp_path, patient) as r,

@@ -165,7 +165,7 @@ async def test_slow_reader_misses_nothing_and_one_that_stops_is_cut_off(
 ) -> None:
     keys = [b"%03d" % number for number in range(300)]
     expected = [f"put {key.decode()}" for key in keys]
-    async with rig(short_tmp_path, HttpSettings(body_timeout_seconds=2)) as r:
+    async with rig(short_tmp_path, HttpSettings(body_timeout_ms=2_000)) as r:
         async with watching(r, "&values") as slow, watching(r, "&values") as stopped:
             stopped.wire.stream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
             async with watching(r) as quick:
@@ -185,7 +185,7 @@ async def test_slow_reader_misses_nothing_and_one_that_stops_is_cut_off(
 @pytest.mark.slow
 async def test_watch_outlasts_the_timeout_for_idle_connections(short_tmp_path: Path) -> None:
     async with (
-        rig(short_tmp_path, HttpSettings(idle_timeout_seconds=0.3)) as r,
+        rig(short_tmp_path, HttpSettings(idle_timeout_ms=300)) as r,
         watching(r) as stream,
         await r.connect() as idle,
     ):

@@ -10,21 +10,21 @@ ABUSE: tuple[PlayRow, ...] = (
         play="drip_head",
         ends="408 `request_timeout`, closed",
         is_told=False,
-        note="`head_timeout_seconds` after its first byte",
+        note="`head_timeout_ms` after its first byte",
     ),
     PlayRow(
         what="a body sent byte by byte",
         play="drip_body",
         ends="200, stored",
         is_told=False,
-        note="one byte within each `body_timeout_seconds` is enough",
+        note="one byte within each `body_timeout_ms` is enough",
     ),
     PlayRow(
         what="a body that stops before its end, with `Content-Length` or in chunks",
         play="half_body",
         ends="408 `request_timeout`, closed",
         is_told=False,
-        note="`body_timeout_seconds` after its last byte; the key keeps its old value",
+        note="`body_timeout_ms` after its last byte; the key keeps its old value",
     ),
     PlayRow(
         what="a client that disconnects before the end of a body",
@@ -38,7 +38,7 @@ ABUSE: tuple[PlayRow, ...] = (
         play="thousand_idle",
         ends="closed without a response",
         is_told=False,
-        note="after `idle_timeout_seconds`",
+        note="after `idle_timeout_ms`",
     ),
     PlayRow(
         what="random bytes on 300 connections at the same time",
@@ -51,7 +51,7 @@ ABUSE: tuple[PlayRow, ...] = (
         play="crowd_of_unfinished_tls",
         ends="closed",
         is_told=False,
-        note="`head_timeout_seconds` after their first byte",
+        note="`head_timeout_ms` after their first byte",
     ),
     PlayRow(
         what="random bytes in the first TLS message or after it, on 300 connections",
@@ -64,7 +64,7 @@ ABUSE: tuple[PlayRow, ...] = (
         play="never_reads_large_value",
         ends="disconnected",
         is_told=False,
-        note="`body_timeout_seconds` after it last read a byte",
+        note="`body_timeout_ms` after it last read a byte",
     ),
     PlayRow(
         what="a client that sends many requests and never reads",

@@ -69,9 +69,9 @@ EXPIRING_SECRET = b"e" * SECRET_BYTES
 EXPIRING_KEY = join_token_key(EXPIRING_SECRET)
 SETTINGS = {
     "log_format": "json",
-    "http.head_timeout_seconds": HEAD_TIMEOUT_S,
-    "http.body_timeout_seconds": BODY_TIMEOUT_S,
-    "http.idle_timeout_seconds": IDLE_TIMEOUT_S,
+    "http.head_timeout_ms": int(HEAD_TIMEOUT_S * 1_000),
+    "http.body_timeout_ms": int(BODY_TIMEOUT_S * 1_000),
+    "http.idle_timeout_ms": int(IDLE_TIMEOUT_S * 1_000),
     "mesh.handshake_timeout_ms": round(HANDSHAKE_TIMEOUT_S * 1_000),
     "mesh.link_timeout_ms": round(LINK_TIMEOUT_S * 1_000),
     "mesh.ping_interval_ms": 500,

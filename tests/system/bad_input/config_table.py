@@ -23,7 +23,7 @@ CONFIG: tuple[ConfigRow, ...] = (
     ConfigRow(
         what="`idle_timeout = 5` under `[http]`",
         text="[http]\nidle_timeout = 5",
-        says="[http] unknown setting 'idle_timeout'; did you mean 'idle_timeout_seconds'?",
+        says="[http] unknown setting 'idle_timeout'; did you mean 'idle_timeout_ms'?",
     ),
     ConfigRow(
         what="`[htpp]`",

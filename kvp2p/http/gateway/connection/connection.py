@@ -56,7 +56,7 @@ class Connection:
         self._sender = ResponseSender(
             context.nursery,
             context.counters,
-            context.settings.body_timeout_seconds,
+            context.settings.body_timeout_ms / 1_000,
             sock,
             self._resume_after_sending,
             self.abort,
@@ -72,7 +72,7 @@ class Connection:
         self._repeated_get = partial(context.repeated_gets.answer, resolve, other_end)
         # Answers a GET that repeats an earlier one. It is set only while the connection is idle.
         self.repeated_get: Callable[[bytes], bytes | None] | None = None
-        self._idle_seconds = context.settings.idle_timeout_seconds
+        self._idle_seconds = context.settings.idle_timeout_ms / 1_000
         self.read_deadline = monotonic() + self._idle_seconds
         self.is_closed = False
 
@@ -216,11 +216,11 @@ class Connection:
             # process to accept bytes, and for a large value that waits for other large values.
             self.read_deadline = math.inf
         elif parser.body is not None:
-            self.read_deadline = now + settings.body_timeout_seconds
+            self.read_deadline = now + settings.body_timeout_ms / 1_000
         else:
             self._is_head_timed = True
             if not is_same_head:  # more bytes of the same head do not extend its deadline
-                self.read_deadline = now + settings.head_timeout_seconds
+                self.read_deadline = now + settings.head_timeout_ms / 1_000
 
     def _resume_after_sending(self) -> None:
         try:

@@ -61,12 +61,12 @@ class NewClient:
         self._on_gone = on_gone
         self._scope = trio.CancelScope()
         self._is_gone = False
-        self.deadline = monotonic() + context.settings.idle_timeout_seconds
+        self.deadline = monotonic() + context.settings.idle_timeout_ms / 1_000
 
     def receive(self, data: bytes, _arrived_at: float | None) -> None:
         """Handle the first bytes: the whole read of a plain client, or the first byte of TLS."""
         if data == TLS_FIRST_BYTE and self._certificate.is_loaded:
-            self.deadline = monotonic() + self._context.settings.head_timeout_seconds
+            self.deadline = monotonic() + self._context.settings.head_timeout_ms / 1_000
             self._context.poll.ignore(self)
             self._context.nursery.start_soon(self._encrypt)
         elif not data:

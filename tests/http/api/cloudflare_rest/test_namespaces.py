@@ -233,7 +233,7 @@ async def test_upgrade_is_ignored(short_tmp_path: Path) -> None:
 async def test_rejected_client_gets_the_response_even_if_it_stops_sending(
     short_tmp_path: Path,
 ) -> None:
-    async with serving_rest(short_tmp_path, {"http.body_timeout_seconds": 1}) as rest:
+    async with serving_rest(short_tmp_path, {"http.body_timeout_ms": 1_000}) as rest:
         async with rest.wire() as wire:
             put = request(
                 "PUT", f"{rest.here}/bulk", token="wrong", headers={"Content-Length": "2"}
