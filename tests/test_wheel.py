@@ -49,7 +49,7 @@ request = http.Request(os.environ["KVP2P_URL"] + "/metrics", headers=headers)
 print(b"kvp2p_node_ready 1" in http.urlopen(request).read())'
 touch worker.js
 kvp2p dev worker.js --bind KV=settings --print-config | grep -c kvNamespace
-kvp2p scrub n1 --mib-per-second 0
+kvp2p scrub --dir n1 --mib-per-second 0
 kvp2p backup n1 n1.backup
 kvp2p export settings --from-backup n1.backup
 kvp2p deploy kubernetes.yaml > kubernetes.yaml

@@ -14,7 +14,7 @@ from fractions import Fraction
 from typing import Final
 
 from kvp2p.cli.failures import usage
-from kvp2p.client.status.wording import shown_time
+from kvp2p.client.status.wording import shown_duration, shown_time
 
 _START: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND: Final = timedelta(milliseconds=1)
@@ -72,6 +72,17 @@ def parse_duration_s(text: str) -> int:
     if duration_ms is None:
         usage(f"invalid duration {text!r}; write it like '7 days', 12h or 90s")
     return -(-duration_ms // 1_000)
+
+
+def parse_bounded_duration_s(
+    option: str, text: str | None, least_s: int, greatest_s: int
+) -> int | None:
+    """Return the duration of an option, or None if it is not given. Raises Failure."""
+    seconds = None if text is None else parse_duration_s(text)
+    if seconds is not None and not least_s <= seconds <= greatest_s:
+        longest = shown_duration(1_000 * greatest_s)
+        usage(f"invalid {option} {text!r}: it must be {least_s} s to {longest}")
+    return seconds
 
 
 def _duration_ms(text: str) -> int | None:

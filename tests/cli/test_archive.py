@@ -381,11 +381,11 @@ def test_running_archive_takes_a_new_retention_but_no_other_url_or_key(
         done = kvp2p("archive", "start", *arguments)
         assert (done.status, message in done.err) == (3, True)
     before = archived.status()
-    shorter = kvp2p("archive", "start", archived.url, *archived.key, "--retention-days", "7")
+    shorter = kvp2p("archive", "start", archived.url, *archived.key, "--retention", "7d")
     assert "would reach back 7 days instead of 30 days" in shorter.err
     assert (shorter.status, archived.status()["retention_s"]) == (2, before["retention_s"])
     for days in (7, 30):
-        options = ("--retention-days", str(days), "--json", "--yes")
+        options = ("--retention", f"{days} days", "--json", "--yes")
         found = kvp2p("archive", "start", archived.url, *archived.key, *options).document
         assert (found["retention_s"], found["earliest_ms"]) == (
             days * 86_400,

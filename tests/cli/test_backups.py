@@ -125,11 +125,11 @@ def spoil(directory: Path, key: bytes) -> None:
 
 @pytest.mark.slow
 def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: Path) -> None:
-    result = kvp2p("scrub", str(directory))
+    result = kvp2p("scrub", "--dir", str(directory))
     assert (result.status, result.out) == (0, b"")
     assert result.err == "6 rows and 6 log entries: no damage found.\n"
     document = kvp2p(
-        "scrub", str(directory), "--consistent", "--mib-per-second", "0", "--json"
+        "scrub", "--dir", str(directory), "--consistent", "--mib-per-second", "0", "--json"
     ).document
     assert document == {
         "damage": [],
@@ -144,7 +144,7 @@ def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: 
 @pytest.mark.slow
 def test_scrub_names_the_damaged_row_and_exits_with_1(kvp2p: Run, directory: Path) -> None:
     spoil(directory, b"voters")
-    result = kvp2p("scrub", str(directory))
+    result = kvp2p("scrub", "--dir", str(directory))
     assert result.status == 1
     assert (
         result.out.decode()
@@ -152,7 +152,7 @@ def test_scrub_names_the_damaged_row_and_exits_with_1(kvp2p: Run, directory: Pat
     )
     assert "damage in 1 place" in result.err
     assert "Not repaired: the node does not run" in result.err
-    asked_for_json = kvp2p("scrub", str(directory), "--json")
+    asked_for_json = kvp2p("scrub", "--dir", str(directory), "--json")
     assert asked_for_json.status == 1
     (damage,) = asked_for_json.document["damage"]
     assert (damage["what"], damage["key"], damage["title"]) == ("row", "voters", "")
@@ -163,21 +163,21 @@ def test_scrub_reports_a_truncated_file_that_crashes_its_reader(
     kvp2p: Run, directory: Path
 ) -> None:
     os.truncate(directory / "store" / "data.mdb", 20_000)
-    result = kvp2p("scrub", str(directory))
+    result = kvp2p("scrub", "--dir", str(directory))
     assert result.status == 1
     assert "the file is truncated or has damaged pages" in result.out.decode()
-    document = kvp2p("scrub", str(directory), "--json").document
+    document = kvp2p("scrub", "--dir", str(directory), "--json").document
     assert ([damage["what"] for damage in document["damage"]], document["rows"]) == (["file"], None)
 
 
 def test_scrub_refuses_a_directory_without_a_store(
     kvp2p: Run, directory: Path, tmp_path: Path
 ) -> None:
-    assert kvp2p("scrub", str(tmp_path / "nothing")).status == 2
+    assert kvp2p("scrub", "--dir", str(tmp_path / "nothing")).status == 2
     (directory / "store" / "data.mdb").unlink()
-    refused = kvp2p("scrub", str(directory))
+    refused = kvp2p("scrub", "--dir", str(directory))
     assert (refused.status, "there is no store" in refused.err) == (3, True)
-    assert kvp2p("scrub", str(directory), "--mib-per-second", "-1").status == 2
+    assert kvp2p("scrub", "--dir", str(directory), "--mib-per-second", "-1").status == 2
 
 
 def test_killed_scrub_is_not_reported_as_damage(
@@ -187,7 +187,7 @@ def test_killed_scrub_is_not_reported_as_damage(
     program.write_text("#!/bin/sh\necho complaint >&2\nkill -KILL $$\n")
     program.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(program))
-    result = kvp2p("scrub", str(directory))
+    result = kvp2p("scrub", "--dir", str(directory))
     assert result.status == 3
     assert "ended by SIGKILL before it was complete. complaint" in result.err
 
@@ -197,4 +197,4 @@ def test_scrub_shows_progress_on_a_terminal(
     kvp2p: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Stderr, "isatty", lambda _: True)
-    assert "scrubbing" in kvp2p("scrub", str(directory)).err
+    assert "scrubbing" in kvp2p("scrub", "--dir", str(directory)).err

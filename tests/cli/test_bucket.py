@@ -320,7 +320,7 @@ def test_only_scrub_of_the_bucket_notices_a_missing_object(
     kvp2p: Run, bucketed: Bucketed, logo: Path
 ) -> None:
     logo.unlink()
-    shown = kvp2p("scrub", str(bucketed.node.directory), "--bucket")
+    shown = kvp2p("scrub", "--dir", str(bucketed.node.directory), "--bucket")
     assert shown.status == DAMAGED
     assert re.fullmatch(rb"object\tassets/logo\tthe object \S+ is missing\n", shown.out)
     assert "log entries: no damage found." in shown.err
@@ -356,7 +356,7 @@ def test_scrub_of_a_new_epoch_finds_the_inherited_objects(
     directory, said = copy_of(bucketed, kvp2p, tmp_path, "--lead-alone")
     assert "The new epoch copies" in said
     assert "Warning" not in said
-    shown = kvp2p("scrub", directory, "--bucket", "--json")
+    shown = kvp2p("scrub", "--dir", directory, "--bucket", "--json")
     assert shown.status == 0
     assert shown.document["bucket"]["bytes"] >= len(LARGE + MEDIUM)
     assert shown.document["bucket"]["other_folders"] == [bucketed.status()["folder"]]
@@ -393,7 +393,7 @@ def test_archive_lacks_the_values_but_its_export_downloads_them(
     kvp2p: Run, bucketed: Bucketed, tmp_path: Path
 ) -> None:
     url, key = (tmp_path / "archive").as_uri(), ("--key", f"file:{tmp_path}/key")
-    started = kvp2p("archive", "start", url, *key, "--retention-days", "90")
+    started = kvp2p("archive", "start", url, *key, "--retention", "90d")
     assert b"lacks      the values that are in the bucket" in started.out
     assert b"keep       90 days" in kvp2p("bucket", "status").out
     shorten = ("bucket", "set", bucketed.url, "--keep", "2 days")

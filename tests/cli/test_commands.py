@@ -152,8 +152,8 @@ def test_missing_keys_namespaces_and_tokens_exit_with_1(kvp2p: Run) -> None:
     [
         ["get", "settings"],
         ["put", "settings", "k", "v", "--file", "f"],
-        ["put", "settings", "k", "v", "--if-absent", "--if-match", "0" * 40],
-        ["put", "settings", "k", "v", "--if-match", "XYZ"],
+        ["put", "settings", "k", "v", "--if-absent", "--if-version", "0" * 40],
+        ["put", "settings", "k", "v", "--if-version", "XYZ"],
         ["put", "settings", "k", "v", "--expires-in", "0"],
         ["put", "settings", "k", "v", "--expires-in", "soon"],
         ["put", "settings", "k", "v", "--expires-at", "0"],

@@ -199,8 +199,8 @@ def test_problem_found_by_status_or_scrub_decides_the_exit_code_of_lost_output(
     for line, status in (
         ("status", 6),
         ("status --json", 6),
-        (f"scrub {tmp_path}", 1),
-        (f"scrub {tmp_path} --json", 1),
+        (f"scrub --dir {tmp_path}", 1),
+        (f"scrub --dir {tmp_path} --json", 1),
     ):
         with descriptor_replaced(1, closed_pipe()):
             result = kvp2p(*line.split())

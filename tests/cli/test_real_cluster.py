@@ -96,8 +96,8 @@ def test_conditional_writes_work_and_status_shows_both_nodes(cli: Cli) -> None:
     assert cli("namespace", "create", "locks").status == 0
     version = cli("put", "locks", "job", "a", "--if-absent").out.decode().strip()
     assert cli("put", "locks", "job", "b", "--if-absent").status == 3
-    assert cli("put", "locks", "job", "c", "--if-match", version).status == 0
-    assert cli("put", "locks", "job", "d", "--if-match", version).status == 3
+    assert cli("put", "locks", "job", "c", "--if-version", version).status == 0
+    assert cli("put", "locks", "job", "d", "--if-version", version).status == 3
     assert cli("get", "locks", "job").out == b"c"
     members = json.loads(cli("status", "--json").out)["members"]
     assert [member["name"] for member in members] == ["n1", "n2"]

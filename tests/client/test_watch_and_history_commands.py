@@ -237,7 +237,7 @@ def test_restore_key_never_overwrites_a_newer_write(
 ) -> None:
     old, seen = admin.put(space, "k", "old"), admin.put(space, "k", "seen")
     admin.delete(space, "k") if is_deleted else admin.put(space, "k", "unseen")
-    assert run_command("restore-key", space, "k", old, "--if-match", seen).status == 3
+    assert run_command("restore-key", space, "k", old, "--if-version", seen).status == 3
     read = history._old_value
 
     def read_while_another_writes(*arguments: Any) -> Any:

@@ -26,20 +26,19 @@ from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_k
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.standard_streams import exiting_on_signals
-from kvp2p.cli.times import parse_time
+from kvp2p.cli.times import parse_bounded_duration_s, parse_time
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.admin_requests import ArchiveRequest
 from kvp2p.client.status.archive import archive_problem, describe_archive
 from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
 from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, MasterKeyError, StoreCorrupt
 from kvp2p.core.ids import Version, version_ms
-from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX
+from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX, ARCHIVE_RETENTION_SECONDS_MIN
 
 if TYPE_CHECKING:
     from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState
     from kvp2p.store.reads.replica import Replica
 
-_DAY_SECONDS: Final = 86_400
 _START_SECONDS_MAX: Final = 60.0  # for the check of the bucket, and again for the first snapshot
 _STOP_SECONDS_MAX: Final = 3.0  # for the upload of the last writes
 _CLOCK_ERROR_MS_MAX: Final = 60_000  # between a leader and this machine; guess
@@ -67,13 +66,11 @@ def start(
         Argument(metavar="URL", help="s3://, gs:// or az://BUCKET/PREFIX, or file:///PATH."),
     ],
     key: Annotated[str, Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)],
-    retention_days: Annotated[
-        int | None,
+    retention: Annotated[
+        str | None,
         Option(
-            min=1,
-            max=ARCHIVE_RETENTION_SECONDS_MAX // _DAY_SECONDS,
-            metavar="DAYS",
-            help="How far back a restore can go. [default: 30 for a new archive, or unchanged]",
+            metavar="DURATION",
+            help="How far back a restore can go. [default: 30 days, or unchanged]",
         ),
     ] = None,
     is_append_only: Annotated[
@@ -100,15 +97,18 @@ def start(
 
     Examples:
       kvp2p archive start s3://bucket/kv --key file:archive.key
-      kvp2p archive start file:///mnt/nas/kv --key file:archive.key --retention-days 7
+      kvp2p archive start file:///mnt/nas/kv --key file:archive.key --retention '7 days'
     """
     bucket = bucket_url(bucket)
+    retention_s = parse_bounded_duration_s(
+        "--retention", retention, ARCHIVE_RETENTION_SECONDS_MIN, ARCHIVE_RETENTION_SECONDS_MAX
+    )
     created = _create_key_file(key) if session.status().archive is None else None
     asked = ArchiveRequest(
         url=bucket,
         key=_read_key(key).hex(),
         key_place=key_place(key),
-        retention_s=retention_days and retention_days * _DAY_SECONDS,
+        retention_s=retention_s,
         is_append_only=is_append_only,
     )
     patient = replace(session, timeout_s=_START_SECONDS_MAX)

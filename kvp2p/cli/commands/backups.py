@@ -26,6 +26,7 @@ from kvp2p.cli.commands.archive import (
 from kvp2p.cli.commands.local_node import (
     Advertise,
     DataPort,
+    Directory,
     Host,
     MasterKey,
     MeshPort,
@@ -282,7 +283,7 @@ def open_backup_file(file: Path) -> AbstractContextManager[IO[bytes]]:
 
 
 def scrub(
-    directory: DataDirectory,
+    directory: Directory,
     mib_per_second: Annotated[int, Option(min=0, help="Reading speed; 0 for no limit.")] = 16,
     consistent: Annotated[
         bool,
@@ -310,9 +311,9 @@ def scrub(
     values. They are no damage, and sweeps remove them. --json lists the first 1000.
 
     Examples:
-      kvp2p scrub ./n1
-      kvp2p scrub ./n1 --bucket --mib-per-second 0
-      kvp2p scrub ./n1 --mib-per-second 4 --json
+      kvp2p scrub --dir ./n1
+      kvp2p scrub --dir ./n1 --bucket --mib-per-second 0
+      kvp2p scrub --dir ./n1 --mib-per-second 4 --json
     """
     from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 

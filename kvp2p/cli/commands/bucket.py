@@ -17,11 +17,10 @@ from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.output import confirm, say, text_progress
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, with_session
-from kvp2p.cli.times import parse_duration_s
+from kvp2p.cli.times import parse_bounded_duration_s
 from kvp2p.client.admin_documents import BucketStatus
 from kvp2p.client.admin_requests import ArchiveRequest, BucketRequest
 from kvp2p.client.status.bucket import bucket_remarks, describe_bucket, shown_move
-from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX, BUCKET_KEEP_SECONDS_MIN
 from kvp2p.runtime.objects.bucket_urls import checked_url
@@ -69,10 +68,9 @@ def change(
       kvp2p bucket set file:///mnt/nas/values --keep '7 days'
     """
     url = bucket_url(bucket)
-    keep_s = None if keep is None else parse_duration_s(keep)
-    if keep_s is not None and not BUCKET_KEEP_SECONDS_MIN <= keep_s <= BUCKET_KEEP_SECONDS_MAX:
-        longest = shown_duration(1_000 * BUCKET_KEEP_SECONDS_MAX)
-        usage(f"invalid --keep {keep!r}: it must be {BUCKET_KEEP_SECONDS_MIN} s to {longest}")
+    keep_s = parse_bounded_duration_s(
+        "--keep", keep, BUCKET_KEEP_SECONDS_MIN, BUCKET_KEEP_SECONDS_MAX
+    )
     before = _status(session)
     patient = replace(session, timeout_s=_SET_SECONDS_MAX)
     asked = BucketRequest(url, keep_s)

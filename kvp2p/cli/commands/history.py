@@ -17,7 +17,7 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from kvp2p.cli.commands import keys
-from kvp2p.cli.commands.keys import Encoded, ExpiresIn, IfMatch, Key, Namespace, moment
+from kvp2p.cli.commands.keys import Encoded, ExpiresIn, IfVersion, Key, Namespace, moment
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import columns_shown, print_table, say, shown, without_none
@@ -163,7 +163,7 @@ def restore_key(
     namespace: Namespace,
     key: Key,
     version: Annotated[str, Argument(help="Version to restore, from `kvp2p history`.")],
-    if_match: IfMatch = None,
+    if_version: IfVersion = None,
     expires_in: ExpiresIn = None,
     never_expires: Annotated[
         bool, Option("--no-expiry", help="Drop the expiry of the old version.")
@@ -177,22 +177,22 @@ def restore_key(
     Expired values cannot be restored. For many keys, use `kvp2p undo`.
 
     If another write arrives while the command runs, nothing is written (exit code 3).
-    To protect all writes since you looked at the history, pass its current version as --if-match.
+    To protect all writes since you looked at the history, pass its current version as --if-version.
 
     Examples:
       kvp2p restore-key settings theme 000000010193...
-      kvp2p restore-key settings theme 000000010193... --if-match 000000010194...
+      kvp2p restore-key settings theme 000000010193... --if-version 000000010194...
     """
     if expires_in is not None and never_expires:
         usage("use either --expires-in or --no-expiry, not both")
     check_version("VERSION", version)
-    check_version("--if-match", if_match)
+    check_version("--if-version", if_version)
     name = keys.key_of(key, encoded=encoded)
     namespace = session.namespace_id(namespace)
     try:
         with session.client() as client:
             newest = next(client.history(namespace, name), None)
-            present = if_match or (newest.version if newest and newest.is_current else None)
+            present = if_version or (newest.version if newest and newest.is_current else None)
             old = _old_value(client, namespace, name, version)
             expires_at = None if expires_in or never_expires else old.expires_at
             written = client.put(

@@ -70,7 +70,7 @@ ExpiresIn = Annotated[
     int | None,
     Option(help="Seconds until the key expires.", min=TTL_SECONDS_MIN, max=EXPIRES_IN_MAX),
 ]
-IfMatch = Annotated[
+IfVersion = Annotated[
     str | None, Option(help="Write only if the key has this version.", metavar="VERSION")
 ]
 
@@ -164,7 +164,7 @@ def put(
         int | None,
         Option(help="Unix time of expiry in seconds.", min=1, max=EXPIRES_AT_MAX),
     ] = None,
-    if_match: IfMatch = None,
+    if_version: IfVersion = None,
     if_absent: Annotated[
         bool, Option("--if-absent", help="Write only if the key does not exist.")
     ] = False,
@@ -190,11 +190,11 @@ def put(
     """
     if value is not None and file is not None:
         usage("use either a value or --file, not both")
-    if if_match is not None and if_absent:
-        usage("use either --if-match or --if-absent, not both")
+    if if_version is not None and if_absent:
+        usage("use either --if-version or --if-absent, not both")
     if expires_in is not None and expires_at is not None:
         usage("use either --expires-in or --expires-at, not both")
-    check_version("--if-match", if_match)
+    check_version("--if-version", if_version)
     name = key_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
     wait = plan_wait(session, namespace, site, timeout, waits=waits)
@@ -216,7 +216,7 @@ def put(
                 headers=headers,
                 expires_in_s=expires_in,
                 expires_at=expires_at,
-                if_version=if_match,
+                if_version=if_version,
                 if_exists=False if if_absent else None,
                 on_progress=on_progress,
             )
@@ -232,7 +232,7 @@ def delete(
     session: Session,
     namespace: Namespace,
     key: Annotated[str | None, Argument(help=_KEY_HELP)] = None,
-    if_match: IfMatch = None,
+    if_version: IfVersion = None,
     encoded: Encoded = False,
     prefix: Annotated[
         str | None, Option(help="Delete all keys with this prefix, in place of KEY.")
@@ -250,12 +250,12 @@ def delete(
 
     Examples:
       kvp2p delete settings theme
-      kvp2p delete settings theme --if-match 000000010193...
+      kvp2p delete settings theme --if-version 000000010193...
       kvp2p delete logs --prefix 2025- --dry-run
     """
     if prefix is not None:
-        if key is not None or if_match is not None or encoded:
-            usage("--prefix works without KEY, --if-match and --encoded")
+        if key is not None or if_version is not None or encoded:
+            usage("--prefix works without KEY, --if-version and --encoded")
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
         _delete_prefix(session, namespace, prefix, wait, is_dry_run=is_dry_run, yes=yes)
         return
@@ -263,11 +263,11 @@ def delete(
         usage("name a KEY, or use --prefix")
     if is_dry_run:
         usage("--dry-run is only for --prefix")
-    check_version("--if-match", if_match)
+    check_version("--if-version", if_version)
     name = key_of(key, encoded=encoded)
     wait = plan_wait(session, namespace, site, timeout, waits=waits)
     with session.client() as client:
-        version = client.delete(wait.namespace if wait else namespace, name, if_version=if_match)
+        version = client.delete(wait.namespace if wait else namespace, name, if_version=if_version)
     _print_version(session, version, wait)
 
 

@@ -263,7 +263,9 @@ def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:
     for problem in filter(None, (node_status.audit_log, *node_status.problems)):
         yield f"{name}: {problem}."
     if events := node_status.logged_problems:
-        scrub = " Check its store with `kvp2p scrub DIR`." if _DAMAGE.intersection(events) else ""
+        scrub = (
+            " Check its store with `kvp2p scrub --dir DIR`." if _DAMAGE.intersection(events) else ""
+        )
         yield f"{name} has logged {listed(events)} within the last hour. See its log.{scrub}"
     yield from _damage(name, node_status)
     yield from _new_address(name, node_status)

@@ -34,7 +34,7 @@ async def flip(target: TargetCluster, strike: Strike) -> Effect:
     node = target.node(name)
 
     def is_sound_or_stopped() -> bool:
-        scrub = ("scrub", node.data_dir, "--mib-per-second", "0")
+        scrub = ("scrub", "--dir", node.data_dir, "--mib-per-second", "0")
         return not node.is_alive() or call_kvp2p(target.directory, *scrub).returncode == 0
 
     async with target.losing_a_disk(strike):

@@ -143,7 +143,7 @@ def test_every_reader_refuses_a_read_only_mount_and_names_the_file(node: Node) -
     with node.open():
         with reader(read_only, directory) as (_, line):
             assert advice in line
-        for arguments in (("backup", directory, backup), ("scrub", directory)):
+        for arguments in (("backup", directory, backup), ("scrub", "--dir", directory)):
             done = run([*read_only, *KVP2P, *arguments])
             assert (done.returncode, done.stdout, advice in done.stderr) == (3, "", True), done
     assert not backup.exists()
@@ -223,7 +223,10 @@ def test_sidecars_of_the_document_read_while_the_node_rewrites_their_keys(node: 
             body = json.dumps(entries).encode()
             put = partial(request, "PUT", url, node.token, body, Content_Type="application/json")
             wait_until(lambda: put().status == 200)  # noqa: B023
-        for arguments in (("scrub", seen / "node"), ("backup", seen / "node", volume / "backup")):
+        for arguments in (
+            ("scrub", "--dir", seen / "node"),
+            ("backup", seen / "node", volume / "backup"),
+        ):
             done = run([*enter, *read_only, *KVP2P, *arguments])
             assert done.returncode == 0, done
         assert (last_line(in_compose), last_line(in_pod)) == ("b'a' b'f'", "b'a' b'f'")

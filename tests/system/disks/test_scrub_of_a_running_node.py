@@ -22,7 +22,7 @@ KEYS = 60
 
 
 def scrub(directory: Path, *options: str) -> tuple[int, dict[str, Any]]:
-    command = [sys.executable, "-c", PROGRAM, "scrub", str(directory), "--json", *options]
+    command = [sys.executable, "-c", PROGRAM, "scrub", "--dir", str(directory), "--json", *options]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     return done.returncode, json.loads(done.stdout)
 

@@ -129,7 +129,7 @@ def test_setting_moves_the_values_of_a_local_namespace_both_ways(site: Site) -> 
     wait_until(lambda: get(edge, path) == (value, None))
     set_cached(edge, "nothing", "*-local")
     wait_until(lambda: get(edge, path) in cached)
-    scrub = edge.command("scrub", str(edge.directory))
+    scrub = edge.command("scrub", "--dir", str(edge.directory))
     assert scrub.returncode == 0, scrub.stdout + scrub.stderr
 
 

@@ -155,7 +155,7 @@ def test_scrub_of_an_edge_repairs_the_damage_that_it_finds(cluster: EdgeCluster)
         for value in values.values():
             for found in re.finditer(re.escape(value[:12]), file.read_bytes()):
                 os.pwrite(disk.fileno(), b"??", found.start())
-    scrub = edge.command("scrub", str(edge.directory), "--json")
+    scrub = edge.command("scrub", "--dir", str(edge.directory), "--json")
     report = json.loads(scrub.stdout)
     assert {damage["what"] for damage in report["damage"]} >= {"row", "record"}
     assert report["repair"]["is_repaired"], report

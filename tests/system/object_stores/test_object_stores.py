@@ -103,7 +103,7 @@ def test_values_are_swept_archived_and_restored_amid_foreign_objects(
             client.put("assets", "logo", LARGE)
             sweep_until_one_object_is_left(node)
             assert client.get("assets", "logo") == LARGE
-            scrubbed = succeeded(kvp2p("scrub", str(node.directory), "--bucket"))
+            scrubbed = succeeded(kvp2p("scrub", "--dir", str(node.directory), "--bucket"))
             assert "1 object (" in scrubbed.err
 
             succeeded(kvp2p("archive", "start", f"{store.url}/kv", *key))
@@ -173,7 +173,7 @@ def test_append_only_archive_works_under_object_lock_without_the_right_to_delete
             for refused in (kvp2p("archive", "start", url, *key), kvp2p("bucket", "set", url)):
                 assert re.search(r'"Access Denied". Allow .* --append-only', refused.err)
             succeeded(kvp2p("archive", "start", url, *key, "--append-only"))
-            changed = succeeded(kvp2p("archive", "start", url, *key, "--retention-days", "40"))
+            changed = succeeded(kvp2p("archive", "start", url, *key, "--retention", "40d"))
             assert b"append-only: nothing is deleted" in changed.out
             asked = kvp2p("archive", "start", url, *key, "--no-append-only")
             assert (asked.status, "no longer be append-only" in asked.err) == (2, True)

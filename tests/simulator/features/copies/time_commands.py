@@ -80,7 +80,7 @@ class TimeCommands:
             return change_bucket(txn, replace(bucket, marker=consent), may_shorten=True)
 
     def archive_retention(self, txn: ReadTransaction) -> list[Operation]:
-        """Return the write of `kvp2p archive start --retention-days`, at times append-only."""
+        """Return the write of `kvp2p archive start --retention`, at times append-only."""
         archive = archive_of(txn) or self.new_archive(0)
         archive = replace(archive, retention_s=self._random.choice(_RETENTION_S))
         archive = replace(archive, is_append_only=self._random.randrange(6) == 0)
