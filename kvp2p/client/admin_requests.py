@@ -177,7 +177,7 @@ class EpochRequest(AdminRequest, frozen=True):
     epoch: Annotated[str, _hex_digits(8)] = field(name="epoch")
 
 
-class ForgetRequest(EpochRequest, frozen=True):
+class DiscardRequest(EpochRequest, frozen=True):
     """Removes the journal's rows up to the version `upto`, if the node is still in this epoch."""
 
     upto: Annotated[str, _hex_digits(40)] = field(name="upto")

@@ -603,7 +603,7 @@ class Calls:
         query = "" if site is None else f"?site={quote(site, safe='')}"
         return _typed((yield from self.admin("GET", f"/edges{query}")), EdgeList)
 
-    def change_edge(
+    def set_edge(
         self, name: str, *, site: str | None = None, forget_after_s: int | None = None
     ) -> Plan[EdgeSettings]:
         """Change the settings of an edge that are not None, and return all of them.

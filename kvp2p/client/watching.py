@@ -132,9 +132,9 @@ class EventStream:
             has_more = number < len(group)
             yield change_of(name, fields, before if has_more else self.position, has_more=has_more)
         if kind == "heartbeat":
-            self.on_lag(data["lag_seconds"])
-        if self._leaves_on_lag and data.get("lag_seconds"):
-            raise Unavailable("not_caught_up", f"{self.url} lags by {data['lag_seconds']} s")
+            self.on_lag(data["lag_s"])
+        if self._leaves_on_lag and data.get("lag_s"):
+            raise Unavailable("not_caught_up", f"{self.url} lags by {data['lag_s']} s")
 
     def _invalid(self, what: str) -> Unavailable:
         return Unavailable("not_a_node", f"{self.url} sent {what}")

@@ -114,7 +114,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     ),
     "bucket_unavailable": ErrorStatus(503, "the bucket did not store the value", retryable=True),
     "audit_log_unavailable": ErrorStatus(503, "the audit log is full", retryable=True),
-    "version_not_supported": ErrorStatus(505, "the HTTP version is not supported"),
+    "http_version_not_supported": ErrorStatus(505, "the HTTP version is not supported"),
     "disk_full": ErrorStatus(507, "the leader or a majority has no room", retryable=True),
     "outcome_unknown": ErrorStatus(504, "the write was not confirmed", applied="unknown"),
 }

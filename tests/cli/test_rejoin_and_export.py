@@ -133,5 +133,5 @@ def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
             assert len(run(name, "list new --all").out.splitlines()) == KEYS
             assert "token" in cli("list", "new", node=name, token=token).err
         audit_log = cluster.node("n1").directory / "audit.log"
-        for operation in ("leader.rejoin", "journal.export", "journal.forget"):
+        for operation in ("leader.rejoin", "journal.export", "journal.discard"):
             assert f'"operation":"{operation}"' in audit_log.read_text()

@@ -375,7 +375,7 @@ test("a watch leaves a node that lags or is silent", async (context) => {
     };
     return new Response(new ReadableStream({ start }));
   };
-  const lag = open('event: heartbeat\ndata: {"lag_seconds":10}\n\n');
+  const lag = open('event: heartbeat\ndata: {"lag_s":10}\n\n');
   const asked = answerWith(context, lag, open(""), open("event: ready\ndata: {}\n\n"));
   const wait = setTimeout;
   const hurry = (work, ms, ...rest) => wait(work, ms === 25_000 ? 100 : ms, ...rest);

@@ -136,7 +136,7 @@ async def test_library_reports_each_event_at_once_and_no_others(
             assert (name, data["value"]) == ("put", value)
         monkeypatch.setattr(heartbeat, 0.05)
         r.gateway._watchers._heartbeats_at = 0
-        assert await reader.next() == ("heartbeat", {"lag_seconds": 0})
+        assert await reader.next() == ("heartbeat", {"lag_s": 0})
         r.writer.revoke(READER)
         await reader.count("end", 1, among={"heartbeat"})
         if library not in JAVASCRIPT:

@@ -117,7 +117,7 @@ async def test_mirror_that_is_cut_off_ages_and_its_keys_expire(
             await caller.say(b"HTTP/1.1 200 OK\r\nKV-Lag: 30\r\n\r\n" + put)
             await caller.say(b"event: ready\ndata: {}\n\n")
             await goes_on.wait()
-            await caller.say(b'event: heartbeat\ndata: {"lag_seconds":12}\n\n')
+            await caller.say(b'event: heartbeat\ndata: {"lag_s":12}\n\n')
 
     calls: list[object] = []
     async with fake_server(serve) as url, AsyncClient(url) as client, client.mirror("n") as mirror:

@@ -132,7 +132,7 @@ def stream_of(script: str) -> bytes:
         key, is_put, value = word.rstrip("+@").partition("=")
         kind, _, key = ("put", "", key) if is_put else key.partition(":")
         data = {"key": key, "version": value or "2", "value": value.strip("L"), "more": "+" in word}
-        data = {name: value for name, value in data.items() if value} if key else {"lag_seconds": 0}
+        data = {name: value for name, value in data.items() if value} if key else {"lag_s": 0}
         data |= {"expiration": in_an_hour} if "@" in word else {}
         stream += f"event: {kind}\ndata: {json.dumps(data)}\nid: p\n\n"
     return stream.encode()

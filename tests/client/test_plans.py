@@ -77,7 +77,7 @@ def test_events_are_the_same_wherever_the_stream_is_split() -> None:
         'event: put\ndata: {"key":"é","version":"1","more":true}\n\n'
         'event: skipped\nid: p1\ndata: {"key":"b","version":"1"}\n\n'
         "event: newer\ndata: {}\n\n"
-        'event: heartbeat\nid: p2\ndata: {"lag_seconds":0}\n\n'
+        'event: heartbeat\nid: p2\ndata: {"lag_s":0}\n\n'
         'event: expired\ndata: {"key":"c","version":"2"}\n\n'
     ).encode()
     for cut in range(len(stream)):
@@ -112,7 +112,7 @@ def test_watch_pauses_when_each_connection_ends_after_an_event() -> None:
 
 
 def test_only_a_watch_with_other_nodes_leaves_on_lag() -> None:
-    heartbeat = b'event: heartbeat\ndata: {"lag_seconds":10}\n\n'
+    heartbeat = b'event: heartbeat\ndata: {"lag_s":10}\n\n'
     assert list(EventStream("a", None, leaves_on_lag=False).feed(heartbeat)) == []
     with pytest.raises(Unavailable, match="a lags by 10 s"):
         list(EventStream("a", None, leaves_on_lag=True).feed(heartbeat))

@@ -115,7 +115,7 @@ def change(
     if site is None and forget_after is None:
         usage("nothing to change; use --site or --forget-after. For rights, see `kvp2p site set`")
     with session.client() as client:
-        edge = client.change_edge(name, site=site, forget_after_s=forget_after)
+        edge = client.set_edge(name, site=site, forget_after_s=forget_after)
     silence = shown_duration(1_000 * edge.forget_after_s)
     report(
         session,

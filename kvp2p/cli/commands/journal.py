@@ -27,7 +27,7 @@ from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.spool import open_spool
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client.admin_documents import JournalRow, JournalStep, MemberInfo
-from kvp2p.client.admin_requests import ForgetRequest
+from kvp2p.client.admin_requests import DiscardRequest
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.ids import Version
 
@@ -192,9 +192,9 @@ class _Journal:
 
     def forget(self) -> None:
         """Remove the rows that `first` has counted, unless the member has left its epoch since."""
-        document = ForgetRequest(epoch=self.first.epoch, upto=self.first.last)
+        document = DiscardRequest(epoch=self.first.epoch, upto=self.first.last)
         try:
-            self._session.api("POST", f"{_PATH}/forget", document)
+            self._session.api("POST", f"{_PATH}/discard", document)
         except Failure as failure:
             if failure.status in (REFUSED, UNKNOWN):
                 failure.advice = "A part may be done. It is safe to run the command again."

@@ -501,9 +501,9 @@ export class Client {
           yield { ...event, more, position: more ? before : state.position };
         }
         group = [];
-        if (type === "heartbeat") state.onLag?.(data.lag_seconds);
-        if (data.lag_seconds > 0 && this.#urls.length > 1) {
-          const message = `${this.#urls[node]} lags by ${data.lag_seconds} s`;
+        if (type === "heartbeat") state.onLag?.(data.lag_s);
+        if (data.lag_s > 0 && this.#urls.length > 1) {
+          const message = `${this.#urls[node]} lags by ${data.lag_s} s`;
           throw new KvError("not_caught_up", message, { retryable: true });
         }
       }

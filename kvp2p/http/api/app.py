@@ -164,7 +164,7 @@ class Api:
             route("/admin/v1/edges", GET=(edges.list, SHOW_CLUSTER)),
             route(
                 "/admin/v1/edges/{edge}",
-                PUT=(edges.change, audit_log.CHANGE_EDGE),
+                PUT=(edges.change, audit_log.SET_EDGE),
                 DELETE=(edges.remove, audit_log.REMOVE_EDGE),
             ),
             route("/admin/v1/rewind-edges", POST=(edges.rewind, audit_log.REWIND_EDGES)),
@@ -178,7 +178,8 @@ class Api:
                 "/admin/v1/leader/journal/export", GET=(journal.export, audit_log.EXPORT_JOURNAL)
             ),
             route(
-                "/admin/v1/leader/journal/forget", POST=(journal.forget, audit_log.FORGET_JOURNAL)
+                "/admin/v1/leader/journal/discard",
+                POST=(journal.discard, audit_log.DISCARD_JOURNAL),
             ),
             route(
                 "/admin/v1/settings",

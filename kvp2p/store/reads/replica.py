@@ -506,7 +506,7 @@ class Replica:
         """Return the next page: up to `limit` keys that start with `prefix`, after `cursor`.
 
         With a `delimiter` such as `/`, the page has `prefixes` in place of the keys below them.
-        Raises RequestError `namespace_not_found`, `bad_cursor`, `bad_limit` or `bad_prefix`.
+        Raises RequestError `namespace_not_found`, `bad_cursor`, `bad_limit` or `prefix_too_long`.
         """
         prefix = _key_bytes(prefix)
         if not 1 <= limit <= LIST_KEYS_MAX:
@@ -515,7 +515,7 @@ class Replica:
             )
         if len(prefix) > KEY_BYTES_MAX:
             message = f"the prefix has {len(prefix)} bytes; the limit is {KEY_BYTES_MAX}"
-            raise RequestError("bad_prefix", message, KEY_BYTES_MAX)
+            raise RequestError("prefix_too_long", message, KEY_BYTES_MAX)
         namespace_id = self.resolve(namespace)
         with self.store.read(views=True) as transaction:
             return page_of(

@@ -56,7 +56,7 @@ async def test_only_an_admin_changes_the_epoch_or_the_journal(short_tmp_path: Pa
         writer = await served.new_token(permissions=["read", "write"])
         assert await served.status_for("/admin/v1/leader/journal", writer) == 403
         assert await served.status_for("/admin/v1/leader/journal/export", writer) == 403
-        for route in ("force", "rejoin", "journal/forget"):
+        for route in ("force", "rejoin", "journal/discard"):
             for header, status in (("", 401), (f"Bearer {writer}", 403)):
                 answer = await served.client.post(
                     f"/admin/v1/leader/{route}", json={}, headers={"Authorization": header}

@@ -390,7 +390,7 @@ async def test_only_a_change_of_its_site_revokes_the_certificates_of_an_edge(
         assert [(line["operation"], line["subject"]) for line in await logged(mesh.rest, 5)][
             2:4
         ] == [
-            ("edge.change", 'till {"site": "rome"}'),
+            ("edge.set", 'till {"site": "rome"}'),
             ("edge.remove", "till"),
         ]
 

@@ -150,6 +150,6 @@ async def test_journal_stays_if_the_export_fails_or_the_epoch_has_changed(openin
         )
         assert (await client.get(f"{PATH}/export")).status_code == 503
         forget = {"upto": "f" * 40, "epoch": "f" * 8}
-        assert (await client.post(f"{PATH}/forget", json=forget)).status_code == 400
+        assert (await client.post(f"{PATH}/discard", json=forget)).status_code == 400
         assert (await client.get(f"{PATH}?after=1")).status_code == 400
         assert (await client.get(PATH)).json()["journal_rows"] == 1

@@ -156,7 +156,7 @@ async def test_heartbeat_has_the_position_and_the_lag(
             if position is not None and position.version >= version:
                 break
     assert event.event == "heartbeat"
-    assert event.data["lag_seconds"] >= 12
+    assert event.data["lag_s"] >= 12
 
 
 @pytest.mark.slow

@@ -386,7 +386,7 @@ def test_invalid_cursor_limit_or_prefix_is_rejected(node: Node) -> None:
         ({"cursor": ""}, "bad_cursor"),
         ({"limit": 0}, "bad_limit"),
         ({"limit": 1001}, "bad_limit"),
-        ({"prefix": "p" * 513}, "bad_prefix"),
+        ({"prefix": "p" * 513}, "prefix_too_long"),
     ]
     for arguments, code in refused:
         with pytest.raises(RequestError) as caught:

@@ -416,7 +416,7 @@ API_ROUTES: tuple[tuple[str, str, bytes | None], ...] = (
     ("POST", "/admin/v1/leader/force", b""),
     ("POST", "/admin/v1/leader/rejoin", b"{}"),
     ("GET", "/admin/v1/leader/journal/export", None),
-    ("POST", "/admin/v1/leader/journal/forget", b"{}"),
+    ("POST", "/admin/v1/leader/journal/discard", b"{}"),
     ("GET", "/admin/v1/accounts", None),
     ("POST", "/admin/v1/accounts", b'{"name":"bad"}'),
     ("GET", "/admin/v1/tokens", None),
@@ -729,7 +729,7 @@ FRAMING: tuple[HttpRow | StoredRow, ...] = (
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         ),
         status=505,
-        code="version_not_supported",
+        code="http_version_not_supported",
         closes=True,
     ),
     HttpRow(

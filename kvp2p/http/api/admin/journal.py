@@ -19,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import JournalRow, JournalStep, JournalValue
-from kvp2p.client.admin_requests import ForgetRequest
+from kvp2p.client.admin_requests import DiscardRequest
 from kvp2p.client.status.bucket import shown_storage
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.edges import SIGNING_KEY
@@ -95,10 +95,10 @@ class JournalRoutes:
                 await self._add_value(described, row)
         return json_response(step)
 
-    async def forget(self, request: Request) -> Response:
+    async def discard(self, request: Request) -> Response:
         """Remove the rows up to the version `upto`, unless the node has left `epoch` since."""
         self._permissions.require(request, Permission.ADMIN)
-        wanted = await read_request(request, ForgetRequest)
+        wanted = await read_request(request, DiscardRequest)
         self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
         upto = _parse_version(wanted.upto)
         guarded(request).subject = upto.hex()

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 # The requests below /admin/v1 that only one particular node can answer.
 PROXIED: Final = re.compile(
     r"GET (status|members|traffic|leader/journal|leader/journal/export)|DELETE members/\w+"
-    r"|POST leader/(move|force|rejoin|journal/forget)",
+    r"|POST leader/(move|force|rejoin|journal/discard)",
     re.ASCII,
 )
 # If the links have brought no status after this time, the data port is tried, too. Guess.
@@ -223,7 +223,7 @@ class AdminNodes:
                 "route_not_found",
                 "only these requests are sent on to a node: GET status, members, traffic, "
                 "leader/journal and leader/journal/export; POST leader/move, leader/force, "
-                "leader/rejoin and leader/journal/forget; DELETE members/ID",
+                "leader/rejoin and leader/journal/discard; DELETE members/ID",
             )
         member = next((member for member in others if member.node_id == node_id), None)
         if member is None:

@@ -141,7 +141,7 @@ _ADMIN: Final = {
     "PUT sites/{site}": RequestForm("Set site", admin.SiteSettings, bodies.SiteRequest),
     "DELETE sites/{site}": RequestForm("Remove site"),
     "GET edges": RequestForm("List edges", admin.EdgeList, None, "site search limit.edges"),
-    "PUT edges/{edge}": RequestForm("Change edge", admin.EdgeSettings, bodies.EdgeChangeRequest),
+    "PUT edges/{edge}": RequestForm("Set edge", admin.EdgeSettings, bodies.EdgeChangeRequest),
     "DELETE edges/{edge}": RequestForm("Remove edge"),
     "POST rewind-edges": RequestForm("Rewind edges", None, bodies.EpochRequest),
     "POST adopt-edges": RequestForm("Adopt edges", None, bodies.EpochRequest),
@@ -153,7 +153,7 @@ _ADMIN: Final = {
     "GET leader/journal/export": RequestForm(
         "Export journal", admin.JournalStep, None, "after.version"
     ),
-    "POST leader/journal/forget": RequestForm("Forget journal", None, bodies.ForgetRequest),
+    "POST leader/journal/discard": RequestForm("Discard journal", None, bodies.DiscardRequest),
     "GET settings": RequestForm("Get settings", admin.SettingsInfo, None, "KV-Consistency"),
     "PUT settings": RequestForm("Change settings", admin.SettingsInfo, bodies.SettingsRequest),
     "GET accounts": RequestForm("List accounts", admin.AccountList, None, "KV-Consistency"),

@@ -187,7 +187,7 @@ HISTORY_PAGE: Final = record(
 WATCH_DATA: Final = record(
     "WatchData",
     {},
-    {"key": str, "version": VERSION, **_ROW, **_VALUE, "more": bool, "lag_seconds": int}
+    {"key": str, "version": VERSION, **_ROW, **_VALUE, "more": bool, "lag_s": int}
     | {"code": str, "message": str, "retryable": bool},
     doc="The JSON in an event. docs/reference/watch.md says which event has which fields.",
 )

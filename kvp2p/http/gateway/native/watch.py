@@ -437,7 +437,7 @@ class Watchers:
         if now < self._heartbeats_at:
             return
         self._heartbeats_at = now + WATCH_HEARTBEAT_SECONDS / 20
-        data = b'{"lag_seconds":%d}' % int(self._lag_s())
+        data = b'{"lag_s":%d}' % int(self._lag_s())
         due_before = now - WATCH_HEARTBEAT_SECONDS
         for watcher in [watcher for watcher in self._all if watcher.heartbeat_at <= due_before]:
             if watcher.is_reading and not watcher.watch.is_paused:

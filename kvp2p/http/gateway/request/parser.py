@@ -223,7 +223,7 @@ def _check_version(words: list[bytes], fields: HeaderFields) -> bool:
     An HTTP/1.0 client reuses a connection only if the response allows it, and these never do.
     """
     if words[2:] not in ([b"HTTP/1.1"], [b"HTTP/1.0"]):
-        raise RequestError("version_not_supported", "the data port supports HTTP/1.1 only")
+        raise RequestError("http_version_not_supported", "the data port supports HTTP/1.1 only")
     if words[2] == b"HTTP/1.1" and b"host" not in fields.values:
         raise _malformed("an HTTP/1.1 request needs a Host header")
     if words[2] == b"HTTP/1.0" and fields.is_chunked:
