@@ -50,7 +50,7 @@ ROWS: Final = Quantity("", per_write=0.01)  # at most one row in a hundred write
 GAUGES: Final = {
     "kvp2p_node_tasks": ("node tasks", COUNT),
     "kvp2p_gateway_tasks": ("gateway tasks", COUNT),
-    "kvp2p_gateway_connections_open": ("gateway connections", COUNT),
+    "kvp2p_gateway_open_connections": ("gateway connections", COUNT),
     "kvp2p_node_log_positions": ("log positions", ROWS),
     "kvp2p_node_tombstones": ("tombstones", ROWS),
 }

@@ -221,7 +221,7 @@ groups:
       - alert: Kvp2pLargeValuesMissing
         expr: |
           kvp2p_node_pending_values > 0
-          and rate(kvp2p_node_chunks_pulled_total[5m]) == 0
+          and rate(kvp2p_node_pulled_chunks_total[5m]) == 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -368,7 +368,7 @@ groups:
             links between them and this node.
 
       - alert: Kvp2pConnectionsRefused
-        expr: rate(kvp2p_gateway_connections_refused_total[5m]) > 0
+        expr: rate(kvp2p_gateway_refused_connections_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

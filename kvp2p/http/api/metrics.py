@@ -225,15 +225,15 @@ METRIC_HELP: Final = {
     "kvp2p_node_pending_values": (
         "Large values that have not arrived completely. Readers see the previous values meanwhile."
     ),
-    "kvp2p_node_chunks_pulled_total": "Chunks of large values that the node has got from peers.",
-    "kvp2p_node_chunks_refused_total": (
+    "kvp2p_node_pulled_chunks_total": "Chunks of large values that the node has got from peers.",
+    "kvp2p_node_refused_chunks_total": (
         "Chunks that a peer has sent with wrong content. That peer or its disk is faulty."
     ),
     "kvp2p_node_chunk_received_bytes_total": (
         "Bytes of large values that have arrived from peers, including repeated ones."
     ),
     # --- messages between nodes
-    "kvp2p_node_messages_dropped_total": (
+    "kvp2p_node_dropped_pushes_total": (
         "Messages with new writes that were not sent, because the link was full or had ended. The"
         " peer asks for these writes later."
     ),
@@ -299,16 +299,16 @@ METRIC_HELP: Final = {
     "kvp2p_gateway_write_duration_seconds": "Time from the arrival of a write to its response.",
     "kvp2p_gateway_received_bytes_total": "Bytes received from clients of the data port.",
     "kvp2p_gateway_sent_bytes_total": "Bytes sent to clients of the data port.",
-    "kvp2p_gateway_connections_open": "Open connections of clients to the data port.",
-    "kvp2p_gateway_connections_accepted_total": "Connections that the data port has accepted.",
-    "kvp2p_gateway_connections_refused_total": (
+    "kvp2p_gateway_open_connections": "Open connections of clients to the data port.",
+    "kvp2p_gateway_accepted_connections_total": "Connections that the data port has accepted.",
+    "kvp2p_gateway_refused_connections_total": (
         "Connections that got 503, because a gateway already had `connections_max` of them."
     ),
     "kvp2p_gateway_tls_failures_total": (
         "HTTPS connections that failed before the first request: most often, the client does not"
         " trust the certificate."
     ),
-    "kvp2p_gateway_connections_timed_out_total": (
+    "kvp2p_gateway_timed_out_connections_total": (
         "Connections that the data port has closed because the client was idle or too slow."
     ),
     "kvp2p_gateway_watchers": "Clients that watch keys at this node now.",
@@ -316,8 +316,8 @@ METRIC_HELP: Final = {
     "kvp2p_gateway_watch_resets_total": (
         "Watchers that had to start over, because this node lacked changes after their position."
     ),
-    "kvp2p_gateway_watchers_cut_total": "Watchers that were cut off because they did not read.",
-    "kvp2p_gateway_streams_cut_total": (
+    "kvp2p_gateway_cut_watchers_total": "Watchers that were cut off because they did not read.",
+    "kvp2p_gateway_cut_downloads_total": (
         "Downloads of large values that ended early. The client has only a part of the value."
     ),
     # --- the api process
@@ -342,7 +342,7 @@ METRIC_HELP: Final = {
     "kvp2p_cluster_edges_with_wrong_key": (
         "On the leader: edges that report an unknown signing key, or still run with an old one."
     ),
-    "kvp2p_api_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
+    "kvp2p_cluster_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
     # --- the archive
     "kvp2p_archive_enabled": "1 if the cluster has an archive.",
     "kvp2p_archive_age_seconds": (

@@ -96,12 +96,12 @@ class Counters:
             for (method, status), count in sorted(requests.items())
         }
         for name in ("accepted", "refused", "timed_out"):
-            result[f"kvp2p_gateway_connections_{name}_total"] = getattr(self, f"connections_{name}")
+            result[f"kvp2p_gateway_{name}_connections_total"] = getattr(self, f"connections_{name}")
         result["kvp2p_gateway_tls_failures_total"] = self.tls_failed
-        result["kvp2p_gateway_connections_open"] = self.connections_open
+        result["kvp2p_gateway_open_connections"] = self.connections_open
         result["kvp2p_gateway_tasks"] = trio.lowlevel.current_statistics().tasks_living
-        result["kvp2p_gateway_streams_cut_total"] = self.streams_cut
-        result["kvp2p_gateway_watchers_cut_total"] = self.watchers_cut
+        result["kvp2p_gateway_cut_downloads_total"] = self.streams_cut
+        result["kvp2p_gateway_cut_watchers_total"] = self.watchers_cut
         result["kvp2p_gateway_received_bytes_total"] = self.bytes_received
         result["kvp2p_gateway_sent_bytes_total"] = self.bytes_sent
         return {**result, **self.reads.samples(), **self.writes.samples()}

@@ -433,16 +433,16 @@ def own_counters(driver: MemberDriver, status: NodeStatus) -> dict[str, float]:
         "kvp2p_node_pending_values": status.pending_values,
         # The status document does not have these.
         "kvp2p_node_syncs_total": driver.writer.syncs,
-        "kvp2p_node_messages_dropped_total": driver.messages_dropped,
+        "kvp2p_node_dropped_pushes_total": driver.messages_dropped,
         "kvp2p_node_tasks": trio.lowlevel.current_statistics().tasks_living,
         "kvp2p_node_batches_in_flight": machine.shared.batches_in_flight(),
         "kvp2p_node_terms_led_total": machine.election.terms_led,
         "kvp2p_node_repairs_total": machine.repair.repairs,
         "kvp2p_node_purges_total": machine.purge_schedule.purges,
         "kvp2p_node_uploads": len(large_values.uploads),
-        "kvp2p_node_chunks_pulled_total": large_values.pulls.pulled,
+        "kvp2p_node_pulled_chunks_total": large_values.pulls.pulled,
         "kvp2p_node_chunk_received_bytes_total": large_values.pulls.received_bytes,
-        "kvp2p_node_chunks_refused_total": large_values.pulls.refused,
+        "kvp2p_node_refused_chunks_total": large_values.pulls.refused,
     }
 
 

@@ -99,7 +99,7 @@ CASES = {
     "cut off": Case("NodeRefusesWrites NodeLags", NO_WRITES),
     "no link": Case("LinksMissing", {"kvp2p_node_missing_links": 1}),
     "no chunks": Case("LargeValuesMissing", {"kvp2p_node_pending_values": 2}),
-    "chunks": Case("", {"kvp2p_node_pending_values": 2, "kvp2p_node_chunks_pulled_total": "0+9"}),
+    "chunks": Case("", {"kvp2p_node_pending_values": 2, "kvp2p_node_pulled_chunks_total": "0+9"}),
     "full": Case("DiskFull", {"kvp2p_node_disk_full": 1}),
     "little space": Case("DiskAlmostFull", {"kvp2p_node_disk_free_bytes": 1e9}),
     "import": Case("", {"kvp2p_node_disk_free_bytes": "5e10-1e8"}),
@@ -120,7 +120,7 @@ CASES = {
         "", {f'kvp2p_gateway_requests_total{{status="{status}"}}': "0+100" for status in (501, 505)}
     ),
     "slow writes": Case("WritesSlow", {SLOW_WRITES: "0+900"}),
-    "connections": Case("ConnectionsRefused", {"kvp2p_gateway_connections_refused_total": "0+1"}),
+    "connections": Case("ConnectionsRefused", {"kvp2p_gateway_refused_connections_total": "0+1"}),
 }
 
 

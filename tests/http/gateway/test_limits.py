@@ -418,8 +418,8 @@ async def test_counters_are_reported_every_second(short_tmp_path: Path) -> None:
             'kvp2p_gateway_requests_total{method="HEAD",status="200"}': 1,
             'kvp2p_gateway_requests_total{method="other",status="405"}': 1,
         }
-        assert seen["kvp2p_gateway_connections_open"] == 1
-        assert seen["kvp2p_gateway_connections_accepted_total"] == 1
+        assert seen["kvp2p_gateway_open_connections"] == 1
+        assert seen["kvp2p_gateway_accepted_connections_total"] == 1
         assert seen["kvp2p_gateway_read_duration_seconds_count"] == 8
         assert seen["kvp2p_gateway_write_duration_seconds_count"] == 1
         assert seen['kvp2p_gateway_write_duration_seconds_bucket{le="+Inf"}'] == 1

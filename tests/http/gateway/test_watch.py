@@ -81,7 +81,7 @@ async def test_each_watcher_gets_the_keys_of_its_prefix(short_tmp_path: Path) ->
             assert (events, last.split()[1]) == (expected[query], "ab-last")
         assert (metric(r, "watchers"), metric(r, "watch_events_total")) == (4, 16)
         await stack.aclose()
-        await until(lambda: metric(r, "watchers") == metric(r, "connections_open") == 0)
+        await until(lambda: metric(r, "watchers") == metric(r, "open_connections") == 0)
 
 
 async def test_only_the_last_event_of_an_atomic_write_has_an_id(short_tmp_path: Path) -> None:
@@ -176,7 +176,7 @@ async def test_slow_reader_misses_nothing_and_one_that_stops_is_cut_off(
             held = [connection._sender.waiting_bytes for connection in r.gateway._connections]
             assert 0 < max(held) < 200_000, "9 MB of events wait in the log, not in memory"
             assert [summary[:7] for summary in await slow.summaries(len(keys))] == expected
-            await until(lambda: metric(r, "watchers_cut_total") == 1)
+            await until(lambda: metric(r, "cut_watchers_total") == 1)
             assert metric(r, "watchers") == 1
         async with watching(r, headers={"Last-Event-ID": stopped.last_id}) as again:
             assert await again.until_ready() == expected

@@ -722,7 +722,7 @@ async def test_node_without_all_chunks_is_not_ready(tmp_path: Path) -> None:
         assert metrics_of(driver)["kvp2p_node_pending_values"] == 1
         await driver.on_messages(peer, [ChunkPart(chunk, 0, 7, content)])
         await until(lambda: readiness(driver, None, {})[0])
-        assert metrics_of(driver)["kvp2p_node_chunks_pulled_total"] == 1
+        assert metrics_of(driver)["kvp2p_node_pulled_chunks_total"] == 1
     follower.close()
 
 

@@ -121,7 +121,7 @@ async def test_restarted_replica_pulls_only_the_chunks_that_it_lacks(cluster: Cl
         found = await nodes["n3"].get(SPACE, "key", min_version=version)
         assert found is not None
         assert found.value == value
-        assert cluster.metric("n3", "kvp2p_node_chunks_pulled_total") == 16 - here
+        assert cluster.metric("n3", "kvp2p_node_pulled_chunks_total") == 16 - here
         received = cluster.metric("n3", "kvp2p_node_chunk_received_bytes_total")
         assert received == (16 - here) * CHUNK_BYTES, "a chunk was sent twice"
 

@@ -178,7 +178,7 @@ class EdgeSurvey:
             "kvp2p_cluster_edges_beyond_fork": summary.beyond_fork,
             "kvp2p_cluster_edges_with_wrong_key": summary.unknown_key + summary.old_key,
             "kvp2p_cluster_edge_lag_seconds": (_greatest_lag_ms(edges) or 0) / 1_000,
-            "kvp2p_api_forgotten_edges_total": self._forgotten,
+            "kvp2p_cluster_forgotten_edges_total": self._forgotten,
         }
 
     async def run(self, audit: AuditLog) -> None:
