@@ -271,14 +271,14 @@ class Handler(BaseHTTPRequestHandler):
                 if len(value) <= INLINE_VALUE_BYTES_MAX:
                     one |= {"value": base64.b64encode(value).decode(), "base64": True}
             if name in self.node.expiries:
-                one["expiration"] = self.node.expiries[name]
+                one["expires_at"] = self.node.expiries[name]
             keys.append(one if metadata is None else {**one, "metadata": json.loads(metadata)})
         more = {"cursor": names[limit - 1].decode()} if len(names) > limit else {}
         self.answer(200, {"keys": keys, "list_complete": not more, **more})
 
     def journal(self, action: list[str], fields: dict[str, str]) -> None:
         rows = self.node.journal
-        if action == ["forget"]:
+        if action == ["discard"]:
             self.node.journal = [row for row in rows if row["version"] > fields["upto"]]
             self.answer(204)
             return
