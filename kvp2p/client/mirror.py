@@ -391,7 +391,7 @@ def _event_data(put: Change) -> dict[str, Any]:
         "size": put.size,
         "metadata": put.metadata,
         "headers": put.headers,
-        "expiration": put.expires_at,
+        "expires_at": put.expires_at,
         "value": b64encode(put.value or b"").decode("ascii"),
         "base64": True,
     }

@@ -120,7 +120,7 @@ def test_expiry_is_sent_and_shown(kvp2p: Run, node: Node) -> None:
     assert kvp2p("get", "settings", "a", "--json").document["expires_at"] == CLOCK + 60
     assert kvp2p("get", "settings", "c", "--json").document["expires_at"] is None
     listed = kvp2p("list", "settings", "--json").document["keys"]
-    assert [key.get("expiration") for key in listed] == [CLOCK + 60, 4_102_444_800, None]
+    assert [key.get("expires_at") for key in listed] == [CLOCK + 60, 4_102_444_800, None]
     node.page_keys_max = 1
     lines = kvp2p("list", "settings", "--long", "--all").out.decode().splitlines()
     assert [line.split("\t") for line in lines] == [

@@ -37,7 +37,7 @@ test("keys, values and metadata arrive unchanged", async () => {
     const found = await kv.get(space, key);
     assert.deepEqual([found.text(), found.metadata], [`\ufeff${key}`, { key }]);
     assert.deepEqual([found.version, JSON.parse(found.metadataText)], [version, { key }]);
-    assert.ok(found.expiration > Date.now() / 1000);
+    assert.ok(found.expiresAt > Date.now() / 1000);
   }
   const names = async (prefix) => (await all(kv.list(space, { prefix }))).map((key) => key.name);
   assert.deepEqual(await names("1/"), keys);
@@ -71,8 +71,9 @@ test("a wait ends when all members show the write, or names the missing nodes", 
   await assert.rejects(kv.wait(space, version, { site: "none" }), { code: "site_not_found" });
 
   const missing = [{ name: "till", message: "it is silent" }];
-  const incomplete = { ...arrival, complete: false, edges: 1, missing_edges: 1, missing };
-  const server = createServer((_, response) => response.end(JSON.stringify(incomplete)));
+  const incomplete = { ...arrival, complete: false, edges: 1, missingEdges: 1, missing };
+  const text = JSON.stringify(incomplete).replace("missingEdges", "missing_edges");
+  const server = createServer((_, response) => response.end(text));
   await once(server.listen(0, "127.0.0.1"), "listening");
   const stuck = connect(`http://127.0.0.1:${server.address().port}`);
   const error = await stuck.wait(space, version, { timeoutSeconds: 0.05 }).catch((error) => error);
@@ -170,8 +171,8 @@ test("conditions guard single and atomic writes", async () => {
     await assert.rejects(write, { code: "precondition_failed", applied: "no" });
   }
   const { version: both } = await kv.write(space, [put, { op: "delete", key: "c", ifVersion }]);
-  const { version, bytes, metadata, expiration } = await kv.get(space, "d");
-  assert.deepEqual([version, bytes, metadata, expiration > 0], [both, put.value, 0, true]);
+  const { version, bytes, metadata, expiresAt } = await kv.get(space, "d");
+  assert.deepEqual([version, bytes, metadata, expiresAt > 0], [both, put.value, 0, true]);
   const page = await kv.history(space, "c", { limit: 2 });
   const rest = await kv.history(space, "c", { cursor: page.cursor });
   const versions = [...page.versions, ...rest.versions].map((past) => past.version);
@@ -421,7 +422,7 @@ test("a mirror calls back with whole writes, and outlives a failed callback", as
 test("a mirror that is cut off ages, and its keys expire", async (context) => {
   let seconds = 1_000;
   context.mock.method(Date, "now", () => seconds * 1000);
-  const put = JSON.stringify({ key: "k", version: "1", value: "v", expiration: 1_060 });
+  const put = JSON.stringify({ key: "k", version: "1", value: "v", expires_at: 1_060 });
   const events = `event: put\ndata: ${put}\n\nevent: ready\ndata: {}\n\n`;
   answerWith(context, () => new Response(events, { headers: { "KV-Lag": 30 } }));
   const mirror = await kv.mirror(space);

@@ -113,7 +113,7 @@ async def test_mirror_that_is_cut_off_ages_and_its_keys_expire(
 
     async def serve(caller: Caller) -> None:
         if await caller.read() and not goes_on.is_set():
-            put = b'event: put\ndata: {"key":"k","value":"v","expiration":1060}\n\n'
+            put = b'event: put\ndata: {"key":"k","value":"v","expires_at":1060}\n\n'
             await caller.say(b"HTTP/1.1 200 OK\r\nKV-Lag: 30\r\n\r\n" + put)
             await caller.say(b"event: ready\ndata: {}\n\n")
             await goes_on.wait()

@@ -133,7 +133,7 @@ def stream_of(script: str) -> bytes:
         kind, _, key = ("put", "", key) if is_put else key.partition(":")
         data = {"key": key, "version": value or "2", "value": value.strip("L"), "more": "+" in word}
         data = {name: value for name, value in data.items() if value} if key else {"lag_s": 0}
-        data |= {"expiration": in_an_hour} if "@" in word else {}
+        data |= {"expires_at": in_an_hour} if "@" in word else {}
         stream += f"event: {kind}\ndata: {json.dumps(data)}\nid: p\n\n"
     return stream.encode()
 

@@ -4,7 +4,7 @@ import { BatchIncomplete, Client, KvError, type Mirror, type Value } from "kvp2p
 
 const kv = new Client({ url: ["http://n1:8787"], token: async () => "kvu_" });
 const found: Value | null = await kv.get("n", "k", { waitSeconds: 1 });
-const version: string = await kv.put("n", "k", new Blob([]), { expiresAt: found?.expiration });
+const version: string = await kv.put("n", "k", new Blob([]), { expiresAt: found?.expiresAt });
 await kv.write("n", [{ op: "put", key: "k", value: new Uint8Array(1), ifVersion: version }]);
 for await (const event of kv.watch("n", { signal: AbortSignal.timeout(1) })) {
   if (event.type === "put") event.value?.toUpperCase();
@@ -15,7 +15,7 @@ await kv.delete("n", "k").catch((error) => error instanceof KvError && error.app
 await kv.putMany("n", new Map([["k", "v"]]));
 await kv.putMany("n", [{ key: "k", value: "v", ifExists: false }]);
 await kv.deleteMany("n", ["k"]).catch((error) => error instanceof BatchIncomplete && error.refused);
-await kv.wait("n", version, { site: "b*", onProgress: ({ missing }) => missing[0]?.silent_ms });
+await kv.wait("n", version, { site: "b*", onProgress: ({ missing }) => missing[0]?.silentMs });
 const mirror: Mirror = await kv.mirror("n", "flags/", { file: "flags.json" });
 mirror.onChange((changes) => changes.get("k")?.json());
 for (const [key, value] of mirror) key.concat(value.text());

@@ -275,7 +275,7 @@ async def test_get_many_raises_the_first_failure() -> None:
 async def test_list_continues_with_the_cursor_of_the_previous_page() -> None:
     first = {
         "keys": [
-            {"name": "a", "version": VERSION, "metadata": {"x": 1}, "expiration": 1_800_000_000}
+            {"name": "a", "version": VERSION, "metadata": {"x": 1}, "expires_at": 1_800_000_000}
         ],
         "list_complete": False,
         "cursor": "c+/=",

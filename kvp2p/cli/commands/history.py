@@ -150,7 +150,7 @@ def _described(past: PastVersion) -> dict[str, Any]:
         "size": past.size,
         "metadata": past.metadata,
         "headers": past.headers or None,
-        "expiration": past.expires_at,
+        "expires_at": past.expires_at,
         "has_value": past.has_value if past.event == "put" else None,
         "by": None if past.by is None else asdict(past.by),
     }

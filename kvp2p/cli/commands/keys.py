@@ -374,7 +374,7 @@ def moment(seconds: int) -> str:
 
 
 def _listed(key: KeyInfo) -> dict[str, Any]:
-    optional = without_none({"metadata": key.metadata, "expiration": key.expires_at})
+    optional = without_none({"metadata": key.metadata, "expires_at": key.expires_at})
     return {"name": key.name, "version": key.version, **optional}
 
 

@@ -56,7 +56,7 @@ def watch(
     """Print the keys that exist, and then every change, as lines of JSON, until Ctrl-C.
 
     The field "event" of a line is one of these:
-      put      with key, version, size, metadata, expiration and value. Other bytes than
+      put      with key, version, size, metadata, expires_at and value. Other bytes than
                UTF-8 have "base64": true
       delete   with key and version
       expired  with key and version
@@ -131,7 +131,7 @@ def _print_lines(events: Iterable[Change]) -> None:
             "size": change.size,
             "metadata": change.metadata,
             "headers": change.headers or None,
-            "expiration": change.expires_at,
+            "expires_at": change.expires_at,
             **({} if change.value is None else value_fields(change.value)),
             "more": change.has_more or None,
             "position": change.position,

@@ -76,7 +76,7 @@ export interface KeyInfo {
   name: string;
   version: string;
   metadata?: unknown;
-  expiration?: number;
+  expiresAt?: number;
 }
 
 export interface KeyWithValue extends KeyInfo {
@@ -106,39 +106,39 @@ export interface ValueInfo {
   size: number;
   metadata?: unknown;
   headers?: ValueHeaders;
-  expiration?: number;
+  expiresAt?: number;
 }
 
 /** A key at an earlier time, and now. Without a value, the field is missing. */
 export interface KeyAt {
   name: string;
-  then?: ValueInfo & { has_value: boolean };
+  then?: ValueInfo & { hasValue: boolean };
   now?: ValueInfo;
 }
 
 export interface PastVersion {
   version: string;
   event: "put" | "delete";
-  time_ms: number;
+  timeMs: number;
   /** `get` returns this version now. */
   current: boolean;
   size?: number;
   metadata?: unknown;
   headers?: ValueHeaders;
-  expiration?: number;
+  expiresAt?: number;
   /** `get` with this version returns the value. */
-  has_value?: boolean;
+  hasValue?: boolean;
   /** The writer, if the audit log of the asked node has the write. */
-  by?: { token: string; token_id: string };
+  by?: { token: string; tokenId: string };
 }
 
 export interface Namespace {
   id: string;
   title: string;
   /** Only in the result of `namespaces`: values of more bytes are stored in the bucket. */
-  bucket_threshold?: number;
+  bucketThreshold?: number;
   /** True for a namespace of feature flags. */
-  has_flags?: boolean;
+  hasFlags?: boolean;
 }
 
 export interface WatchOptions {
@@ -173,7 +173,7 @@ export type WatchEvent = {
       size: number;
       metadata?: unknown;
       headers?: ValueHeaders;
-      expiration?: number;
+      expiresAt?: number;
       /** With `values`. */
       bytes?: Uint8Array;
       /** The same as text, if it is UTF-8. */
@@ -220,7 +220,7 @@ export interface MissingNode {
   reason: string;
   message: string;
   /** The age of the last contact, or null without one. */
-  silent_ms: number | null;
+  silentMs: number | null;
   /** The progress of an edge that copies data or large values. */
   percent: number | null;
 }
@@ -233,8 +233,8 @@ export interface Arrival {
   complete: boolean;
   members: number;
   edges: number;
-  missing_members: number;
-  missing_edges: number;
+  missingMembers: number;
+  missingEdges: number;
   /** Up to 1000: first the members, and last the edges that are silent or have not reported. */
   missing: MissingNode[];
 }
@@ -255,7 +255,7 @@ export class Value {
   metadataText: string | null;
   headers: ValueHeaders;
   /** The unix time of the expiry, in seconds. */
-  expiration: number | null;
+  expiresAt: number | null;
   /** For how long the node may have missed writes, or 0 below 10 seconds. */
   lagSeconds: number;
   text(): string;
@@ -404,7 +404,7 @@ export class Client {
   listDeleted(
     namespace: string,
     options?: PageOptions & { prefix?: string },
-  ): Promise<{ keys: (ValueInfo & { name: string; deleted_ms: number })[]; cursor: string | null }>;
+  ): Promise<{ keys: (ValueInfo & { name: string; deletedMs: number })[]; cursor: string | null }>;
 
   /**
    * Yield the existing keys, `ready`, and then every change. After a break, the watch continues at

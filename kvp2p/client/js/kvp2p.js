@@ -26,6 +26,7 @@ const FILE_AFTER_MS = 2_000;
 const REFUSED_PAUSE_MS = 30_000;
 const SAVE_AGE_SECONDS = 600;
 const VALUE_HEADERS = /^(content-type|content-encoding|cache-control)$/i;
+const USERS_FIELDS = new Set(["metadata", "values"]); // the user has chosen the names inside them
 // Node.js reports these causes before it has sent a byte. Browsers report no cause.
 const NOT_SENT =
   /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$|CERT|^UNABLE_TO_VERIFY/;
@@ -58,7 +59,7 @@ export class BatchIncomplete extends KvError {
 export class NotArrived extends KvError {
   constructor(arrival) {
     const [{ name, message }] = arrival.missing;
-    const missing = arrival.missing_members + arrival.missing_edges;
+    const missing = arrival.missingMembers + arrival.missingEdges;
     const counts = `${missing} of ${arrival.members + arrival.edges} nodes are missing`;
     super("not_arrived", `${counts}, such as ${name}: ${message}`, { retryable: true });
     Object.assign(this, { name: "NotArrived", arrival });
@@ -72,7 +73,7 @@ export class Value {
     this.metadataText = headers.get("KV-Metadata");
     this.metadata = JSON.parse(this.metadataText ?? "null");
     this.headers = JSON.parse(headers.get("KV-Headers") ?? "{}");
-    this.expiration = Number(headers.get("KV-Expires-At")) || null;
+    this.expiresAt = Number(headers.get("KV-Expires-At")) || null;
     this.lagSeconds = lagOf(headers);
   }
 
@@ -259,8 +260,8 @@ export class Client {
     if (key.bytes) return key;
     const found = await this.get(namespace, key.name, { minVersion: key.version, signal });
     if (!found) return null;
-    const { bytes, version, metadata, headers, expiration } = found;
-    const rest = { version, metadata, headers, expiration: expiration ?? undefined };
+    const { bytes, version, metadata, headers, expiresAt } = found;
+    const rest = { version, metadata, headers, expiresAt: expiresAt ?? undefined };
     return { name: key.name, ...rest, size: bytes.length, ...textField(bytes), bytes };
   }
 
@@ -329,7 +330,7 @@ export class Client {
       { method: "POST", path: namespacePath(namespace), query },
       signal,
     );
-    return { token: made.token, expiresAt: made.expires_at };
+    return { token: made.token, expiresAt: made.expiresAt };
   }
 
   // The same rules as in calls.py.
@@ -491,7 +492,7 @@ export class Client {
       for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
         if (type === "end") throw new KvError(data.code, data.message, data);
         state.hasEvents = true;
-        if (type !== "heartbeat") group.push({ type, ...withBytes(data) });
+        if (type !== "heartbeat") group.push({ type, ...withBytes(camelCased(data)) });
         if (data.more) continue;
         const before = state.position;
         state.position = id ?? before;
@@ -522,7 +523,7 @@ export class Client {
   }
 
   async #json(request, signal) {
-    return JSON.parse(decodeText((await this.#send(request, signal)).bytes));
+    return camelCased(JSON.parse(decodeText((await this.#send(request, signal)).bytes)));
   }
 
   async #send(request, signal) {
@@ -809,7 +810,7 @@ class Draft {
     this.#count(key, 1);
     if (type === "expired" && old?.version === version) {
       // The keys of one write expire together, also if the clock of this machine is behind.
-      this.#expiredUpto = Math.max(this.#expiredUpto, old.expiration);
+      this.#expiredUpto = Math.max(this.#expiredUpto, old.expiresAt);
     }
     if (this.#values.has(key) || this.shown.has(key)) this.#unshown.add(key);
     else this.#unshown.delete(key);
@@ -854,7 +855,7 @@ class MirrorFile {
     try {
       const saved = JSON.parse(await this.#fs.readFile(this.path, "utf8"));
       if (saved.namespace !== this.namespace || saved.prefix !== this.prefix) return null;
-      const values = saved.keys.map((data) => [data.key, valueOf(withBytes(data))]);
+      const values = camelCased(saved.keys).map((data) => [data.key, valueOf(withBytes(data))]);
       this.isSaved = true;
       this.#savedAt = saved.current_at;
       return { values, currentAt: saved.current_at };
@@ -868,9 +869,9 @@ class MirrorFile {
   async save(values, currentAt) {
     if (this.isSaved && currentAt <= this.#savedAt + SAVE_AGE_SECONDS) return;
     const { path, namespace, prefix } = this;
-    const keys = [...values].map(([key, { bytes, metadataText, ...data }]) => {
+    const keys = [...values].map(([key, { bytes, metadataText, expiresAt, ...data }]) => {
       const value = Buffer.from(bytes).toString("base64");
-      return { key, ...data, size: bytes.length, value, base64: true };
+      return { key, ...data, expires_at: expiresAt, size: bytes.length, value, base64: true };
     });
     const newPath = `${path}.${crypto.randomUUID()}`;
     this.isSaved = true;
@@ -889,18 +890,18 @@ class MirrorFile {
 }
 
 // Return the value of a put, as a GET would return it.
-function valueOf({ bytes, version, metadata, headers, expiration }) {
+function valueOf({ bytes, version, metadata, headers, expiresAt }) {
   const fields = {
     "KV-Version": version,
     "KV-Metadata": asciiJson(metadata),
     "KV-Headers": asciiJson(headers),
-    "KV-Expires-At": expiration,
+    "KV-Expires-At": expiresAt,
   };
   return new Value(bytes, new Headers(present(fields)));
 }
 
 function expiryOf(value) {
-  return value.expiration ?? Infinity;
+  return value.expiresAt ?? Infinity;
 }
 
 function unixNow() {
@@ -962,6 +963,18 @@ async function* serverSentEvents(body, timer) {
       if (fields.data) yield { type: fields.event, id: fields.id, data: JSON.parse(fields.data) };
     }
   }
+}
+
+// Return JSON of a node with the names of JavaScript: `expires_at` becomes `expiresAt`.
+function camelCased(json) {
+  if (Array.isArray(json)) return json.map(camelCased);
+  if (json === null || typeof json !== "object") return json;
+  return Object.fromEntries(
+    Object.entries(json).map(([name, field]) => [
+      name.replace(/_([a-z])/g, (_, letter) => letter.toUpperCase()),
+      USERS_FIELDS.has(name) ? field : camelCased(field),
+    ]),
+  );
 }
 
 function withBytes({ base64, value, ...data }) {

@@ -44,7 +44,7 @@ function attributesOf(value) {
   return [
     ...headerLines(value),
     value.metadataText && `metadata: ${metadataText(value)}`,
-    value.expiration && `expires: ${dateTime(value.expiration * 1000)}`,
+    value.expiresAt && `expires: ${dateTime(value.expiresAt * 1000)}`,
   ].filter(Boolean);
 }
 

@@ -30,17 +30,17 @@ export function historyView(namespace, key, refresh, signal) {
       cursor = page.cursor;
     } while (cursor && versions.length <= wanted); // one more, for the diff of the last row
     const open = (past) => {
-      const label = `Show the version of ${dateTime(past.time_ms)}`;
+      const label = `Show the version of ${dateTime(past.timeMs)}`;
       const before = versions[versions.indexOf(past) + 1];
       return button("Show", () => showVersion(past, before, present), { kind: "quiet", label });
     };
     const columns = {
-      Time: (past) => el("time", {}, dateTime(past.time_ms)),
+      Time: (past) => el("time", {}, dateTime(past.timeMs)),
       Event: (past) => [past.event, " ", past.current && badge("current", "accent")],
       Size: (past) => (past.size === undefined ? "-" : size(past.size)),
       By: versions.some((past) => past.by) && ((past) => past.by?.token ?? "-"),
       "": (past) =>
-        past.event === "put" && (past.has_value ? open(past) : el("span.note", {}, "not kept")),
+        past.event === "put" && (past.hasValue ? open(past) : el("span.note", {}, "not kept")),
     };
     const more = () => {
       wanted *= 3;
@@ -57,14 +57,14 @@ export function historyView(namespace, key, refresh, signal) {
     return versions;
   }
 
-  async function showVersion({ version, time_ms: time, current }, before, present) {
+  async function showVersion({ version, timeMs: time, current }, before, present) {
     const title = `Version of ${dateTime(time)}`;
     const read = (version) => client.get(namespace.id, key, { version, signal });
     let old, older;
     try {
       old = await read(version);
       // This version can be shown and restored without the one before it.
-      older = before?.has_value && (await read(before.version).catch(() => null));
+      older = before?.hasValue && (await read(before.version).catch(() => null));
     } catch (error) {
       return signal.aborted || inform(title, note(error.message));
     }

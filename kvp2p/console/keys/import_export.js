@@ -52,7 +52,7 @@ export function saveLines(name, lines) {
 async function readPrefix(namespace, prefix, lines, job) {
   const options = { prefix, values: true, largeValues: false, signal: job.stopped };
   for await (const event of session.client.watch(namespace.id, options)) {
-    const { type, key, bytes, metadata, headers, expiration: expiresAt } = event;
+    const { type, key, bytes, metadata, headers, expiresAt } = event;
     if (type === "ready") return;
     if (type === "put") {
       const isExact = bytes && !mayBeRounded(metadata);
@@ -96,7 +96,7 @@ export async function importKeys(namespace) {
     job.notes.push(...parsed.notes);
     // The values of an atomic write never go to the bucket.
     const own = (await client.namespaces()).find((listed) => listed.id === namespace.id);
-    const bytesMax = Math.min(BATCHED_BYTES_MAX, own?.bucket_threshold ?? Infinity);
+    const bytesMax = Math.min(BATCHED_BYTES_MAX, own?.bucketThreshold ?? Infinity);
     await job.each(batchesOf(parsed.puts, (put) => bytesInBatch(put, bytesMax)), async (batch) => {
       const [first] = batch;
       if (batch.length > 1) await client.write(namespace.id, batch);

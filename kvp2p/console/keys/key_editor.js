@@ -39,7 +39,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
       metadata: metadata.value.trim() ? parseExact(metadata.value) : undefined,
       headers: value.headers(),
       expiresIn: expiresIn(form),
-      expiresAt: form.get("expiry") === "kept" ? present.expiration : null,
+      expiresAt: form.get("expiry") === "kept" ? present.expiresAt : null,
     };
     if (!form.has("invalid")) await requireJsonLike(form.has("overwrite") ? newer : present);
     try {
@@ -87,7 +87,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
       key === undefined && field("Key", keyInput),
       value.element,
       field("Metadata", metadata, "Any JSON, up to 1024 bytes."),
-      expiryField({ kept: present?.expiration }),
+      expiryField({ kept: present?.expiresAt }),
       conflict,
       question,
     ],

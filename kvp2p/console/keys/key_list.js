@@ -226,7 +226,7 @@ class Row {
   }
 
   describe(entry) {
-    if (this.list.isDeleted) patch(this.preview, `deleted ${dateTime(entry.deleted_ms)}`);
+    if (this.list.isDeleted) patch(this.preview, `deleted ${dateTime(entry.deletedMs)}`);
     else if (!entry.isPrefix) patch(this.preview, previewOf(entry));
   }
 

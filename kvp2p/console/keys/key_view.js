@@ -36,7 +36,7 @@ export function keyView(namespace, key, signal) {
     }
     const versions = await history.load(value);
     const lastPut = versions.find((past) => past.event === "put");
-    if (!value && may.write && lastPut?.has_value) {
+    if (!value && may.write && lastPut?.hasValue) {
       const restore = () => restoreKeys(namespace, [{ name: key }]).then(refresh);
       content.firstChild.append(button("Restore its last value", restore));
     }

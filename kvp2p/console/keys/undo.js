@@ -111,7 +111,7 @@ async function planOf(namespace, at, prefix) {
     version = page.version;
     cursor = page.cursor;
   } while (cursor);
-  const lacking = keys.find((key) => key.then && !key.then.has_value);
+  const lacking = keys.find((key) => key.then && !key.then.hasValue);
   if (lacking) throw lacks(lacking);
   const first = keys.slice(0, KEYS_SHOWN_MAX).map(async (key) => ({
     name: key.name,
@@ -128,7 +128,7 @@ function sinceOf({ then, now }) {
 }
 
 function expiresSoon(value) {
-  return Boolean(value?.expiration) && value.expiration * 1000 < Date.now() + EXPIRES_SOON_MS;
+  return Boolean(value?.expiresAt) && value.expiresAt * 1000 < Date.now() + EXPIRES_SOON_MS;
 }
 
 function tooShort(message) {
@@ -141,7 +141,7 @@ function lacks({ name }) {
 
 async function described(namespace, key, info) {
   if (!info) return "-";
-  const { version, expiration } = info;
+  const { version, expiresAt } = info;
   const isShort = info.size <= TEXT_BYTES_MAX;
   const value = isShort && (await session.client.get(namespace.id, key, { version }));
   const text = value ? textOf(value.bytes) : null;
@@ -150,7 +150,7 @@ async function described(namespace, key, info) {
     text === null ? size(info.size) : `"${shown(text)}"`,
     metadata && `metadata ${shown(metadata)}`,
     ...headerLines(info),
-    expiration && `expires ${dateTime(expiration * 1000)}`,
+    expiresAt && `expires ${dateTime(expiresAt * 1000)}`,
   ];
   return parts.filter(Boolean).join(", ");
 }

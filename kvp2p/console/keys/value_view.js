@@ -33,7 +33,7 @@ export function valueView(value, choice = {}) {
   const content = el("div", {}, forms[first]());
   const show = (name) => fill(content, forms[(choice.form = name)]());
   const tabs = names.length > 1 && segments("Show the value as", names, first, show);
-  const expiry = value.expiration * 1000;
+  const expiry = value.expiresAt * 1000;
   return [
     bytes.length === 0 ? note("The value is empty.") : [tabs, content],
     facts({

@@ -86,7 +86,7 @@ export function keptOf(value) {
   return {
     metadata: value.metadataText === null ? undefined : parseExact(value.metadataText),
     headers: value.headers,
-    expiresAt: value.expiration,
+    expiresAt: value.expiresAt,
   };
 }
 

@@ -28,7 +28,7 @@ async def test_atomic_write_gives_all_its_keys_one_version(short_tmp_path: Path)
         version = reply.json["version"]
         assert (await r.ask("GET", "/v1/words")).json["keys"] == [
             {"name": "a", "version": version},
-            {"name": "b/é", "version": version, "metadata": [1], "expiration": 2**40},
+            {"name": "b/é", "version": version, "metadata": [1], "expires_at": 2**40},
         ]
         assert (await r.ask("GET", "/v1/words/a")).body == b"\xff"
         assert (await post(r, {**PUT, "if_version": version})).status == 200

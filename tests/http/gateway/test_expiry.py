@@ -40,7 +40,7 @@ async def test_expiry_is_sent_to_the_leader_and_shown_to_readers(short_tmp_path:
                 reply = await wire.ask(request(method, "/v1/words/k"))
                 assert (reply.status, reply.headers["kv-expires-at"]) == (200, str(stored))
             (listed,) = (await wire.ask(request("GET", "/v1/words"))).json["keys"]
-            assert listed["expiration"] == stored
+            assert listed["expires_at"] == stored
         assert (await wire.ask(request("PUT", "/v1/words/k", b"v"))).status == 200
         assert "kv-expires-at" not in (await wire.ask(request("GET", "/v1/words/k"))).headers
 

@@ -253,7 +253,7 @@ async def test_listed_key_has_version_metadata_and_expiration(short_tmp_path: Pa
         assert reply.json == {
             "keys": [
                 {"name": "a", "version": plain},
-                {"name": "b", "expiration": 99_999_999_999, "metadata": {"é": 1}, "version": full},
+                {"name": "b", "expires_at": 99_999_999_999, "metadata": {"é": 1}, "version": full},
             ],
             "list_complete": True,
         }

@@ -86,7 +86,7 @@ async def test_large_value_is_read_with_its_metadata_and_expiry(
         (listed,) = (await wire.ask(request("GET", "/v1/words"))).json["keys"]
         assert listed == {
             "name": "k",
-            "expiration": 99_999_999_999,
+            "expires_at": 99_999_999_999,
             "metadata": {"a": 1},
             "version": version,
         }

@@ -48,7 +48,7 @@ async def test_watch_sends_the_keys_and_then_their_changes(short_tmp_path: Path)
             assert await stream.next() == (
                 "put",
                 {"key": "f/a", "version": first, "size": 1, "value": "1"}
-                | {"metadata": {"by": "é"}, "expiration": 2**40},
+                | {"metadata": {"by": "é"}, "expires_at": 2**40},
                 "0",
             )
             assert await stream.until_ready() == []

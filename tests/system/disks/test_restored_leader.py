@@ -113,7 +113,7 @@ def test_restored_leader_catches_up_before_it_leads_and_loses_no_write(
         assert nodes.get("goes").status == 404, "the backup brought a deleted key back"
         keys = nodes.ask("GET", "/v1/things?prefix=ends").document["keys"]
         assert keys == nodes.ask("GET", "/v1/things?prefix=ends", node=2).document["keys"]
-        assert [key["expiration"] > time.time() + 500 for key in keys] == [True, True]
+        assert [key["expires_at"] > time.time() + 500 for key in keys] == [True, True]
         wait_until(lambda: len({nodes.status(node)["state_hash"] for node in (1, 2, 3)}) == 1)
         assert nodes.get("newest", node=3).body == b"after the restore"
         assert nodes.get("alone", node=2).status == 404

@@ -184,4 +184,4 @@ def test_generated_client_makes_every_call(
         written, refused = answers["POST /v1/{namespace}?batch"]["result"]["results"]
         assert (len(written["version"]), refused["error"]["code"]) == (40, "bad_key")
         event = answers["GET /v1/{namespace}?watch"]["result"]
-        assert (event["value"], event["metadata"], event["expiration"]) == ("/w==", [1], LARGE)
+        assert (event["value"], event["metadata"], event["expires_at"]) == ("/w==", [1], LARGE)

@@ -158,7 +158,7 @@ _HEADERS: Final = record(
     rename="kebab",
     forbid_unknown_fields=True,
 )
-_ROW: Final[Fields] = {"size": int, "headers": _HEADERS, "metadata": Any, "expiration": int}
+_ROW: Final[Fields] = {"size": int, "headers": _HEADERS, "metadata": Any, "expires_at": int}
 _OLD_ROW: Final = _ROW | {"has_value": bool}
 _VALUE: Final[Fields] = {"value": str, "base64": bool}
 _STATE: Final = record(

@@ -134,7 +134,7 @@ class GetHandler:
         if has_values:
             listed = self._with_values(namespace, (listed.key for listed in page.keys), preview)
         else:
-            listed = keys_json(page, has_versions=True)
+            listed = keys_json(page, is_native=True)
         return self.values.document(exchange, json_response(page_json(page, listed, end)))
 
     def many(self, exchange: Exchange) -> Response:

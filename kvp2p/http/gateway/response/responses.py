@@ -101,8 +101,12 @@ def text_response(status: int, text: str, lines: bytes = b"") -> bytes:
     return head % (status, phrase, len(phrase), lines) + phrase
 
 
-def keys_json(page: Page, *, has_versions: bool = False, quotes_metadata: bool = False) -> bytes:
-    """Return the keys of a page as a JSON list. workerd expects metadata as a string of JSON."""
+def keys_json(page: Page, *, is_native: bool = False, quotes_metadata: bool = False) -> bytes:
+    """Return the keys of a page as a JSON list, by default with the fields of Cloudflare.
+
+    workerd expects metadata as a string of JSON.
+    """
+    expiry = b',"expires_at":%d' if is_native else b',"expiration":%d'
     items = []
     for listed in page.keys:
         if listed.key.translate(None, _JSON_PLAIN):
@@ -110,14 +114,12 @@ def keys_json(page: Page, *, has_versions: bool = False, quotes_metadata: bool =
         else:
             item = b'{"name":"%b"' % listed.key
         if listed.expires_at:
-            item += b',"expiration":%d' % listed.expires_at
+            item += expiry % listed.expires_at
         if (metadata := listed.metadata) is not None:
             item += b',"metadata":' + (
                 ascii_json(metadata.decode()) if quotes_metadata else metadata
             )
-        items.append(
-            item + (b',"version":"%b"}' % hexlify(listed.version) if has_versions else b"}")
-        )
+        items.append(item + (b',"version":"%b"}' % hexlify(listed.version) if is_native else b"}"))
     return b"[%b]" % b",".join(items)
 
 
@@ -211,7 +213,7 @@ def with_close(response: bytes) -> bytes:
 def row_members(row: bytes) -> bytes:
     """Return what watches and the history of a key say about a value.
 
-    These are `size`, `metadata`, `headers` and `expiration`, as members of a JSON object, each
+    These are `size`, `metadata`, `headers` and `expires_at`, as members of a JSON object, each
     after a comma.
     """
     members = b',"size":%d' % row_value_bytes(row)
@@ -220,7 +222,7 @@ def row_members(row: bytes) -> bytes:
     if header_lines := row_header_lines(row):
         members += b',"headers":' + headers_json(header_lines)
     if expires_at := row_expires_at(row):
-        members += b',"expiration":%d' % expires_at
+        members += b',"expires_at":%d' % expires_at
     return members
 
 
