@@ -6,7 +6,7 @@ from kvp2p.version import __version__
 
 if TYPE_CHECKING:
     from kvp2p.client.client import AsyncClient, Client
-    from kvp2p.store.reads.replica import Replica as Replica
+    from kvp2p.replica import Replica as Replica
 
 # Without `Replica`, or `from kvp2p import *` would need its extra.
 __all__ = ["AsyncClient", "Client", "__version__"]
@@ -20,7 +20,7 @@ def __getattr__(name: str) -> object:
         from kvp2p.extras import require_extra
 
         require_extra("replica", "kvp2p.Replica")
-        from kvp2p.store.reads.replica import Replica
+        from kvp2p.replica import Replica
 
         return Replica
     if name in ("AsyncClient", "Client"):

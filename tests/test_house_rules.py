@@ -26,6 +26,7 @@ LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
 
 # A package of kvp2p imports only those before it.
 PACKAGES = ("core", "store", "net", "client", "runtime", "http", "server", "cli")
+TOP_MODULES = ("__init__.py", "__main__.py", "extras.py", "replica.py", "version.py")
 _OTHER_MACHINES = ("core.edges", "core.archive", "core.bucket")
 # Inside a package: the folders that a folder must not import.
 MAY_NOT_IMPORT = {
@@ -163,7 +164,7 @@ def imported_modules(path: str, text: str) -> Iterator[tuple[int, str]]:
 def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
     """Find imports that PACKAGES, MAY_NOT_IMPORT or NOT_IN_CORE forbids."""
     top, package, *rest = path.split("/")
-    if top != "kvp2p" or package in ("__init__.py", "__main__.py", "extras.py", "version.py"):
+    if top != "kvp2p" or package in TOP_MODULES:
         return
     if package not in PACKAGES:
         yield f"{path} is in none of the packages {', '.join(PACKAGES)}"

@@ -1,7 +1,7 @@
-"""The results and errors of `kvp2p.Client` and `kvp2p.AsyncClient`, and the errors of
-`kvp2p.Replica`. See docs/guides/use/clients.md.
+"""The results and errors of `kvp2p.Client`, `kvp2p.AsyncClient` and `kvp2p.Replica`. See
+docs/guides/use/clients.md.
 
-The two classes are in `client.py`. They are not imported here, because a node needs only the
+The two clients are in `client.py`. They are not imported here, because a node needs only the
 documents.
 """
 
@@ -33,7 +33,14 @@ from kvp2p.client.errors import (
     Unavailable,
 )
 from kvp2p.client.steps import FileChanged
-from kvp2p.core.errors import ConfigError, KvError, RequestError, StoreError
+from kvp2p.core.errors import (
+    ConfigError,
+    KvError,
+    RequestError,
+    StoreCorrupt,
+    StoreError,
+    ValueUnavailable,
+)
 
 __all__ = [
     "Arrival",
@@ -59,9 +66,11 @@ __all__ = [
     "PastVersion",
     "RequestError",
     "RequestFailed",
+    "StoreCorrupt",
     "StoreError",
     "Unavailable",
     "UrlToken",
     "ValueInfo",
+    "ValueUnavailable",
     "WrittenVersion",
 ]

@@ -15,7 +15,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvp2p import Replica
 from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.standard_streams import Stderr
 from kvp2p.client.admin_documents import ArchiveStatus
@@ -29,6 +28,7 @@ from kvp2p.server.offline.restored_cluster import found_restored_cluster
 from kvp2p.store import lmdb_store
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.encryption.whole_store import encryption_state
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports
 from tests.cli.conftest import Result
 from tests.system.edges.rig import Served

@@ -21,7 +21,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvp2p import Replica
 from kvp2p.cli import bulk_writes, large_json, spool
 from kvp2p.cli.commands import backups, bucket, namespaces
 from kvp2p.cli.failures import DAMAGED, NOT_WELL, REFUSED, USAGE, Failure
@@ -48,6 +47,7 @@ from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.checks.scrub import Finding
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports
 from tests.cli.conftest import Result
 from tests.system.edges.rig import Served

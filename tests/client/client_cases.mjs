@@ -83,6 +83,14 @@ test("a wait ends when all members show the write, or names the missing nodes", 
   assert.equal(error.message, "1 of 4 nodes are missing, such as till: it is silent");
 });
 
+test("names that the user has chosen keep their underscores", async () => {
+  const metadata = { written_by: { first_name: "ada" } };
+  const counted = await kv.write(space, [{ op: "increment", key: "own_name", metadata }]);
+  assert.deepEqual(counted.values, { own_name: 1 });
+  const [past] = (await kv.history(space, "own_name")).versions;
+  assert.deepEqual([past.metadata, past.hasValue, past.timeMs > 0], [metadata, true, true]);
+});
+
 test("increments at all nodes return each number once", async () => {
   const counts = await Promise.all(urls.map((url) => connect(url).increment(space, "n")));
   assert.deepEqual(counts.sort(), [1, 2, 3]);

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvp2p import Replica
 from kvp2p.runtime.config import STORE_DIRECTORY
 from kvp2p.store.file_locks import DATA_FILE
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node_status import http_request, read_pids
 from scripts.programs.cluster.state_file import State
 from scripts.programs.process_usage import anonymous_mb

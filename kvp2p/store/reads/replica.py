@@ -1,5 +1,6 @@
 """`Replica` reads the store of a node, from a gateway or any other process on the node's machine.
 
+Users get it through `kvp2p/replica.py`, which has only the public calls.
 Decides: what readers see of a key and of a `Watch`, and which namespace a name means.
 Keeps true
 * I7: tombstones, expired rows and rows of deleted or hidden namespaces are never visible.
@@ -408,13 +409,6 @@ class Replica:
         found = self.find(namespace, key)
         return None if found is None else found.value
 
-    def get_with_metadata(
-        self, namespace: str | bytes, key: str | bytes
-    ) -> tuple[bytes, bytes | None] | None:
-        """Return value and metadata (compact JSON or None) of a key."""
-        found = self.find(namespace, key)
-        return None if found is None else (found.value, found.metadata)
-
     def find(self, namespace: str | bytes, key: str | bytes) -> StoredValue | None:
         """Return the value of a key with metadata, expiry and version, or None if readers see no
         value.
@@ -652,6 +646,7 @@ class ReplicaChange:
     metadata: bytes | None
     expires_at: int
     position: str | None
+    header_lines: bytes = b""
 
 
 def follow(
@@ -738,5 +733,12 @@ def _change_with(event: Event, value: bytes | None, position: str | None) -> Rep
         kind = EventKind.SKIPPED if row else event.kind
         return ReplicaChange(kind, key, version, None, None, 0, position)
     return ReplicaChange(
-        event.kind, key, version, value, metadata_of(row), row_expires_at(row), position
+        event.kind,
+        key,
+        version,
+        value,
+        metadata_of(row),
+        row_expires_at(row),
+        position,
+        row_header_lines(row),
     )

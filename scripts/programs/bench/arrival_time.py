@@ -14,9 +14,9 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
-from kvp2p import Replica
 from kvp2p.core.errors import StoreError
 from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.results import CannotMeasure
 
 POLL_SECONDS = 0.002

@@ -6,12 +6,13 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from kvp2p import Client, Replica
+from kvp2p import Client
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_object
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.archive import run_kvp2p
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 

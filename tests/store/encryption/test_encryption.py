@@ -14,7 +14,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvp2p import Replica
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import StoreCorrupt, StoreFormatError
@@ -43,6 +42,7 @@ from kvp2p.store.encryption.whole_store import (
     needs_fresh_memory,
 )
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.layout import (
     CHUNKS,
     HASHES,

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p import Replica
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.data.row import (
@@ -27,6 +26,7 @@ from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads import arriving_values
 from kvp2p.store.reads.large_values import chunk_list_of
+from kvp2p.store.reads.replica import Replica
 from tests.store import batches
 from tests.store.batches import row_without_chunks, write
 
@@ -94,9 +94,9 @@ def test_large_value_is_returned_with_its_metadata_and_expiry(node: Follower, ke
     node.pull(LARGE, 0, 1, 2)
     for _ in range(2):
         assert node.replica.get("things", key) == LARGE
-    assert node.replica.get_with_metadata("things", key) == (LARGE, b'{"a":1}')
     found = node.replica.find("things", key)
     assert found is not None
+    assert (found.value, found.metadata) == (LARGE, b'{"a":1}')
     assert (found.expires_at, found.version) == (2_000, version)
 
 

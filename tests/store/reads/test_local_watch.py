@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p import Replica
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
 from kvp2p.core.errors import RequestError
+from kvp2p.store.reads.replica import Replica
 from tests.http.gateway.rig import NAMESPACE, OTHER_NAMESPACE, Writer, make_store, version_of
 
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 import kvp2p
-from kvp2p import Replica
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
@@ -20,6 +19,7 @@ from kvp2p.core.state.batches import NamespaceSweep
 from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.listing import Page, is_hidden
+from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.layout import ROWS
 from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from tests.store.batches import append, at, write
@@ -97,14 +97,13 @@ def test_get_accepts_ids_titles_text_and_bytes(node: Node) -> None:
         for key in ("key", b"key"):
             for _ in range(2):
                 assert node.replica.get(namespace, key) == b""
-            assert node.replica.get_with_metadata(namespace, key) == (b"", b'{"a":1}')
             found = node.replica.find(namespace, key)
             assert found is not None
+            assert (found.value, found.metadata) == (b"", b'{"a":1}')
             assert (found.expires_at, found.version) == (0, version)
     assert node.replica.get("things", "schlüssel") == b"wert"
-    assert node.replica.get_with_metadata("things", "schlüssel") == (b"wert", None)
     assert node.replica.get("things", "missing") is None
-    assert node.replica.get_with_metadata("things", "missing") is None
+    assert node.replica.find("things", "missing") is None
 
 
 class Name(str):
@@ -158,7 +157,7 @@ def test_get_finds_keys_of_every_length_and_content(node: Node, key: bytes) -> N
 def test_empty_or_too_long_key_is_rejected(node: Node) -> None:
     for _ in range(2):  # before the namespaces are cached, and afterwards
         for key in (b"", "", b"k" * 513, "k" * 513):
-            for ask in (node.replica.get, node.replica.find, node.replica.get_with_metadata):
+            for ask in (node.replica.get, node.replica.find):
                 with pytest.raises(RequestError) as caught:
                     ask("things", key)
                 assert caught.value.code == "bad_key"
@@ -526,8 +525,9 @@ def test_check_of_a_replica_detects_a_replaced_store(
 
 FORKING_READER = """
 import os, sys, kvp2p
-replica = kvp2p.Replica(sys.argv[1])
-with kvp2p.Replica(sys.argv[1]) as closed, replica.view() as ended:
+from kvp2p.store.reads.replica import Replica
+replica = Replica(sys.argv[1])
+with Replica(sys.argv[1]) as closed, replica.view() as ended:
     assert closed.get("things", "key") == b"value of key"
 watch = replica.watch("things")
 assert next(watch).key == "key"

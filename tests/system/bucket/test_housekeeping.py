@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from kvp2p import Client, Replica
+from kvp2p import Client
 from kvp2p.core.bucket.keeper_state import KeeperSettings
 from kvp2p.core.data.bucket_row import BucketProgress, BucketRow, bucket_put
 from kvp2p.core.data.operations import Put
@@ -25,6 +25,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.server.bucket.housekeeping import Housekeeping
 from kvp2p.server.bucket.writes import BucketWrites
+from kvp2p.store.reads.replica import Replica
 from tests.system.cluster.rig import running_cluster
 from tests.system.edges.rig import Served, edge_cluster
 from tests.waiting import until, wait_until

@@ -22,11 +22,11 @@ from contextlib import suppress
 
 import trio
 
-from kvp2p import Replica
 from kvp2p.client import Found
 from kvp2p.core.data.admission import decode_authority
 from kvp2p.net.tls.authority import unseal
 from kvp2p.server.offline.data_directory import create_member
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.outcome_client import Acked
 from tests.system.cluster.rig import Cluster, clients_of, running_cluster, until_equal
 

@@ -22,13 +22,13 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import trio
 
-from kvp2p import Replica
 from kvp2p.client import Namespace
 from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.data.row import ChunkId, row_chunks
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.ipc.messages import SubmitWrite
 from kvp2p.server.supervisor.process_group import group_members
+from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.history import chunked_row_in
 from kvp2p.store.tables.layout import HISTORY
 from scripts.programs.cluster.clock_fault import shift_clock

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p import Replica
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.tls.contexts import client_context
 from kvp2p.server.offline.data_directory import create_member
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.signals import stop_node
 from scripts.programs.cluster.start_nodes import launch

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p import Replica
+from kvp2p.store.reads.replica import Replica
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import Cluster, running_cluster
 

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 import trio
 
-from kvp2p import Replica
 from kvp2p.core.data.admission import join_token_id, join_token_key
 from kvp2p.core.data.edges import (
     EDGE_PREFIX,
@@ -30,6 +29,7 @@ from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.net.joining import JoinToken, _join, _join_as_edge, parse_join_token
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.server.offline.data_directory import create_edge
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node_status import http_request
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import Cluster, in_thread, running_cluster, until, until_equal

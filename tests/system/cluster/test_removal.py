@@ -209,7 +209,7 @@ async def test_voter_that_is_down_delays_no_purge_and_brings_no_deleted_key_back
 # the number of seconds that it reads from stdin.
 PROGRAM = """
 import sys, time
-from kvp2p import Replica
+from kvp2p.store.reads.replica import Replica
 print("imported", flush=True)
 shift_s = float(input())
 with Replica(sys.argv[1], wall_s=lambda: time.time() + shift_s) as replica:

@@ -35,10 +35,11 @@ KVP2P = [sys.executable, "-m", "kvp2p"]
 OWN_PIDS = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
 # Waits inside a transaction. Then it prints the first byte of its values, and that of a new read.
 READER = f"""
-import os, sys, kvp2p
+import os, sys
 from kvp2p.client import StoreError
+from kvp2p.store.reads.replica import Replica
 try:
-    replica = kvp2p.Replica(sys.argv[1])
+    replica = Replica(sys.argv[1])
 except StoreError as error:
     sys.exit(print(error))
 with replica.view() as view:

@@ -77,7 +77,9 @@ def test_edge_answers_reads_on_all_protocols(cluster: EdgeCluster, edge: Served)
     accounts = edge.ask("GET", "/client/v4/accounts").document["result"]
     assert [account["id"] for account in accounts] == [cluster.account]
     with Replica(edge.directory) as replica:
-        assert replica.get_with_metadata("menu", "tea") == (b"2.50", b'{"unit":"EUR"}')
+        tea = replica.find("menu", "tea")
+        assert tea is not None
+        assert (tea.value, tea.metadata) == (b"2.50", {"unit": "EUR"})
 
 
 def test_edge_waits_for_a_version_of_another_namespace_and_for_the_leader(

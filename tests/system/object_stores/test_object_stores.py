@@ -13,7 +13,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from kvp2p import Replica
 from kvp2p.core.data.bucket_row import BUCKET_KEY
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import encode_value
@@ -25,6 +24,7 @@ from kvp2p.core.state.system_state import bucket_of
 from kvp2p.runtime.objects import folder_listing
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from kvp2p.server.offline.data_directory import create_cluster
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports
 from tests.cli.conftest import Result, run_command
 from tests.system.bucket.test_housekeeping import keep_in_haste, progress_in, submit

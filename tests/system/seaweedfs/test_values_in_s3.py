@@ -14,7 +14,6 @@ from tempfile import TemporaryDirectory
 import httpx
 import pytest
 
-from kvp2p import Replica
 from kvp2p.core.data.bucket_row import BucketRow, bucket_put, object_names
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import decode_object, row_value_at
@@ -24,6 +23,7 @@ from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.bucket import object_rows, set_storage
 from scripts.programs.cluster.seaweedfs import BUCKET, READER, SeaweedFs
 from scripts.programs.cluster.signals import stop_cluster

@@ -22,7 +22,6 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from kvp2p import Replica
 from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketProgress, bucket_put
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.row import (
@@ -40,7 +39,7 @@ from kvp2p.core.state.system_state import bucket_of
 from kvp2p.store.lmdb_environment import bytes_of
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
-from kvp2p.store.reads.replica import STORE_DIRECTORY
+from kvp2p.store.reads.replica import STORE_DIRECTORY, Replica
 from kvp2p.store.tables.layout import LOG, ROWS
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.effort import Effort

@@ -9,8 +9,8 @@ import secrets
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 
-from kvp2p import Replica
 from kvp2p.server.offline.encrypt_node import encrypt_node
+from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.replica import rate_of, replica_getter
 from scripts.programs.bench.fill_keys import fill

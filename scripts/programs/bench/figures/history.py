@@ -11,11 +11,11 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
-from kvp2p import Replica
 from kvp2p.core.data.row import ROW_HEAD_BYTES
 from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
 from kvp2p.runtime.config import STORE_DIRECTORY
 from kvp2p.store.file_locks import DATA_FILE
+from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.measured_cluster import cluster

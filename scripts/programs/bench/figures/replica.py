@@ -7,7 +7,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from kvp2p import Replica
+from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.layout import ROWS
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
