@@ -6,7 +6,9 @@ from kvp2p.version import __version__
 
 if TYPE_CHECKING:
     from kvp2p.client.client import AsyncClient, Client
-    from kvp2p.replica import Replica as Replica
+    from kvp2p.replica import PublicReplica
+
+    Replica = PublicReplica
 
 # Without `Replica`, or `from kvp2p import *` would need its extra.
 __all__ = ["AsyncClient", "Client", "__version__"]
@@ -20,9 +22,9 @@ def __getattr__(name: str) -> object:
         from kvp2p.extras import require_extra
 
         require_extra("replica", "kvp2p.Replica")
-        from kvp2p.replica import Replica
+        from kvp2p.replica import PublicReplica
 
-        return Replica
+        return PublicReplica
     if name in ("AsyncClient", "Client"):
         from kvp2p.client import client
 

@@ -18,10 +18,10 @@ from kvp2p.core.data.row import decode_headers
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import ID_BYTES, AccountId
 from kvp2p.core.limits import LIST_KEYS_MAX
-from kvp2p.store.reads import replica as reads
+from kvp2p.store.reads.replica import Replica, ReplicaChange
 
 
-class Replica:
+class PublicReplica:
     """Reads the store of a node on this machine, whether the node runs or not. It needs no token.
 
     Close it, or use it with `with`. Threads may share it, and a child of `fork` may use it if no
@@ -38,7 +38,7 @@ class Replica:
         `account` is the id of the account whose titles are used. Default: the cluster's first one.
         """
         account_id = None if account is None else _account_id(account)
-        self._reader = reads.Replica(os.fspath(directory), account=account_id)
+        self._reader = Replica(os.fspath(directory), account=account_id)
         # A read takes about a microsecond, so one more call of Python would show.
         self.get = self._reader.get  # type: ignore[method-assign]
 
@@ -151,7 +151,7 @@ def _decoded(metadata: bytes | None) -> Any:
     return None if metadata is None else json.loads(metadata)
 
 
-def _as_in_client(changes: Iterator[reads.ReplicaChange], position: str | None) -> Iterator[Change]:
+def _as_in_client(changes: Iterator[ReplicaChange], position: str | None) -> Iterator[Change]:
     """Convert the changes of a watch. Within an atomic write, each has the position before it."""
     for change in changes:
         position = change.position or position

@@ -59,7 +59,7 @@ def test_directory_is_the_folder_of_the_file(
     ("text", "message"),
     [
         ("dataport = 1", ": unknown setting 'dataport'; did you mean 'data_port'?"),
-        ("replicas = 1", ": unknown setting 'replicas'; did you mean 'replica'?"),
+        ("replicas = 1", ": unknown setting 'replicas'; did you mean 'replication'?"),
         (
             "[replication]\nhold = 1",
             ": [replication] unknown setting 'hold'; did you mean 'hold_ms'?",

@@ -56,8 +56,8 @@ groups:
           summary: "{{ $labels.instance }} and a peer have the same writes, but other state hashes"
           description: >-
             One of the two stores is damaged. A node repairs itself when a majority of the members
-            have equal data, and `kvp2p status` shows whether it can. If not, run `kvp2p scrub --dir DIR`
-            on both machines, and replace the damaged node by a new one.
+            have equal data, and `kvp2p status` shows whether it can. If not, run
+            `kvp2p scrub --dir DIR` on both machines, and replace the damaged node by a new one.
 
       - alert: Kvp2pNodeRunsTwice
         expr: max by (job) (kvp2p_node_copied_nodes) > 0
@@ -297,7 +297,8 @@ groups:
           summary: "{{ $labels.instance }} cannot fetch values that are not in its cache"
           description: >-
             Such reads get 503. The log of the node gives the reason. If the bucket answers, run
-            `kvp2p scrub --dir DIR --bucket`: it lists the keys whose objects are missing or damaged.
+            `kvp2p scrub --dir DIR --bucket`: it lists the keys whose objects are missing or
+            damaged.
 
       - alert: Kvp2pUploadsFail
         expr: increase(kvp2p_bucket_failed_uploads_total[2m]) > 0
@@ -339,7 +340,8 @@ groups:
           summary: "{{ $labels.instance }} has logged a warning or an error"
           description: >-
             The label `event` and `kvp2p status` name it, and the log of the node has the details.
-            For damage, run `kvp2p scrub --dir DIR`. The alert ends an hour after the last such line.
+            For damage, run `kvp2p scrub --dir DIR`. The alert ends an hour after the last such
+            line.
 
       # Any stranger can cause 501 and 505, so they do not count.
       - alert: Kvp2pRequestsFail
