@@ -10,7 +10,6 @@ In and out: requests in; the files in `console/`, and `client/js/kvp2p.js`, out.
 from __future__ import annotations
 
 import hashlib
-from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -19,9 +18,8 @@ from starlette.responses import RedirectResponse, Response
 
 from kvp2p.core.errors import RequestError
 from kvp2p.net.addresses import CONSOLE_PATH
+from kvp2p.runtime.running_release import browser_client, console_files
 
-_FOLDER: Final = Path(__file__).parents[2] / "console"
-_CLIENT: Final = Path(__file__).parents[2] / "client" / "js" / "kvp2p.js"
 _TYPES: Final = {
     ".html": "text/html",
     ".css": "text/css",
@@ -46,7 +44,7 @@ async def redirect(_request: Request) -> Response:  # async is required by Endpo
 async def console(request: Request) -> Response:  # async is required by Endpoints
     """Return a file of the console."""
     name = request.path_params["name"] or "index.html"
-    content = _console_files().get(name)
+    content = console_files().get(name)
     if content is None:
         raise RequestError("route_not_found", f"the console has no file {name[:80]!r}")
     headers = {
@@ -60,7 +58,7 @@ async def console(request: Request) -> Response:  # async is required by Endpoin
 async def client(request: Request) -> Response:  # async is required by Endpoints
     """Return the client for browsers. Pages of all origins may import it."""
     headers = {"Access-Control-Allow-Origin": "*"}
-    return _file_response(request, _client_file(), _TYPES[".js"], headers)
+    return _file_response(request, browser_client(), _TYPES[".js"], headers)
 
 
 async def openapi(request: Request) -> Response:  # async is required by Endpoints
@@ -69,21 +67,6 @@ async def openapi(request: Request) -> Response:  # async is required by Endpoin
 
     headers = {"Access-Control-Allow-Origin": "*"}
     return _file_response(request, openapi_json(), "application/json", headers)
-
-
-@cache
-def _console_files() -> dict[str, bytes]:
-    """Read all files at once, so that an upgrade cannot mix old and new ones."""
-    return {
-        path.relative_to(_FOLDER).as_posix(): path.read_bytes()
-        for path in _FOLDER.rglob("*")
-        if path.suffix in _TYPES
-    }
-
-
-@cache
-def _client_file() -> bytes:
-    return _CLIENT.read_bytes()
 
 
 def _file_response(

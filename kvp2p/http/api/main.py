@@ -17,15 +17,20 @@ import gc
 import math
 import os
 import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final
 
 import trio
 
 from kvp2p.core.limits import API_BACKLOG_MAX
-from kvp2p.runtime.child_process import EXIT_UNNEEDED, ChildProcess
+from kvp2p.http.api.refusal import refuse_all
+from kvp2p.runtime import log_output
+from kvp2p.runtime.child_process import EXIT_UNNEEDED, ChildProcess, Drain
 from kvp2p.runtime.config import API_SOCKET_FILE, SOCKET_FILE, NodeConfig
 from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.runtime.own_address import end_at_new_address
+from kvp2p.runtime.running_release import LibraryReplaced
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 
@@ -63,12 +68,13 @@ async def _run(
     follows_address: bool,
     idle_s: float,
 ) -> None:
-    from kvp2p.http.api.server import serve
-
+    try:
+        from kvp2p.http.api.server import serve
+    except LibraryReplaced as error:
+        await _refuse(config, process, listener, follows_address, error)
+        return
     gc.freeze()  # a bulk write would otherwise make the collector visit all imported modules
-    async with process.supervised() as drain, trio.open_nursery() as nursery:
-        if follows_address:
-            nursery.start_soon(end_at_new_address, config, process, drain)
+    async with _supervised(config, process, follows_address) as drain:
         with Replica(config.directory) as replica:
             process.show_in_ps(replica.node_name)
             ready = process.announce_ready
@@ -76,4 +82,29 @@ async def _run(
             await serve(config, replica, SOCKET_FILE, listener, ready, stop, rates, idle_s)
         if not drain.requested.is_set():
             process.exit_status = EXIT_UNNEEDED
+
+
+async def _refuse(
+    config: NodeConfig,
+    process: ChildProcess,
+    listener: socket.socket,
+    follows_address: bool,
+    error: LibraryReplaced,
+) -> None:
+    log_output.get_logger("kvp2p.api").error("restart_needed", reason=error.message)
+    async with _supervised(config, process, follows_address) as drain, trio.open_nursery() as tasks:
+        tasks.start_soon(refuse_all, listener, error)
+        process.announce_ready()
+        await drain.requested.wait()
+        tasks.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def _supervised(
+    config: NodeConfig, process: ChildProcess, follows_address: bool
+) -> AsyncIterator[Drain]:
+    async with process.supervised() as drain, trio.open_nursery() as nursery:
+        if follows_address:
+            nursery.start_soon(end_at_new_address, config, process, drain)
+        yield drain
         nursery.cancel_scope.cancel()

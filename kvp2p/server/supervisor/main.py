@@ -20,7 +20,7 @@ from pathlib import Path
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.net.link_security import EdgeHandover
-from kvp2p.runtime import log_output
+from kvp2p.runtime import log_output, running_release
 from kvp2p.runtime.child_process import ChildProcess
 from kvp2p.runtime.config import (
     API_SOCKET_FILE,
@@ -112,6 +112,7 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
             specs = edge_specs(config, stack.enter_context(api), follows_address=follows_address)
         else:
             specs = child_specs(config, stack, follows_address=follows_address)
+        running_release.pin()  # after the imports of an edge, whose sources it need not keep
         supervisor = Supervisor(specs, Path(PIDS_FILE))
         status = supervisor.run()
     return None if supervisor.must_start_again else status

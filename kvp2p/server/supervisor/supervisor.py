@@ -57,6 +57,7 @@ from kvp2p.runtime.child_process import (
     ChildProcess,
     log_ignored_signal,
 )
+from kvp2p.runtime.running_release import LibraryReplaced
 
 BACKOFF_SECONDS_MIN = 0.1
 BACKOFF_SECONDS_MAX = 5.0
@@ -475,8 +476,8 @@ def _run(spec: ChildSpec, process: ChildProcess, close_fds: tuple[int, ...]) -> 
             logger.error("child_cannot_start", child=spec.name, reason=reason)
             return EXIT_FATAL
         status = EXIT_STORE_FAILED if all(map(_may_pass, leaves)) else EXIT_FAILED
-        # A StoreError is an expected error, so its message is logged without a traceback.
-        if all(isinstance(leaf, StoreError) for leaf in leaves):
+        # These errors are expected, so their messages are logged without a traceback.
+        if all(isinstance(leaf, StoreError | LibraryReplaced) for leaf in leaves):
             logger.error("child_failed", child=spec.name, reason=reason)
         else:
             logger.exception("child_failed", child=spec.name)
@@ -485,7 +486,12 @@ def _run(spec: ChildSpec, process: ChildProcess, close_fds: tuple[int, ...]) -> 
 
 
 def _may_pass(error: BaseException) -> bool:
-    """Return whether an error comes from a disk or a store that may work again by itself."""
+    """Return whether an error comes from a disk or a store that may work again by itself.
+
+    A replaced library counts too. If it ended the node, systemd would start the new release.
+    """
+    if isinstance(error, LibraryReplaced):
+        return True
     if isinstance(error, OSError):
         return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
     return isinstance(error, StoreError) and not isinstance(error, StoreAccessError)

@@ -23,11 +23,12 @@ DAY_MS = 86_400_000
 class Served:
     """A node, and the token with which a test uses it."""
 
-    def __init__(self, directory: Path, token: str) -> None:
+    def __init__(self, directory: Path, token: str, installation: Path = ROOT) -> None:
         self.directory = directory
         self.token = token
         self.config = with_address(load_config(directory / CONFIG_FILE))
         self.url = self.config.data_url
+        self._installation = installation  # the node imports from this folder first
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, clock_offset_ms: int | None = None, *, by_command: bool = False) -> None:
@@ -38,10 +39,12 @@ class Served:
         if clock_offset_ms is not None:
             command += ["--clock-offset-ms", str(clock_offset_ms)]
         with (self.directory / "log").open("ab") as log:
-            self._process = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT)
-        wait_until(self._answers)
+            self._process = subprocess.Popen(
+                command, stdout=log, stderr=log, cwd=self._installation
+            )
+        wait_until(self.answers)
 
-    def _answers(self) -> bool:
+    def answers(self) -> bool:
         assert self._process is not None
         assert self._process.poll() is None, self.log()
         with suppress(urllib.error.URLError, ConnectionError):
@@ -93,12 +96,19 @@ class EdgeCluster:
     `token` may read and write all namespaces, but is no admin token.
     """
 
-    def __init__(self, directory: Path, stack: ExitStack, settings: Mapping[str, object]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        stack: ExitStack,
+        settings: Mapping[str, object],
+        installation: Path = ROOT,
+    ) -> None:
         self._directory = directory
+        self._installation = installation
         self._stack = stack
         created = create_cluster(directory / "n1", "n1", {**_ports(), "gateways": 1, **settings})
         self.account = created.account_id.hex()
-        self.member = Served(created.directory, created.admin_token)
+        self.member = Served(created.directory, created.admin_token, installation)
         stack.callback(self.member.stop)
         self.member.start()
         self.admin = stack.enter_context(self.member.client())
@@ -130,7 +140,7 @@ class EdgeCluster:
         join_token = admin.admin("POST", "/join-tokens", {"site": site})["join_token"]
         all_settings = {**_ports(), **(settings or {})}
         create_edge(self._directory / name, name, join_token, all_settings, via=via)
-        edge = Served(self._directory / name, self.token)
+        edge = Served(self._directory / name, self.token, self._installation)
         self._stack.callback(edge.stop)
         edge.start()
         edge.wait_until_ready()
@@ -171,7 +181,7 @@ def _ports() -> dict[str, object]:
 
 @contextmanager
 def edge_cluster(
-    directory: Path, settings: Mapping[str, object] | None = None
+    directory: Path, settings: Mapping[str, object] | None = None, installation: Path = ROOT
 ) -> Iterator[EdgeCluster]:
     with ExitStack() as stack:
-        yield EdgeCluster(directory, stack, settings or {})
+        yield EdgeCluster(directory, stack, settings or {}, installation)
