@@ -14,7 +14,7 @@ import trio
 from kvp2p import AsyncClient, Client
 from kvp2p.client import ConfigError, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.steps import SendRequest
-from kvp2p.client.transport import connections
+from kvp2p.client.transport import asynchronous, connections
 from kvp2p.client.transport.asynchronous import REQUESTS_MAX
 from kvp2p.client.transport.connections import ConnectionPool, endpoint_of
 from tests.client.fake_server import Caller, Handler, Seen, answer, fake_server, refusal, saying
@@ -268,7 +268,14 @@ async def test_waiting_writes_are_refused_unsent_when_the_node_is_silent() -> No
 
 
 @pytest.mark.slow
-async def test_one_request_that_hangs_does_not_fail_the_tasks_that_wait() -> None:
+async def test_one_request_that_hangs_does_not_fail_the_tasks_that_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # The server shares the loop with the busy readers, and accepts one connection in each pass. It
+    # would need seconds to accept a hundred, and the last requests would time out.
+    requests_max = 4
+    monkeypatch.setattr(asynchronous, "REQUESTS_MAX", requests_max)
+
     async def serve(caller: Caller) -> None:
         while requests := await caller.read():
             if b"/hangs" not in requests[0].line:
@@ -281,10 +288,10 @@ async def test_one_request_that_hangs_does_not_fail_the_tasks_that_wait() -> Non
     has_timed_out = trio.Event()
     async with (
         fake_server(serve) as url,
-        AsyncClient(url, "", retry_s=0, timeout_s=3) as client,
+        AsyncClient(url, "", retry_s=0, timeout_s=1) as client,
         trio.open_nursery() as nursery,
     ):
-        for _ in range(2 * REQUESTS_MAX):
+        for _ in range(2 * requests_max):
             nursery.start_soon(read_until, has_timed_out)
         with pytest.raises(Unavailable, match="timed out"):
             await client.get("n", "hangs")
