@@ -1,5 +1,6 @@
 # A cluster of three kvp2p nodes. Set the image in the two marked lines, then apply this file in a
-# namespace of your choice. `kvp2p deploy deployment.md` explains it.
+# namespace of your choice. `kvp2p deploy deployment.md` explains it. Give each release a tag of its
+# own: an upgrade changes the tag, and going back needs the old image.
 
 # The settings of all nodes. A pod reads them when it starts, and fills in the two variables.
 apiVersion: v1
@@ -119,7 +120,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: kvp2p}
       initContainers:
         - name: prepare
-          image: kvp2p:latest  # set your image
+          image: kvp2p:0.1.0  # set your image
           imagePullPolicy: IfNotPresent
           command:
             - python
@@ -148,7 +149,7 @@ spec:
             - {name: service-account, mountPath: /var/run/kubernetes, readOnly: true}
       containers:
         - name: kvp2p
-          image: kvp2p:latest  # set your image
+          image: kvp2p:0.1.0  # set your image
           imagePullPolicy: IfNotPresent
           command: [kvp2p, serve, --dir=/var/lib/kvp2p/node]
           ports:

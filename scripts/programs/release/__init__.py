@@ -1,0 +1,1 @@
+"""`scripts/release`: builds the files of a release, and tries them. It publishes nothing."""
