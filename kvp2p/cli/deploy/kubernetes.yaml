@@ -155,7 +155,7 @@ spec:
           ports:
             - {name: data, containerPort: 8787}
             - {name: mesh, containerPort: 8789}
-          # An hour, because a new release may first rewrite the store.
+          # An hour, because a node may first have to repair its store.
           startupProbe:
             httpGet: {scheme: HTTPS, port: data, path: /healthz}
             periodSeconds: 2
