@@ -13,7 +13,8 @@
     ├── StoreError               the data directory cannot be used
     │   ├── StoreLocked          another node uses the data directory
     │   ├── StoreAccessError     the mounts, permissions or limits of this process do not fit
-    │   ├── StoreFormatError     the store has another format, or is not a store of kvp2p
+    │   ├── StoreFormatError     the store cannot be decoded, or is not a store of kvp2p
+    │   │   └── StoreVersionError  the store or the backup needs another release of kvp2p
     │   ├── StoreCorrupt         a record does not match its checksum, or cannot be decrypted
     │   │   ├── RowsLost         the store has lost these rows to damage, and waits for its repair
     │   │   └── StoreBeyondRepair  something is damaged that no peer has, such as the vote
@@ -23,6 +24,7 @@
     ├── ArchiveError             the archive cannot be used, or cannot give this state
     │   ├── BucketError          a request to the object store has failed
     │   │   └── BucketRefused    the credentials, the region or the bucket are wrong
+    │   ├── ObjectTooNew         an object is intact, but needs a newer release of kvp2p
     │   └── ObjectDamaged        an object of the archive is missing, truncated, changed or swapped
     └── NodeUnavailable          the node process did not answer a query, or the answer is invalid
 
@@ -174,7 +176,11 @@ class StoreAccessError(StoreError):
 
 
 class StoreFormatError(StoreError):
-    """The store has another format, or is not a store of kvp2p."""
+    """The store cannot be decoded, or is not a store of kvp2p."""
+
+
+class StoreVersionError(StoreFormatError):
+    """The store or the backup needs another release of kvp2p. Nothing was changed."""
 
 
 class StoreCorrupt(StoreError):
@@ -230,6 +236,10 @@ class BucketRefused(BucketError):
     """The credentials, the region or the bucket are wrong, or the bucket is full."""
 
     retryable = False
+
+
+class ObjectTooNew(ArchiveError):
+    """An object is intact, but needs a newer release of kvp2p."""
 
 
 class ObjectDamaged(ArchiveError):

@@ -73,6 +73,7 @@ def compact_store(
                 f"another program has the store in {directory} open. Stop the node, programs with"
                 " kvp2p.Replica, and commands such as backup or scrub; nothing was changed"
             )
+        store.environment.require_known_tables("compact")
         bytes_before = old.stat().st_size
         history_bytes = _drop_history(store) if drops_history else _history_bytes(store)
         try:

@@ -19,7 +19,6 @@ import lmdb
 from kvp2p.core.errors import StoreAccessError
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables.layout import TABLE_NAMES
 
 _CHUNK_BYTES = 1 << 20
 
@@ -41,7 +40,7 @@ class FileCopy:
 
     def check_records(self) -> None:
         """Read each record of this state. Raises StoreCorrupt, because LMDB would copy damage."""
-        for table in TABLE_NAMES:
+        for table in self._store.environment.tables:
             for _ in self.reader.tables.scan(table):
                 pass
 
@@ -90,7 +89,7 @@ class FileCopy:
 def open_file_copy(store: LmdbStore) -> Iterator[FileCopy]:
     """Yield a file copy of a store. Writes during the block do not change the file copy."""
     try:
-        file_copy = FileCopy(store, store.environment.handle.begin())
+        file_copy = FileCopy(store, store.begin())
     except lmdb.Error as error:
         raise store.translated(error) from error
     try:

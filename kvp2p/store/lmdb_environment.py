@@ -22,7 +22,7 @@ import errno
 import os
 import threading
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -31,7 +31,13 @@ from typing import Any, Final
 
 import lmdb
 
-from kvp2p.core.errors import StoreAccessError, StoreError, StoreFormatError, StoreFull
+from kvp2p.core.errors import (
+    StoreAccessError,
+    StoreError,
+    StoreFormatError,
+    StoreFull,
+    StoreVersionError,
+)
 from kvp2p.core.limits import SPARE_TRANSACTIONS_MAX, STORE_READERS_MAX
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.file_locks import (
@@ -47,13 +53,15 @@ from kvp2p.store.full_disk import (
     map_advice,
     means_full_disk,
 )
-from kvp2p.store.tables.layout import META, TABLE_NAMES
-from kvp2p.store.tables.meta import FORMAT_KEY, check_format
+from kvp2p.store.tables.layout import META
+from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat, check_format, decode_format
+from kvp2p.store.tables.upgrade_steps import known_tables
+from kvp2p.version import __version__
 
 COMPACTED_FILE: Final = "compacted.mdb"  # the new data file, until `kvp2p compact` renames it
 MAP_BYTES_DEFAULT: Final = 1 << 40
 _HALVED_MAP_BYTES_MIN: Final = 1 << 28  # if even this does not fit, memory is lacking; guess
-TABLES_MAX: Final = len(TABLE_NAMES)
+TABLES_MAX: Final = len(known_tables())
 LIB_VERSION: Final = 0  # the number for LMDB 0.9
 
 FileKey = tuple[int, int]
@@ -132,6 +140,11 @@ def bytes_of(tree: Mapping[str, Any]) -> int:
     return int((tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]) * tree["psize"])
 
 
+def _table_names(transaction: lmdb.Transaction[Any]) -> set[str]:
+    keys = transaction.cursor().iternext(values=False)
+    return {bytes(key).decode(errors="replace") for key in keys}
+
+
 @dataclass(slots=True, eq=False)
 class Environment:
     """An open file with its tables. `users` counts how often this process has it open.
@@ -150,8 +163,33 @@ class Environment:
 
     def bytes_in_use(self, transaction: lmdb.Transaction[Any]) -> int:
         """Return the size of all pages that are in use, as the transaction sees them."""
-        trees = [transaction.stat(), *(transaction.stat(table) for table in self.tables.values())]
+        names = self.tables.keys() & _table_names(transaction)  # it may be older than a table
+        trees = [transaction.stat(), *(transaction.stat(self.tables[name]) for name in names)]
         return sum(map(bytes_of, trees))
+
+    def stored_format(self, transaction: lmdb.Transaction[Any]) -> StoreFormat:
+        """Return the record `format`. Raises StoreFormatError."""
+        # A search could be misled by another damaged key, which a salvage can remove.
+        records = transaction.cursor(self.tables[META])
+        stored = next((raw for key, raw in records if key == FORMAT_KEY), None)
+        return decode_format(stored, self.directory)
+
+    def open_tables(self, names: Iterable[str]) -> None:
+        """Open tables for all later transactions. This thread must have no write transaction."""
+        self.tables.update(
+            {name: self.handle.open_db(name.encode(), create=False) for name in names}
+        )
+
+    def require_known_tables(self, command: str) -> None:
+        """Raise StoreVersionError if the store has a table that a command would leave out."""
+        with self.handle.begin() as transaction:
+            unknown = sorted(_table_names(transaction).difference(known_tables()))
+        if unknown:
+            raise StoreVersionError(
+                f"the store in {self.directory} has the table {unknown[0]!r}, which kvp2p"
+                f" {__version__} does not know. Run `kvp2p {command}` with the newest release that"
+                " this node has run; nothing was changed"
+            )
 
     def release(self) -> None:
         """End one use of the file in this process. The last use closes the file."""
@@ -236,7 +274,7 @@ def make_environment(directory: Path, map_bytes: int) -> Environment:
 def open_environment(directory: Path, map_bytes: int | None, *, readonly: bool) -> Environment:
     """Open the store in a directory. If this process has already opened it, share the open file.
 
-    Without `map_bytes`, the setting in the node's `kvp2p.toml` counts. Raises StoreFormatError for
+    Without `map_bytes`, the setting in the node's `kvp2p.toml` counts. Raises StoreVersionError for
     another format, StoreAccessError if this process cannot use the store safely, StoreLocked during
     a compaction, and StoreError when there is no complete store.
     """
@@ -258,12 +296,45 @@ def open_environment(directory: Path, map_bytes: int | None, *, readonly: bool) 
         try:
             _open_tables(environment)
             _require_in_place(directory, environment.file)
+            if not readonly:
+                _clean_up_compaction(directory)
         except StoreError:
             environment.handle.close()
             os.close(environment.lock)
             raise
         _open[environment.file] = environment
         return environment
+
+
+def peek_at_environment(directory: Path) -> Environment:
+    """Open a store without changing any file, not even LMDB's lock file.
+
+    Only a short-lived child process may do this, because a writer can make its reads fail or
+    crash. Raises OSError, lmdb.Error and StoreError.
+    """
+    descriptor = os.open(directory / DATA_FILE, os.O_RDONLY)
+    status = os.fstat(descriptor)
+    handle = lmdb.open(
+        str(directory),
+        map_size=status.st_size,
+        readonly=True,
+        lock=False,
+        max_dbs=TABLES_MAX,
+        lib_version=LIB_VERSION,
+    )
+    file = status.st_dev, status.st_ino
+    environment = Environment(directory, file, handle, descriptor, is_readonly=True)
+    _open_tables(environment)
+    return environment
+
+
+def _clean_up_compaction(directory: Path) -> None:
+    """A compaction may have been killed before its rename, or before it has synced that."""
+    try:
+        (directory / COMPACTED_FILE).unlink(missing_ok=True)
+        sync_directory(directory)
+    except OSError as error:
+        raise translate(error, directory) from error
 
 
 def _not_complete(directory: Path) -> StoreError:
@@ -288,10 +359,6 @@ def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> Environmen
             status = os.fstat(lock)
             file = status.st_dev, status.st_ino
             _require_in_place(directory, file)  # from now on, no compaction can replace it
-            if not readonly:
-                # A compaction may have been killed before its rename, or before it has synced it.
-                (directory / COMPACTED_FILE).unlink(missing_ok=True)
-                sync_directory(directory)
             # A killed process with the same id may have left slots, as in a restarted container.
             # They look alive now, so the file would grow for ever. Closing frees them.
             _map_file(directory, map_bytes, readonly=readonly).close()
@@ -362,17 +429,16 @@ def _open_tables(environment: Environment) -> None:
         if not handle.stat()["entries"]:
             raise _not_complete(environment.directory)
         try:
-            table = handle.open_db(META.encode(), create=False)
+            environment.open_tables([META])
         except (lmdb.NotFoundError, lmdb.IncompatibleError) as error:
             raise StoreFormatError(
                 f"{where} has an LMDB file that is not a store of kvp2p"
             ) from error
-        with handle.begin(db=table) as transaction:
-            # A search could be misled by another damaged key, which a salvage can remove.
-            records = transaction.cursor()
-            check_format(next((raw for key, raw in records if key == FORMAT_KEY), None), where)
-        environment.tables = {
-            name: handle.open_db(name.encode(), create=False) for name in TABLE_NAMES
-        }
+        with handle.begin() as transaction:
+            found = environment.stored_format(transaction)
+        # `LmdbStore` makes the stricter check for those readers that are no `Replica`.
+        readonly = environment.is_readonly
+        check_format(found, where, readonly=readonly, is_replica=readonly)
+        environment.open_tables(known_tables(found.version))
     except lmdb.Error as error:
         raise translate(error, environment.directory) from error

@@ -4,6 +4,7 @@ Decides: how transactions begin and end on LMDB.
 Keeps true
 * I4: a write transaction is applied completely or not at all.
 * I5: `write` returns after LMDB has synced the file.
+* Each transaction checks the format, because another release may upgrade the store meanwhile.
 * The values of an encrypted store are decrypted for all callers (`encryption/encrypted_tables.py`).
 In and out: the store port (`core/state/store_port.py`). LMDB errors become StoreFull,
 StoreFormatError or StoreError. The failed transaction has changed nothing.
@@ -49,6 +50,8 @@ from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import META, TABLE_NAMES
 from kvp2p.store.tables.meta import Decoded
 from kvp2p.store.tables.records import intact_value, is_key_intact
+from kvp2p.store.tables.store_format import FORMAT_KEY, check_format
+from kvp2p.store.tables.upgrade_steps import known_tables
 from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, initialize_store
 
 
@@ -61,13 +64,17 @@ class LmdbStore:
     history_bytes_max = HISTORY_BYTES_DEFAULT
     backlog_bytes_max = BACKLOG_BYTES_DEFAULT
 
-    def __init__(self, environment: Environment, free: Callable[[], int]) -> None:
+    def __init__(
+        self, environment: Environment, free: Callable[[], int], *, is_replica: bool = False
+    ) -> None:
         """Use `create` or `open` instead. `free` returns by how many bytes the store can grow;
         tests replace it.
         """
         self.environment = environment  # `Replica` uses it directly, which is faster than `read`
         self.directory = environment.directory
         self._free = free
+        self._is_replica = is_replica
+        self._usable_format = b""  # the last stored record that has passed `check_format`
         self._reserve = Reserve()
         self.decoded: Decoded = {}  # all read transactions share this cache
         # The number of the last write transaction of this store, and its cache. Both are in one
@@ -121,17 +128,19 @@ class LmdbStore:
         *,
         map_bytes: int | None = None,
         readonly: bool = False,
+        is_replica: bool = False,
         free: Callable[[], int] | None = None,
     ) -> LmdbStore:
         """Open the store in a directory.
 
         `open_environment` describes `map_bytes` and the errors. Raises MasterKeyError if the
-        store is encrypted and its master key cannot be read.
+        store is encrypted and its master key cannot be read. With `is_replica`, the caller reads
+        only what a `Replica` reads, and so may open some newer formats.
         """
         directory = Path(path).absolute()
         environment = open_environment(directory, map_bytes, readonly=readonly)
         free = free or (lambda: free_bytes(directory))
-        store = cls(environment, free)
+        store = cls(environment, free, is_replica=is_replica)
         try:
             with store.read():  # needs the master key
                 return store
@@ -142,6 +151,40 @@ class LmdbStore:
     def translated(self, error: lmdb.Error) -> StoreError:
         """Return the kvp2p error for an LMDB error of this store."""
         return translate(error, self.directory, self._free)
+
+    def check_format(self, transaction: lmdb.Transaction[Any]) -> list[str]:
+        """Raise StoreFormatError unless this release can use the store, as a transaction sees it.
+
+        Return the tables that an upgrade has added, and that this process has not opened yet.
+        """
+        environment = self.environment
+        stored = transaction.get(FORMAT_KEY, None, environment.tables[META])
+        if stored == self._usable_format:
+            return []
+        found = environment.stored_format(transaction)
+        readonly = environment.is_readonly
+        check_format(found, self.directory, readonly=readonly, is_replica=self._is_replica)
+        missing = [name for name in known_tables(found.version) if name not in environment.tables]
+        if stored and not missing:
+            self._usable_format = bytes(stored)
+        return missing
+
+    def begin(self, *, write: bool = False, views: bool = False) -> lmdb.Transaction[bytes]:
+        """Begin a transaction that has all tables. Raises StoreFormatError and lmdb.Error."""
+        while True:
+            transaction = cast(
+                "lmdb.Transaction[bytes]",
+                self.environment.handle.begin(write=write, buffers=cast("Any", views)),
+            )
+            try:
+                missing = self.check_format(transaction)
+            except (StoreError, lmdb.Error):
+                transaction.abort()
+                raise
+            if not missing:
+                return transaction
+            transaction.abort()
+            self.environment.open_tables(missing)
 
     def tables(self, transaction: lmdb.Transaction[Any]) -> LmdbTables:
         """Return the tables in a transaction, with decrypted values. Raises MasterKeyError."""
@@ -164,11 +207,11 @@ class LmdbStore:
                     return bytes(ring)
             return None
 
-    def damaged_records(self, names: Iterable[str] = TABLE_NAMES) -> Iterator[DamagedRecord]:
-        """Iterate over the damaged records of some tables, in one read transaction."""
+    def damaged_records(self, names: Iterable[str] | None = None) -> Iterator[DamagedRecord]:
+        """Iterate over the damaged records of some tables, or of all, in one read transaction."""
         with self.read() as reader:
             assert isinstance(reader.tables, LmdbTables), "this is a store on disk"
-            for name in names:
+            for name in names or reader.tables.names:
                 yield from reader.tables.damaged_records(name)
 
     @property
@@ -206,10 +249,7 @@ class LmdbStore:
         and no exception is raised. So the caller must copy what it needs.
         """
         try:
-            transaction = cast(
-                "lmdb.Transaction[bytes]",
-                self.environment.handle.begin(buffers=cast("Any", views)),
-            )
+            transaction = self.begin(views=views)
             try:
                 yield StoreReadTransaction(self.tables(transaction), self.decoded)
             finally:
@@ -234,7 +274,7 @@ class LmdbStore:
         if not may_use_reserve:
             self._reserve.require_more(self, self.environment.handle)
         try:
-            transaction = self.environment.handle.begin(write=True)
+            transaction = self.begin(write=True)
             is_open = True
             try:
                 # LMDB numbers commits without gaps. Use the cache only if it is from the last

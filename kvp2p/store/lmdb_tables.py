@@ -86,6 +86,11 @@ class LmdbTables:
                 raise self._damage(table)
         return False
 
+    @property
+    def names(self) -> list[str]:
+        """The tables of this store that this release knows."""
+        return list(self._handles)
+
     # --- reads
 
     def get(self, table: str, key: bytes) -> bytes | None:
@@ -162,6 +167,11 @@ class LmdbTables:
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
         for key in keys:
             self.delete(table, key)
+
+    def add_table(self, table: str) -> None:
+        # The handle is invalid if this transaction fails, so no other transaction gets it.
+        handle = self._environment.handle.open_db(table.encode(), txn=self._transaction)
+        self._handles = {**self._handles, table: handle}
 
     # --- whole tables, in spite of damage
 

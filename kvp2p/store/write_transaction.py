@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 from msgspec import structs
 
 from kvp2p.core.data.admission import Credentials
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
@@ -67,6 +68,7 @@ from kvp2p.store.tables.layout import (
     short_hash,
 )
 from kvp2p.store.tables.meta import Field, decode_field
+from kvp2p.store.tables.store_format import begin_upgrade, write_first_format
 
 T = TypeVar("T")
 
@@ -174,6 +176,8 @@ class StoreWriteTransaction(StoreReadTransaction):
         if namespace == SYSTEM_NAMESPACE:
             copy = layout.encode_keyed_row(namespace, key, row)
             self.tables.put(layout.SYSTEM_COPIES, short_hash(full_key), copy)
+            if key == CLUSTER_VERSION_KEY:  # the next row may already need the new format [I13]
+                begin_upgrade(self.tables, decode_cluster_version(row))
         # Most rows have the same expiry as before, and are no tombstones.
         if (
             is_tombstone(row)
@@ -576,7 +580,7 @@ class StoreWriteTransaction(StoreReadTransaction):
 
 def initialize_store(tables: WritableTables, identity: Identity, *, bootstrapped: bool) -> None:
     """Write the first values of the table `meta` into the empty tables of a new store."""
-    tables.put(META, meta.FORMAT_KEY, meta.encode_format())
+    write_first_format(tables)
     writer = StoreWriteTransaction(
         tables, WriteCache(), history_bytes_max=0, backlog_limit=lambda _: 0
     )

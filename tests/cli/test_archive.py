@@ -21,7 +21,7 @@ from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreCorrupt, StoreFull
 from kvp2p.core.state.archive_backlog import archive_of
-from kvp2p.runtime.objects.object_store import ObjectStoreBucket
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket, seal
 from kvp2p.server.offline import restore_archive as restore
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.server.offline.restored_cluster import found_restored_cluster
@@ -206,6 +206,21 @@ def test_wrong_restore_says_what_to_do_and_leaves_nothing(
     done = kvp2p("restore", archived.url, f"{tmp_path}/n1", *archived.key, *options)
     assert (done.status, message in done.err) == (status, True), done.err
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("kind", ["log", "parts", "snapshots"])
+def test_restore_refuses_each_object_of_a_newer_cluster_version_and_leaves_nothing(
+    kvp2p: Run, archived: Archived, tmp_path: Path, kind: str
+) -> None:
+    url = archived.copy(tmp_path)
+    key = bytes.fromhex((archived.folder / "archive.key").read_text())
+    path = max(path for path in tmp_path.glob(f"copy/*/{kind}/**/*") if path.is_file())
+    name = path.relative_to(tmp_path / "copy").as_posix()
+    path.write_bytes(seal(key, name, "the content of a later release", 99))
+    refused = kvp2p("restore", url, str(tmp_path / "restored"), *archived.key)
+    assert refused.status == REFUSED
+    assert "has cluster version 99, but kvp2p" in " ".join(refused.err.split())
+    assert [path.name for path in tmp_path.iterdir()] == ["copy"]
 
 
 def test_restore_asks_which_of_two_epochs_is_meant(

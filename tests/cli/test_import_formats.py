@@ -58,6 +58,11 @@ def test_flag_of_flagd_gets_its_shared_rules_and_metadata(kvp2p: Run, node: Node
     }
 
 
+def test_unknown_field_is_ignored_if_it_is_marked_as_ignorable(kvp2p: Run, node: Node) -> None:
+    assert imported(kvp2p, [{"key": "k", "value": "v", "written_at?": 1}]).status == 0
+    assert stored(node) == {"k": b"v"}
+
+
 def test_value_of_consul_is_decoded(kvp2p: Run, node: Node) -> None:
     assert imported(kvp2p, CONSUL, "--format consul").status == 0
     assert node.values == {b"app/port": (b"8080", None)}
@@ -92,6 +97,7 @@ def test_key_with_a_lease_is_skipped_kept_or_expires(
         (CONSUL, "--format consul --leases keep", "only for --format etcd"),
         ([{"key": "k", "value": "dGV4"}], "--format consul", "did not write this file"),
         ([CONSUL[0] | {"namespace": "a"}], "--format consul", "unknown field 'namespace'"),
+        ([{"key": "k", "value": "", "locked": True}], "", "If a newer kvp2p than"),
         ([], "--format etcd", "is not the output of"),
         (HEADER | {"kvs": [PORT], "count": 2, "more": True}, "--format etcd", "only 1 of 2 keys"),
         (HEADER | {"kvs": [{"key": "aw=="}], "count": 1}, "--format etcd", "--keys-only"),

@@ -2,15 +2,19 @@
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from kvp2p.cli.commands.tokens import _require_node
 from kvp2p.cli.failures import Failure
+from kvp2p.runtime.ipc.messages import Hello, encode_local
 from tests.runtime.audit.logs import lines_of
 from tests.system.disks.nodes import Nodes, request, running_nodes
 
@@ -38,6 +42,22 @@ def recover(directory: Path, *options: str, to: str = "") -> "subprocess.Complet
             check=False,
             timeout=60,
         )
+
+
+def test_node_with_another_socket_version_is_named_before_any_request(short_tmp_path: Path) -> None:
+    (short_tmp_path / "kvp2p.toml").touch()
+    with socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor(1) as pool:
+        listener.bind(str(short_tmp_path / "node.sock"))
+        listener.listen()
+
+        def greet() -> None:
+            for _ in range(2):  # the command first checks that it may connect
+                with listener.accept()[0] as connection, suppress(BrokenPipeError):
+                    connection.sendall(encode_local([Hello("node", 1, 99, "7.1.0")]))
+
+        pool.submit(greet)
+        with pytest.raises(Failure, match=r"kvp2p 7\.1\.0 with socket version 99, but this is"):
+            _require_node(short_tmp_path)
 
 
 @pytest.mark.slow

@@ -175,7 +175,7 @@ class ValueGenerator:
         if self.chance(0.7):
             return Kind.VALUE, self.one_of(b"", b"value", b"x" * 1_000)
         if self.chance(0.2):
-            return Kind.OBJECT, self.chunk_list() + self.one_of(bytes(52), b"\xff" * 52)
+            return Kind.OBJECT, self.chunk_list() + self.one_of(b"\x01" + bytes(52), b"\xff" * 53)
         return Kind.CHUNKED, self.chunk_list()
 
     def chunk_list(self) -> bytes:

@@ -22,8 +22,9 @@ from kvp2p.store.full_disk import DISK_FULL_BYTES
 from kvp2p.store.lmdb_environment import translate
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
-from kvp2p.store.tables.meta import FIELDS, FORMAT_KEY, FORMAT_VERSION
+from kvp2p.store.tables.meta import FIELDS
 from kvp2p.store.tables.records import with_checksums
+from kvp2p.store.tables.store_format import FORMAT_KEY
 from tests.store.batches import at
 
 MakeRow = Callable[..., bytes]
@@ -132,25 +133,25 @@ def test_unusable_path_raises_a_store_error(tmp_path: Path, identity: Identity) 
 
 
 @pytest.mark.parametrize("readonly", [True, False])
-@pytest.mark.parametrize("made", [FORMAT_VERSION - 1, FORMAT_VERSION + 1])
-def test_other_format_is_rejected_with_the_next_step(
-    directory: Path, made: int, *, readonly: bool
+def test_store_from_before_the_first_release_is_rejected_with_the_next_step(
+    directory: Path, *, readonly: bool
 ) -> None:
-    write_meta(directory, FORMAT_KEY, b'{"format":%d,"made_by":"7.1.0"}' % made)
+    record = with_checksums(META, FORMAT_KEY, b'{"format":18,"made_by":"0.1.0"}')
+    write_meta(directory, FORMAT_KEY, record)
     with pytest.raises(StoreFormatError) as caught:
         LmdbStore.open(directory, readonly=readonly)
     assert str(caught.value) == (
-        f"{directory} has format {made}, made by kvp2p 7.1.0; kvp2p {__version__} reads only "
-        f"format {FORMAT_VERSION}. Use the kvp2p that made it, or create a new node with "
-        "`kvp2p init`"
+        f"the store in {directory} is from a development version before kvp2p 0.1.0, which kvp2p"
+        f" {__version__} cannot read. Export its keys with the version that made it, and import"
+        " them into a new cluster; nothing was changed"
     )
 
 
 @pytest.mark.parametrize(
-    "value", [b"", b"1", b"[]", b'{"format":1}', b'{"format":"x","made_by":"y"}', b"\xff"]
+    "value", [b"", b"1", b"[]", b'{"version":1}', b'{"version":"x","made_by":"y"}', b"\xff"]
 )
 def test_invalid_format_fact_is_rejected(directory: Path, value: bytes) -> None:
-    write_meta(directory, FORMAT_KEY, value)
+    write_meta(directory, FORMAT_KEY, with_checksums(META, FORMAT_KEY, value))
     with pytest.raises(StoreFormatError, match="its format is missing"):
         LmdbStore.open(directory)
 

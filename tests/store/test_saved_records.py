@@ -1,7 +1,7 @@
 """Each kind of stored record has the bytes in `saved_records.txt`, and is read back from them.
 
-If a test here fails, a format has changed. Raise the version of the store, the archive or the
-backup, and replace the line in that file. System rows also travel on the wire and into archives.
+If a test here fails, a format has changed. Gate the change by a new cluster version, and
+replace the line in that file. System rows also travel on the wire and into archives.
 No field of an example has its default, so the saved bytes have every name and position.
 """
 
@@ -27,7 +27,6 @@ from kvp2p.core.data.row import ChunkId
 from kvp2p.core.data.system_rows import Permission, decode_value, encode_value
 from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.errors import ObjectDamaged
 from kvp2p.core.formats import ArrayStruct, MapStruct
 from kvp2p.core.ids import (
     AccountId,
@@ -40,12 +39,12 @@ from kvp2p.core.ids import (
     Version,
 )
 from kvp2p.core.state.store_port import Identity, LostRange, Purged, TermVote
-from kvp2p.runtime.objects import object_store
 from kvp2p.server.offline.backup import Manifest, StoredFile, decode_manifest
 from kvp2p.store.encryption.data_keys import KeyRing, decode_ring
 from kvp2p.store.encryption.whole_store import EncryptionProgress
 from kvp2p.store.tables import meta
 from kvp2p.store.tables.history import HistoryTotals
+from kvp2p.store.tables.store_format import StoreFormat
 
 
 class Example(NamedTuple):
@@ -273,6 +272,11 @@ META_VALUES = {
             ),
         ),
     ),
+    "format": Example(
+        StoreFormat(version=3, oldest_reader=1, made_by="0.3.0", rewritten=2, after=b"key"),
+        msgspec.json.encode,
+        partial(msgspec.json.decode, type=StoreFormat),
+    ),
     "data_keys": Example(
         KeyRing(current=1, hashes={1: "hash"}, wrapped={1: {"master": b"key"}}, has_plain=True),
         KeyRing.encode,
@@ -327,7 +331,7 @@ COPIES = {
     ),
     "backup": Example(
         Manifest(
-            backup_format=2,
+            cluster_version=1,
             made_by="0.1.0",
             made_at="2026-01-02T03:04:05Z",
             cluster_id=CLUSTER.hex(),
@@ -371,12 +375,3 @@ def faults_in(value: object) -> Iterator[str]:
 
 def test_examples_are_declared_structs_and_use_each_field() -> None:
     assert list(faults_in([example.record for example in EXAMPLES.values()])) == []
-
-
-def test_archive_object_of_another_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its MessagePack may be valid, although the system rows in it are not."""
-    with monkeypatch.context() as patch:
-        patch.setattr(object_store, "_FORMAT", b"\xff")
-        sealed = object_store.seal(KEY, "part", EXAMPLES["part"].record)
-    with pytest.raises(ObjectDamaged, match="another release"):
-        object_store.unseal(KEY, "part", sealed, RowPart)

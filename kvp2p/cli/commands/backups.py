@@ -31,6 +31,7 @@ from kvp2p.cli.commands.local_node import (
     MasterKey,
     MeshPort,
     absolute_key_file,
+    require_socket_version,
 )
 from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
@@ -416,6 +417,7 @@ def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) 
         lock = directory / LOCK_FILE
         while (is_running := running_supervisor(lock) is not None) and damaged_transaction(store):
             time.sleep(_POLL_SECONDS)  # the node process restarts, and salvages the store
+        require_socket_version(directory)
         # The path of a socket is limited to 107 bytes, so use a relative path.
         with contextlib.chdir(directory):
             rows, problem = trio.run(_wait_for_repair) if is_running else (0, _NOT_RUNNING)

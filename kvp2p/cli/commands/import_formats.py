@@ -2,7 +2,8 @@
 
 Decides: which files are valid. The dumps are first translated to entries of our own format.
 Keeps true: no key, value or expiry is silently changed or dropped. An unknown field may change what
-an entry means, so it makes the file invalid.
+an entry means, so it makes the file invalid, unless its name ends with "?". That is how our own
+format grows: it has no version, because `wrangler kv bulk put` reads it too.
 In and out: `read_items` returns the items, reports what it skips, and raises Failure.
 `BulkFile` writes our own format.
 
@@ -38,6 +39,7 @@ from kvp2p.http.cloudflare.bulk_items import value_of
 from kvp2p.http.json_text import encode_metadata, require_metadata_size
 from kvp2p.http.value_headers import encode_headers
 from kvp2p.runtime.key_validation import require_key
+from kvp2p.version import __version__
 
 
 class DumpFormat(StrEnum):
@@ -156,12 +158,14 @@ def _entries(array: object, dump_format: DumpFormat) -> Iterator[tuple[str, Entr
     for number, entry in enumerate(array):
         if not isinstance(entry, dict):
             usage(f"entry {number} is not a JSON object")
-        if (unknown := next((name for name in entry if name not in known), None)) is not None:
+        fields = {name: value for name, value in entry.items() if not name.endswith("?")}
+        if (unknown := next((name for name in fields if name not in known), None)) is not None:
             usage(
                 f"entry {number} has the unknown field {unknown[:80]!r}; the format {dump_format}"
-                f" has only {', '.join(known)}. Rename or remove the field, or use another --format"
+                f" has only {', '.join(known)}. Rename or remove the field, or use another"
+                f" --format. If a newer kvp2p than {__version__} wrote the file, import it with that"
             )
-        yield f"entry {number}", entry
+        yield f"entry {number}", fields
 
 
 def _from_consul(document: object) -> Iterator[tuple[str, Entry]]:

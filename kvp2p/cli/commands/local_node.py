@@ -7,12 +7,14 @@ started with an invalid setting.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shlex
 import shutil
+import socket
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 from kvp2p.cli.deploy import FILES, path_of
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
@@ -22,6 +24,8 @@ from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.client.status.wording import shown_size
 from kvp2p.net.tls.names import advice_on_missing
+
+_HELLO_SECONDS: Final = 2.0  # a node sends its first message at once; guess
 
 Directory = Annotated[
     Path, Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
@@ -370,3 +374,25 @@ def deploy(
         sys.stdout.write(path_of(name).read_text(encoding="utf-8"))
     else:
         usage(f"unknown file '{shown(name[:80])}'; the files are {', '.join(FILES)}")
+
+
+def require_socket_version(directory: Path) -> None:
+    """Raise Failure if a node runs in a directory, and this release cannot use its socket."""
+    from kvp2p.core.errors import RemoteProtocolError
+    from kvp2p.runtime.config import SOCKET_FILE
+    from kvp2p.runtime.ipc.messages import LocalDecoder
+
+    decoder = LocalDecoder()
+    with (
+        contextlib.suppress(OSError),  # the caller finds out that the node does not answer
+        contextlib.chdir(directory),
+        socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection,
+    ):
+        connection.settimeout(_HELLO_SECONDS)
+        connection.connect(SOCKET_FILE)
+        try:
+            while (data := connection.recv(4_096)) and not decoder.feed(data):
+                pass
+        except RemoteProtocolError as error:
+            advice = "Nothing was changed. Run this command with the release that the node runs."
+            raise Failure(REFUSED, "other_release", str(error), advice) from error

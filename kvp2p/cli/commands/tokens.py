@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 from kvp2p.cli.commands.access import NAMED_MAX, describe_left, grants_left_by
 from kvp2p.cli.commands.keys import Namespace, Prefix, moment
-from kvp2p.cli.commands.local_node import Directory
+from kvp2p.cli.commands.local_node import Directory, require_socket_version
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
@@ -457,6 +457,7 @@ def _require_node(directory: Path) -> None:
             f"the node in {directory} does not run ({os.strerror(error.errno or 0).lower()})",
             f"Start it: kvp2p serve --dir {shlex.quote(str(directory))}",
         ) from error
+    require_socket_version(directory)
 
 
 async def _admin_command(token_hash: bytes, is_undone: bool) -> Outcome:

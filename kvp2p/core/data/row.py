@@ -22,9 +22,10 @@ The body of a value in chunks: length of the value (8) ‖ length of a chunk (4)
 each). Only the last chunk may be shorter than this length. A chunk id is the BLAKE2b-256 hash of
 the content. So equal chunks are stored once, and a wrong chunk from a peer is always detected.
 
-The body of a value in an object: such a list of chunks ‖ the epoch that has uploaded it (4) ‖ the
-id of the object (16) ‖ its key (32). No store has these chunks. An id is the time of the upload in
-unix milliseconds (6) ‖ random bytes (10).
+The body of a value in an object: such a list of chunks ‖ the format of the object (1) ‖ the epoch
+that has uploaded it (4) ‖ the id of the object (16) ‖ its key (32). No store has these chunks. An
+id is the time of the upload in unix milliseconds (6) ‖ random bytes (10). A row with an unknown
+format is valid, because an edge gets the chunks from other nodes, and never reads the object.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ ROW_HASHED = slice(12, 48)  # the version and the checksum, which go into the st
 _HEAD_BYTES = 12
 CHUNK_ID_BYTES = 32
 _CHUNK_LIST_HEAD = struct.Struct(">QI")
-_OBJECT_END = struct.Struct(">4s16s32s")
+_OBJECT_END = struct.Struct(">B4s16s32s")
+OBJECT_FORMAT = 1  # `store/reads/cached_values.py` describes it
 ROW_HEAD_BYTES = 48
 FLAG_METADATA = 1
 FLAG_METADATA_ASCII = 2
@@ -101,6 +103,7 @@ class ValueObject(NamedTuple):
     epoch: EpochId
     id: bytes
     key: bytes
+    format: int = OBJECT_FORMAT
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,13 +241,15 @@ def listed_value_bytes(body: bytes) -> int:
 
 def encode_object(stored: ValueObject) -> bytes:
     """Encode the body of a row whose value is in an object."""
-    return encode_chunk_list(stored.chunks) + _OBJECT_END.pack(stored.epoch, stored.id, stored.key)
+    end = _OBJECT_END.pack(stored.format, stored.epoch, stored.id, stored.key)
+    return encode_chunk_list(stored.chunks) + end
 
 
 def decode_object(body: bytes) -> ValueObject:
     """Decode the body of a row whose value is in an object. Raises RemoteProtocolError."""
     chunks = decode_chunk_list(body[: -_OBJECT_END.size])
-    return ValueObject(chunks, *_OBJECT_END.unpack(body[-_OBJECT_END.size :]))
+    object_format, epoch, object_id, key = _OBJECT_END.unpack(body[-_OBJECT_END.size :])
+    return ValueObject(chunks, epoch, object_id, key, object_format)
 
 
 def listed_chunks(row: bytes) -> ChunkList:

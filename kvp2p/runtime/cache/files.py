@@ -26,10 +26,10 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.ids import ID_BYTES, NamespaceId
 from kvp2p.core.limits import CACHE_FREE_BYTES_MIN, CACHE_VALUES_MAX, KEY_BYTES_MAX
 from kvp2p.runtime.cache.eviction import SMALL_PARTS, S3Fifo
-from kvp2p.store.reads.cached_values import VISITED, slot_of
+from kvp2p.store.reads.cached_values import FILE_SUFFIX, VISITED, slot_of
 
 SLOT_CHARS: Final = 32
-_NAME: Final = re.compile("[0-9a-f]{72}")
+_NAME: Final = re.compile(r"[0-9a-f]{72}\.[0-9]+")  # of any format
 _UNFINISHED: Final = ".part"
 _MODE: Final = 0o600
 _IN_MAIN_QUEUE: Final = stat.S_IXGRP  # a bit in the file's mode, so that a restart keeps the queues
@@ -60,15 +60,19 @@ class CacheFiles:
         return self._queues.used_bytes + sum(self._unfinished.values())
 
     def scan(self) -> list[tuple[int, str, int, int]]:
-        """Return time, name, size and mode of each file, oldest first. A thread may call this."""
+        """Return time, name, size and mode of each file, oldest first. A thread may call this.
+
+        Remove unfinished files, and those that another release has written in another format.
+        """
         found = []
         with suppress(OSError), os.scandir(self._directory) as entries:
             for entry in entries:
                 with suppress(OSError):
-                    if _NAME.fullmatch(entry.name):
+                    is_value = _NAME.fullmatch(entry.name)
+                    if is_value and entry.name.endswith(FILE_SUFFIX):
                         facts = entry.stat()
                         found.append((facts.st_mtime_ns, entry.name, facts.st_size, facts.st_mode))
-                    elif entry.name.endswith(_UNFINISHED):
+                    elif is_value or entry.name.endswith(_UNFINISHED):
                         Path(entry).unlink()
         return sorted(found)
 

@@ -43,6 +43,7 @@ from kvp2p.runtime.cache.files import CacheFiles
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import (
     CACHE_DIRECTORY,
+    CACHE_FORMAT,
     FAILED,
     READY,
     REQUEST_HEAD,
@@ -51,6 +52,7 @@ from kvp2p.store.reads.cached_values import (
     needs_cache,
     slot_of,
 )
+from kvp2p.version import __version__
 
 _REQUEST_BYTES_MAX: Final = 8 * 1024  # the longest key and row have under 6 KiB
 # All of these are guesses.
@@ -258,13 +260,15 @@ class ValueCache:
         try:
             with connection, suppress(OSError), trio.move_on_after(HTTP_STREAM_SECONDS_MAX):
                 request = await connection.recv(_REQUEST_BYTES_MAX)
-                if len(request) > REQUEST_HEAD.size:
+                if request and request[0] != CACHE_FORMAT:
+                    await connection.send(FAILED + _other_format(request[0]).encode())
+                elif len(request) > REQUEST_HEAD.size:
                     await self._answer(connection, request)
         finally:
             self._readers.release()
 
     async def _answer(self, connection: trio.socket.SocketType, request: bytes) -> None:
-        inode, namespace, key_bytes = REQUEST_HEAD.unpack_from(request)
+        _, inode, namespace, key_bytes = REQUEST_HEAD.unpack_from(request)
         rest = request[REQUEST_HEAD.size :]
         at = (namespace, rest[:key_bytes])
         row = rest[key_bytes:]
@@ -476,6 +480,13 @@ class ValueCache:
                 elif self.files.names.get(slot) == earlier and self._cacheable_row(at) == row:
                     self.files.remove(slot)  # the new value cannot be cached
             await trio.lowlevel.checkpoint()
+
+
+def _other_format(asked: int) -> str:
+    return (
+        f"this program reads cache format {asked}, but the node, kvp2p {__version__}, supports only"
+        f" {CACHE_FORMAT}. Use the same release of kvp2p for both"
+    )
 
 
 def _cipher_of(row: bytes) -> ValueCipher:

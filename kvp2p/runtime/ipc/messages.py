@@ -8,9 +8,12 @@ one `LocalOutcome` or `QueryAnswer`, which has the same number.
 Deadlines are times on CLOCK_MONOTONIC, which all processes of a machine share. So the time that a
 request spends in a queue counts towards its deadline.
 
-A packet is its length in 4 bytes, big-endian, then one message in MessagePack. The format has no
-version number, because both ends belong to one installation. Operations and outcomes have the
-limits and the checks of the mesh, so a node accepts only writes that it can forward.
+A packet is its length in 4 bytes, big-endian, then one message in MessagePack. Operations and
+outcomes have the limits and the checks of the mesh, so a node accepts only writes that it can
+forward.
+
+A command such as `scrub --repair` may be of another release than the node. So each end begins with
+a `Hello`, and the decoder stops at one with another SOCKET_VERSION.
 """
 
 from __future__ import annotations
@@ -50,17 +53,35 @@ from kvp2p.core.limits import (
     LOCAL_NAME_CHARS_MAX,
     OPS_PER_WRITE_MAX,
 )
+from kvp2p.version import __version__
 
 _Name = Annotated[str, length(0, LOCAL_NAME_CHARS_MAX)]
 _CounterName = Annotated[str, length(1, LOCAL_COUNTER_NAME_CHARS_MAX)]
 _Token = Annotated[bytes, length(0, 4_096)]
 
 
-class Hello(ArrayStruct, frozen=True, tag=1):
-    """The first message of a process: its role, such as `gateway` or `api`, and its process id."""
+# Raise it when a message changes. A new message, or a new field at the end of Hello, needs no rise.
+SOCKET_VERSION: Final = 1
+
+
+class Hello(ArrayStruct, frozen=True, tag=1, forbid_unknown_fields=False):
+    """The first message of a process. `role` is `node`, `gateway`, `api` or the like.
+
+    All releases keep these fields, and ignore further ones.
+    """
 
     role: _Name
     process_id: Unsigned
+    version: Unsigned = SOCKET_VERSION
+    release: _Name = __version__
+
+    def check(self) -> None:
+        """Refuse another version."""
+        if self.version != SOCKET_VERSION:
+            raise RemoteProtocolError(
+                f"the {self.role} process is kvp2p {self.release} with socket version"
+                f" {self.version}, but this is kvp2p {__version__} with {SOCKET_VERSION}"
+            )
 
 
 class SubmitWrite(ArrayStruct, frozen=True, tag=2):

@@ -537,6 +537,8 @@ class NodeClient:
                 if (message.ready, message.reason) != (self.readiness.ready, self.readiness.reason):
                     _LOG.info("readiness_changed", ready=message.ready, reason=message.reason)
                 self.readiness = message
+            case Hello():
+                pass  # the decoder has checked its version
             case _:
                 raise RemoteProtocolError(
                     f"unexpected message {type(message).__name__} from the node"

@@ -23,6 +23,7 @@ from kvp2p.core.data.bucket_row import object_name, object_names
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.data.operations import Outcome, Put, Tokens
 from kvp2p.core.data.row import (
+    OBJECT_FORMAT,
     ChunkList,
     ValueObject,
     chunk_id,
@@ -41,6 +42,7 @@ from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
 from kvp2p.store.reads.large_values import read_chunk
+from kvp2p.version import __version__
 
 # An object store may answer a few requests with 500 or 503, or close an idle connection. Guesses.
 _PAUSES_SECONDS: Final = (0.02, 0.2)
@@ -61,6 +63,16 @@ def chunks_of_put(put: Put) -> ChunkList:
     if put.is_chunked:
         return decode_chunk_list(put.value)
     return ChunkList(len(put.value), CHUNK_BYTES, (chunk_id(put.value),))
+
+
+def cipher_of_object(stored: ValueObject) -> ValueCipher:
+    """Return the cipher that reads an object. Raises BucketRefused if its format is unknown."""
+    if stored.format != OBJECT_FORMAT:
+        raise BucketRefused(
+            f"the object {stored.id.hex()} has format {stored.format}, but kvp2p {__version__}"
+            f" supports only {OBJECT_FORMAT}. Upgrade to a newer kvp2p"
+        )
+    return ValueCipher(stored.chunks, stored.key)
 
 
 class BucketObjects:
@@ -160,7 +172,7 @@ class BucketObjects:
         if found is None:
             raise BucketRefused(_NO_BUCKET)
         bucket = self.bucket_at(self._moved_to or found.url)
-        cipher = ValueCipher(stored.chunks, stored.key)
+        cipher = cipher_of_object(stored)
         index = 0
         pauses = iter(_PAUSES_SECONDS)
         damage = "is missing"

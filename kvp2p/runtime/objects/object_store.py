@@ -9,9 +9,12 @@ In and out: all calls block, so an event loop makes them from threads. Errors ar
 ObjectDamaged. obstore is imported with this module, because it fails if two threads import it at
 once. A process that may need no bucket imports this module late.
 
-An object: format (1) ‖ fingerprint of the key (8) ‖ salt (24) ‖ AES-256-GCM of its MessagePack,
-compressed with Zstandard. Its key is BLAKE2b of the salt, keyed with the archive's key. So each key
-encrypts one object, and the nonce can be 0. Head and name are authenticated.
+An object: "K" ‖ cluster version (2) ‖ fingerprint of the key (8) ‖ salt (24) ‖ AES-256-GCM of its
+MessagePack, compressed with Zstandard. Its key is BLAKE2b of the head, keyed with the archive's
+key. So each key encrypts one object, and the nonce can be 0. Head and name are authenticated.
+
+The version covers the plain content. All releases keep the head and the encryption, so each can
+tell an object that is too new from a damaged one.
 """
 
 from __future__ import annotations
@@ -35,22 +38,25 @@ from obstore.store import LocalStore, from_url
 
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.data.archive_row import ArchiveRow
-from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
+from kvp2p.core.data.cluster_version import FIRST_CLUSTER_VERSION
+from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged, ObjectTooNew
 from kvp2p.core.limits import VALUE_BYTES_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.runtime.objects.bucket_urls import checked_url, directory_of
 from kvp2p.runtime.objects.folder_listing import list_directory, list_server
 from kvp2p.runtime.objects.store_errors import DELETE, explained
 from kvp2p.store.atomic_file import sync_directory
+from kvp2p.store.tables.store_format import too_new
+from kvp2p.version import CLUSTER_VERSIONS
 
 # A request may take this long, and a second more for each _SLOWEST_BYTES_PER_SECOND. Guesses.
 REQUEST_SECONDS: Final = 10
 _SLOWEST_BYTES_PER_SECOND: Final = 50_000
 _AWAITED_SECONDS: Final = WRITE_TIMEOUT_MS_MAX // 2_000  # the deadline of a write of 25 MiB
 PROBE_PAUSES_SECONDS: Final = (0.2, 0.5)
-_OTHER_RELEASE: Final = "is from another release of kvp2p"
-_FORMAT: Final = b"\x02"
-KEY_FINGERPRINT: Final = slice(1, 9)  # where an object has the fingerprint of its key
-_HEAD_BYTES: Final = 33
+_MARK: Final = b"K"
+_VERSION: Final = slice(1, 3)
+KEY_FINGERPRINT: Final = slice(3, 11)  # where an object has the fingerprint of its key
+_HEAD_BYTES: Final = 35
 _NONCE: Final = bytes(12)
 _T = TypeVar("_T")
 
@@ -251,9 +257,12 @@ def key_fingerprint(key: bytes) -> bytes:
     return blake2b(key, digest_size=8, person=b"kvp2p archive").digest()
 
 
-def seal(key: bytes, name: str, content: object) -> bytes:
-    """Return the bytes of an object: its content, encoded, compressed and encrypted."""
-    head = _FORMAT + key_fingerprint(key) + os.urandom(24)
+def seal(key: bytes, name: str, content: object, version: int = FIRST_CLUSTER_VERSION) -> bytes:
+    """Return the bytes of an object: its content, encoded, compressed and encrypted.
+
+    `version` is the cluster version that a reader must support.
+    """
+    head = _MARK + version.to_bytes(2, "big") + key_fingerprint(key) + os.urandom(24)
     compressed = zstandard.compress(msgspec.msgpack.encode(content), 1)
     return head + _cipher(key, head).encrypt(_NONCE, compressed, head + name.encode())
 
@@ -261,28 +270,30 @@ def seal(key: bytes, name: str, content: object) -> bytes:
 def unseal(key: bytes, name: str, sealed: bytes | None, kind: type[_T]) -> _T:
     """Return the content of an object. `sealed` is None if the bucket lacks it.
 
-    Raises ObjectDamaged, whose message lacks the subject: "is missing".
+    Raises ObjectDamaged, whose message lacks the subject: "is missing". Raises ObjectTooNew.
     """
     if sealed is None:
         raise ObjectDamaged("is missing")
     head = sealed[:_HEAD_BYTES]
+    if head and not head.startswith(_MARK):
+        raise ObjectDamaged("was changed, or is from a development version before kvp2p 0.1.0")
     try:
         body = memoryview(sealed)[_HEAD_BYTES:]
         compressed = _cipher(key, head).decrypt(_NONCE, body, head + name.encode())
-        if not head.startswith(_FORMAT):
-            raise ObjectDamaged(_OTHER_RELEASE)
+        if (version := int.from_bytes(head[_VERSION], "big")) > CLUSTER_VERSIONS.newest:
+            raise ObjectTooNew(too_new(f"the object {name}", version))
         return msgspec.msgpack.decode(zstandard.decompress(compressed), type=kind)
     except InvalidTag as error:
         raise ObjectDamaged("is truncated, was changed, or is a copy of another one") from error
     except msgspec.DecodeError as error:
-        raise ObjectDamaged(_OTHER_RELEASE) from error
+        raise ObjectDamaged(f"has an invalid content ({error})") from error
 
 
 def has_other_key(key: bytes, sealed: bytes) -> bool:
     """Return whether the head of an object names another key."""
     return (
         len(sealed) > _HEAD_BYTES
-        and sealed[:1] == _FORMAT
+        and sealed.startswith(_MARK)
         and sealed[KEY_FINGERPRINT] != key_fingerprint(key)
     )
 

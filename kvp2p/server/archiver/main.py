@@ -31,9 +31,14 @@ from kvp2p.core.archive.uploader import (
     UploaderTick,
 )
 from kvp2p.core.data.archive_row import ArchiveRow
+from kvp2p.core.data.cluster_version import (
+    CLUSTER_VERSION_KEY,
+    FIRST_CLUSTER_VERSION,
+    decode_cluster_version,
+)
 from kvp2p.core.data.operations import Acknowledge, Put
 from kvp2p.core.errors import ArchiveError, BucketError
-from kvp2p.core.ids import Now
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
 from kvp2p.core.member.events import Notice
 from kvp2p.core.state.archive_backlog import archive_of
@@ -119,15 +124,16 @@ class ArchiverHost:
         now = Now(time.monotonic_ns(), time.time_ns() // 1_000_000)
         with self._store.read() as txn:
             effects = self.machine.handle(event, now, txn)
+            version = decode_cluster_version(txn.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY))
             self.has_archive = archive_of(txn) is not None
             self.has_log_to_upload = self.machine.has_log_to_upload(txn)
         for effect in effects:
             if isinstance(effect, Notice):
                 getattr(_log, effect.level)(effect.kind, **effect.fields)
             else:
-                self._nursery.start_soon(self._perform, effect)
+                self._nursery.start_soon(self._perform, effect, version)
 
-    async def _perform(self, request: UploaderRequest) -> None:
+    async def _perform(self, request: UploaderRequest, version: int) -> None:
         number, archive, action = request
         if isinstance(action, Put):
             outcome = await self._node.submit([action], WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
@@ -139,24 +145,35 @@ class ArchiverHost:
         # obstore has a shorter limit for each request, but none for a directory.
         with trio.move_on_after(2 * request_seconds(_size_of(action))):
             result = await trio.to_thread.run_sync(
-                self._in_thread, archive, action, abandon_on_cancel=True, limiter=self._threads
+                self._in_thread,
+                archive,
+                action,
+                version,
+                abandon_on_cancel=True,
+                limiter=self._threads,
             )
         self.handle(UploaderResult(number, result))
 
     def _in_thread(
-        self, archive: ArchiveRow, action: BucketAction
+        self, archive: ArchiveRow, action: BucketAction, version: int
     ) -> int | FolderListing | BucketError | None:
         try:
             key = archive_key_of(self._cluster_key, archive)
-            return perform(self._bucket_at(archive.url), key, action)
+            return perform(self._bucket_at(archive.url), key, action, version)
         except ArchiveError as error:
             return BucketError(str(error))
 
 
-def perform(bucket: Bucket, key: bytes, action: BucketAction) -> int | FolderListing | None:
-    """Perform a request of the uploader, and return its result. Raises BucketError."""
+def perform(
+    bucket: Bucket, key: bytes, action: BucketAction, version: int = FIRST_CLUSTER_VERSION
+) -> int | FolderListing | None:
+    """Perform a request of the uploader, and return its result. Raises BucketError.
+
+    `version` is the cluster version of the store when the content was read. It is not that of the
+    release, so that the release before can read the archive until `kvp2p cluster finalize`.
+    """
     if isinstance(action, PutObject):
-        sealed = seal(key, *action)
+        sealed = seal(key, *action, version)
         bucket.put(action.name, sealed)
         return len(sealed)
     if isinstance(action, ListFolder):

@@ -40,12 +40,11 @@ from kvp2p.core.data.row import (
 from kvp2p.core.errors import BucketRefused, ObjectDamaged
 from kvp2p.core.limits import SCRUB_DAMAGE_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
-from kvp2p.runtime.objects.bucket_values import decrypted_chunks
+from kvp2p.runtime.objects.bucket_values import cipher_of_object, decrypted_chunks
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket, repeated
 from kvp2p.store.checks.consistency import Damage
 from kvp2p.store.checks.scrub import Finding, title_of
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.reads.cached_values import ValueCipher
 
 _REQUESTS_MAX: Final = 16  # at a time, each with about one chunk in memory; guess
 _SLICE_ROWS: Final = 500
@@ -152,7 +151,7 @@ class BucketScrub:
         return f"the object {names[0]} {_MISSING}"
 
     def _damage_of(self, name: str, stored: ValueObject) -> str:
-        cipher = ValueCipher(stored.chunks, stored.key)
+        cipher = cipher_of_object(stored)
         try:
             with closing(self._bucket.stream(name, 0, cipher.object_bytes)) as parts:
                 ids = [chunk_id(content) for content, _ in decrypted_chunks(cipher, 0, parts)]

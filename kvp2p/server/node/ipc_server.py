@@ -16,6 +16,7 @@ called, so that the store can clean up: the process may have died inside a read 
 from __future__ import annotations
 
 import json
+import os
 import socket
 import time
 from collections.abc import Callable, Mapping
@@ -211,6 +212,7 @@ class LocalServer(Generic[_D]):
         connection = LocalConnection(self._next, socket.socket(fileno=accepted.socket.detach()))
         self._next += 1
         self._connections[connection.number] = connection
+        connection.queue(Hello("node", os.getpid()))
         connection.queue(self._readiness)
         try:
             with closing(connection.stream) as stream, connection.cancel_scope:

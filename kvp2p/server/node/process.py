@@ -31,9 +31,11 @@ from kvp2p.runtime.log_output import logged_problems, problem_samples
 from kvp2p.runtime.own_address import has_lost_address, listen_address
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
 from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauges
+from kvp2p.server.node.store_upgrade import finish_upgrades
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.upgrade import begin_due_upgrade, require_runnable
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 CHECK_SECONDS: Final = 1.0  # how often `StoreEncryption` checks the master key
@@ -62,6 +64,8 @@ def node_process(
         store.history_bytes_max = config.store.history_bytes_max
         store.backlog_bytes_max = config.store.backlog_bytes_max
         salvage_if_damaged(store)
+        require_runnable(store)
+        begin_due_upgrade(store)
         with store.read() as txn:
             name = txn.identity.name
             if is_edge != (txn.enrolment is not None):
@@ -97,10 +101,11 @@ class ProcessFacts:
             )
 
     async def run(self, process: ChildProcess, drain: Drain) -> None:
-        """Check for damage, the master key and the readers of the store, until cancelled."""
+        """Look after the store until cancelled: damage, master key, upgrades and readers."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(end_at_damage, self.store, self._first_commit, process, drain)
             nursery.start_soon(self._encryption.run)
+            nursery.start_soon(finish_upgrades, self.store)
             while True:
                 await trio.sleep(_READER_CHECK_S)
                 self.check_readers()

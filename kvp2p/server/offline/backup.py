@@ -7,6 +7,8 @@ Keeps true:
 * The file is complete or does not exist: it is written under another name, synced and renamed. An
   existing file is replaced only on request.
 * Only its owner can read it, because it has all values and the keys of the node.
+* The store's format decides the layout. So until `kvp2p cluster finalize`, the release before can
+  restore the file. A manifest may get fields that an older release can ignore.
 * A backup into a stream has the same bytes, and needs no temporary file.
 
 The file is an uncompressed tar with these files, in this order:
@@ -35,7 +37,7 @@ from msgspec import Meta, field
 
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.bucket.promised_times import values_kept_until_ms
-from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError
+from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError, StoreVersionError
 from kvp2p.core.formats import INT64_MAX, Count, MapStruct, between
 from kvp2p.core.state.whole_state import why_store_is_not_whole
 from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, load_config
@@ -45,9 +47,9 @@ from kvp2p.store.encryption.whole_store import encryption_state
 from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.version import __version__
+from kvp2p.store.tables.store_format import format_in, too_new, unreleased
+from kvp2p.version import CLUSTER_VERSIONS, __version__
 
-BACKUP_FORMAT: Final = 2
 MANIFEST_FILE: Final = "manifest.json"
 STORE_FILE: Final = "store.mdb"
 MANIFEST_BYTES: Final = 8_192
@@ -70,9 +72,9 @@ class StoredFile(MapStruct, frozen=True, kw_only=True):
 
 
 class _ManifestHead(MapStruct, frozen=True, kw_only=True):
-    """The fields that manifests of all formats have."""
+    """The fields that all releases keep. `cluster_version` is the format of the store."""
 
-    backup_format: Annotated[int, between(1, INT64_MAX)] = field(name="backup_format")
+    cluster_version: Annotated[int, between(1, INT64_MAX)] = field(name="cluster_version")
     made_by: Annotated[str, Meta(pattern=r"^[0-9A-Za-z.+_-]{1,64}\Z")] = field(name="made_by")
 
 
@@ -285,7 +287,7 @@ def describe_store(
     made_ms = 1_000 * int(datetime.fromisoformat(made_at).timestamp())
     state_hash = 0 if encryption_state(txn).is_encrypted else txn.state_hash
     return Manifest(
-        backup_format=BACKUP_FORMAT,
+        cluster_version=format_in(txn.tables).version,
         made_by=made_by,
         made_at=made_at,
         cluster_id=identity.cluster.hex(),
@@ -301,17 +303,16 @@ def describe_store(
 def decode_manifest(raw: bytes, where: str) -> Manifest:
     """Decode a manifest. `where` is the file name for errors.
 
-    Raises StoreFormatError for an invalid manifest and for a newer format.
+    Raises StoreFormatError for an invalid manifest, and StoreVersionError for a newer format.
     """
     try:
         document = json.loads(raw)
+        if isinstance(document, dict) and "backup_format" in document:
+            raise StoreVersionError(unreleased(f"the backup {where}"))
         head = msgspec.convert(document, _ManifestHead)
-        if head.backup_format != BACKUP_FORMAT:
-            raise StoreFormatError(
-                f"{where} is a backup of format {head.backup_format}, made by kvp2p {head.made_by};"
-                f" this version reads format {BACKUP_FORMAT}."
-                f" Restore it with kvp2p {head.made_by} or newer"
-            )
+        if head.cluster_version > CLUSTER_VERSIONS.newest:
+            what = f"the backup {where}"
+            raise StoreVersionError(too_new(what, head.cluster_version, head.made_by))
         manifest = msgspec.convert(document, Manifest)
         datetime.fromisoformat(manifest.made_at)  # its form also allows a month 13
         if set(manifest.files) != {CONFIG_FILE, STORE_FILE}:

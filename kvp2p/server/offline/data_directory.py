@@ -74,6 +74,7 @@ from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.upgrade import upgrade_store
 from kvp2p.version import CLUSTER_VERSIONS
 
 NAME_FORM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -270,6 +271,7 @@ def _create(
             if master is not None:  # before the first secret is written
                 encrypt_new_store(store, master)
             _write_first_rows(store, identity, credentials, admin_token, enrolment)
+            upgrade_store(store)
     return Created(
         directory,
         identity.cluster,

@@ -118,6 +118,8 @@ def _encrypt(
     if process is not None:
         _require_able_node(process, directory / LOCK_FILE, chosen)
     with LmdbStore.open(directory / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
+        # The values of an unknown table would stay plain, or lose their data key.
+        store.environment.require_known_tables("encrypt")
         ring = key_ring(store)
         accepted = [] if ring is None else ring.fingerprints()
         if process is not None and master.fingerprint not in accepted:

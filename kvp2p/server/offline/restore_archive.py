@@ -28,7 +28,14 @@ from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
 from kvp2p.core.data.operations import Delete, Operation, Put
 from kvp2p.core.data.system_rows import encode_value
-from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, StoreError, StoreFull
+from kvp2p.core.errors import (
+    ArchiveError,
+    BucketError,
+    ConfigError,
+    StoreError,
+    StoreFull,
+    StoreVersionError,
+)
 from kvp2p.core.ids import ID_BYTES, LAST_POSITION, SYSTEM_NAMESPACE, NodeId, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_DEFAULT
 from kvp2p.core.state.archive_backlog import archive_of
@@ -43,6 +50,7 @@ from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_environment import MAP_BYTES_DEFAULT
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
+from kvp2p.store.upgrade import upgrade_store
 
 
 class _Workplace:
@@ -79,6 +87,7 @@ class _Workplace:
         with LmdbStore.open(path, map_bytes=MAP_BYTES_DEFAULT) as store:
             store.history_bytes_max = store.backlog_bytes_max = 0
             yield store
+            upgrade_store(store)
 
 
 def restore_archive(
@@ -148,6 +157,8 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
                 raise BucketError(f"{error}. {advice}") from error
             except StoreFull as error:
                 raise StoreFull(f"the disk of {place} is full. Make room. {advice}") from error
+            except StoreVersionError:
+                raise  # a newer release can continue its restore
             except (ArchiveError, StoreError):
                 # A wrong key or time fails before a store is opened, and keeps the earlier work.
                 if workplace.store_path != place or not any(map(Path.is_dir, place.iterdir())):

@@ -11,6 +11,7 @@ Keeps true:
 * I2. The store gets a new disk id, because it has forgotten the votes of its node since the backup.
 * A node that leads alone has no archive. The archive in the backup may have been stopped since,
   because its key has leaked. And a rehearsal must not write to the bucket of the original.
+* The cluster version stays as it is in the backup.
 * I7. The offset to the leader's clock is removed from the store, because it was measured at another
   time, and perhaps on another machine.
 """
@@ -44,7 +45,7 @@ from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, DiskId, EpochId
 from kvp2p.core.state.apply import apply_batch, mark_restored, write_alone
 from kvp2p.core.state.archive_backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.batches import ForkBatch
-from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, edit_settings, load_config
+from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, edit_settings
 from kvp2p.server.offline import backup
 from kvp2p.server.offline.backup import MANIFEST_FILE, STORE_FILE, Manifest, StoredFile
 from kvp2p.server.offline.data_directory import new_directory
@@ -54,6 +55,7 @@ from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.replica import Replica
+from kvp2p.store.upgrade import upgrade_store
 
 _CHUNK_BYTES = 1 << 20
 _PLACES = {CONFIG_FILE: CONFIG_FILE, STORE_FILE: f"{STORE_DIRECTORY}/{DATA_FILE}"}
@@ -229,12 +231,12 @@ def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> tup
     """Mark the store as restored. Return `is_edge` and `stopped_archive` of `Restored`."""
     url = ""
     clock_ms = time.time_ns() // 1_000_000
-    config = load_config(new / CONFIG_FILE)
-    with (
-        LmdbStore.open(new / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store,
-        store.write(may_use_reserve=True) as writer,
-    ):
-        _compare(file, manifest, writer)
+    # The settings are not checked here. They may include one that only a newer release knows.
+    with LmdbStore.open(new / STORE_DIRECTORY) as store, ExitStack() as stack:
+        with store.read() as reader:
+            _compare(file, manifest, reader)
+        upgrade_store(store)
+        writer = stack.enter_context(store.write(may_use_reserve=True))
         is_edge = writer.enrolment is not None
         if is_edge and leads_alone:
             raise ConfigError(

@@ -60,7 +60,7 @@ def serve(config: NodeConfig) -> int:
 
     Before it starts anything, it may raise StoreLocked (another node uses the directory),
     StoreError (the directory is not writable), ConfigError (a port is in use), StoreFormatError (no
-    store) or MasterKeyError (the master key cannot be read).
+    store, or one for another release) or MasterKeyError (the master key cannot be read).
     """
     if not (config.directory / STORE_DIRECTORY).is_dir():
         raise StoreFormatError(
@@ -70,6 +70,7 @@ def serve(config: NodeConfig) -> int:
     if config.master_key is not None:
         # Read it before the first fork, so that a restarted child has it, too.
         read_master_key(config.master_key, config.directory)
+    startup_checks.check_versions(config)
     os.chdir(config.directory)
     log_output.configure(config.log_level, config.log_format, "supervisor")
     startup_checks.lead_process_group()

@@ -1,4 +1,4 @@
-"""Checks before the first process starts: the directory lock, ports, and limits.
+"""Checks before the first process starts: versions, the directory lock, ports, and limits.
 
 Keeps true:
 * Each directory has at most one node. A lock file ensures this, because LMDB would allow two nodes.
@@ -17,9 +17,10 @@ import os
 import resource
 import socket
 import time
+from collections.abc import Callable
 from pathlib import Path
 
-from kvp2p.core.errors import ConfigError, StoreError, StoreLocked
+from kvp2p.core.errors import ConfigError, StoreError, StoreLocked, StoreVersionError
 from kvp2p.net.addresses import LOOPBACK
 from kvp2p.net.free_ports import check_port
 from kvp2p.net.tls.contexts import client_port_context, load_certificate_files
@@ -28,9 +29,11 @@ from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
 from kvp2p.runtime.listeners import data_hosts
 from kvp2p.runtime.own_address import has_lost_address, listen_address, was_own
 from kvp2p.server.supervisor.process_group import read_process
-from kvp2p.store.lmdb_environment import open_environment
+from kvp2p.store.lmdb_environment import open_environment, peek_at_environment
+from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.meta import ENROLMENT
+from kvp2p.store.upgrade import require_runnable
 
 # How long to wait for the lock if the earlier supervisor has died. Its children still hold the lock
 # then, but they end within 1 s.
@@ -95,30 +98,57 @@ def running_supervisor(path: Path) -> int | None:
     return None
 
 
+def check_versions(config: NodeConfig) -> None:
+    """Raise StoreVersionError if this release cannot run on the store. This changes no file.
+
+    If the store cannot be read for another reason, the node process says why.
+    """
+
+    def refusal() -> bytes:
+        try:
+            found = peek_at_environment(config.directory / STORE_DIRECTORY)
+            require_runnable(LmdbStore(found, free=lambda: 0))
+        except StoreVersionError as error:
+            return os.fsencode(str(error))
+        return b""
+
+    if message := _ask_child(refusal):
+        raise StoreVersionError(os.fsdecode(message))
+
+
 def is_edge(config: NodeConfig) -> bool:
     """Return whether the store is that of an edge. If it cannot be read, the node process says why.
 
-    A child reads it, because a damaged file can end the process that opens it. This needs no
-    master key.
+    This needs no master key.
+    """
+
+    def role() -> bytes:
+        found = open_environment(config.directory / STORE_DIRECTORY, None, readonly=True)
+        # Read all keys, because a damaged one could mislead a search.
+        names = found.handle.begin(found.tables[META]).cursor().iternext(values=False)
+        return b"edge" if ENROLMENT.name in names else b""
+
+    return bool(_ask_child(role))
+
+
+def _ask_child(read_store: Callable[[], bytes]) -> bytes:
+    """Return the result of a function, or b"" if it fails.
+
+    A child runs it, because a damaged file can end the process that opens it.
     """
     reader, writer = os.pipe()
     with os.fdopen(reader, "rb") as answer, contextlib.suppress(OSError):
         with os.fdopen(writer, "wb", buffering=0) as pipe:
             if (child := os.fork()) == 0:
                 try:
-                    found = open_environment(
-                        config.directory / STORE_DIRECTORY, None, readonly=True
-                    )
-                    # Read all keys, because a damaged one could mislead a search.
-                    names = found.handle.begin(found.tables[META]).cursor().iternext(values=False)
-                    pipe.write(b"edge" if ENROLMENT.name in names else b"")
+                    pipe.write(read_store())
                 finally:
                     os._exit(0)
-        is_found = bool(answer.read())
+        result = answer.read()
         with contextlib.suppress(ChildProcessError):  # SIGCHLD may be ignored
             os.waitpid(child, 0)
-        return is_found
-    return False
+        return result
+    return b""
 
 
 def check_ports(config: NodeConfig) -> None:

@@ -80,7 +80,7 @@ def salvage(
     removed: list[DamagedRecord] = []
 
     def remove_damaged(tables: LmdbTables) -> None:
-        for table in layout.TABLE_NAMES:
+        for table in tables.names:
             on_table(table)
             removed.extend(tables.damaged_records(table, removes=True))
             tables.reorder(table)

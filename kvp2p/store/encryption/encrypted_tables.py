@@ -8,6 +8,7 @@ has both while it is being encrypted for the first time. Afterwards, a plain val
     history           begins with a byte from 0x80; a plain entry begins with a lower one
     tail, backlog     begins with a byte from 0x80; a plain entry begins with 0x00
     deltas            the same
+    of later formats  begins with a byte from 0x80; a plain entry begins with a lower one
     pending, journal  begins with a byte from 0x80; a plain entry begins with a length below 1 024
     system_copies     the same
     log               begins with LOG_MARK, 8 bytes; a plain entry begins with a random namespace id
@@ -51,6 +52,7 @@ from kvp2p.store.tables.layout import (
 )
 from kvp2p.store.tables.meta import SECRET_PREFIX
 from kvp2p.store.tables.records import intact_value
+from kvp2p.store.tables.upgrade_steps import added_tables
 
 LOG_MARK: Final = b"\xffcrypted"
 ENCRYPTED_CONTENT_MARK: Final = b"e"
@@ -70,8 +72,10 @@ CONTEXTS: Final = {
     HISTORY: b"y",
     BACKLOG: b"b",
     DELTAS: b"d",
+    **{name: b"+%b/" % name.encode() for name in added_tables()},
     META: b"m",
 }
+_CHECKED_TABLES: Final = {META, *added_tables()}  # their values have no fixed first byte
 
 
 class EncryptedSlice(NamedTuple):
@@ -153,7 +157,7 @@ class EncryptedTables(LmdbTables):
         if table == CHUNKS:
             super().delete(table, key)  # a plain copy from before the encryption
             key = key[:-1] + ENCRYPTED_CONTENT_MARK
-        elif table == META:
+        elif table in _CHECKED_TABLES:
             assert value[0] < ENCRYPTED, "an encrypted value must differ from a plain one"
         encrypted = self._keys.encrypt(value, CONTEXTS[table] + key)
         return key, LOG_MARK + encrypted if table == LOG else encrypted

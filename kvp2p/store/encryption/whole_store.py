@@ -228,8 +228,9 @@ def _go_on(tables: EncryptedTables, progress: EncryptionProgress) -> EncryptionP
     progress = _count(progress, done.bytes_seen)
     if done.last is not None:
         return replace(progress, after=done.last)
-    if progress.table != _TABLES[-1]:
-        return replace(progress, table=_TABLES[_TABLES.index(progress.table) + 1], after=b"")
+    for table in _TABLES[_TABLES.index(progress.table) + 1 :]:
+        if table in tables.names:  # a store of an older format lacks some
+            return replace(progress, table=table, after=b"")
     if is_first:
         _keep_current_data_key(tables)
     return _next_stage(progress)

@@ -10,12 +10,17 @@ except `read_cached_value`.
 
     object   for each chunk: AES-256-GCM with the row's key, and the chunk's number as the nonce
     file     the object ‖ namespace (16) ‖ key ‖ length of the key (2)
-    request  inode of a damaged file, or 0 (8) ‖ namespace (16) ‖ length of the key (2) ‖ key ‖ row
+    request  CACHE_FORMAT (1) ‖ inode of a damaged file, or 0 (8) ‖ namespace (16) ‖ length of the
+             key (2) ‖ key ‖ row
     replies  READY ‖ number of chunks that can be read (1). The first one above 0 brings a file
              descriptor. A repeated number says that bytes are still arriving
              FAILED ‖ the reason in UTF-8
 
 A reader opens one connection for each value, and closes it when it has read the value.
+
+A `Replica` may be of another release than its node. CACHE_FORMAT covers file, request and replies.
+It ends the name of a file, so a file of another format is a miss. All releases keep the first byte
+of a request, and FAILED.
 """
 
 from __future__ import annotations
@@ -53,9 +58,11 @@ from kvp2p.store.reads.large_values import chunk_list_of
 
 CACHE_DIRECTORY: Final = "cache"  # both are in the data directory of a node
 CACHE_SOCKET_FILE: Final = "cache.sock"
+CACHE_FORMAT: Final = 1
+FILE_SUFFIX: Final = f".{CACHE_FORMAT}"
 # A reader sets this bit in the mode of a file. So all processes share it, and a restart keeps it.
 VISITED: Final = stat.S_IXUSR
-REQUEST_HEAD: Final = struct.Struct(">Q16sH")
+REQUEST_HEAD: Final = struct.Struct(">BQ16sH")
 READY, FAILED = b"r", b"f"
 # The node gives up after CACHE_WAIT_SECONDS, and says why. This limit is for a node that hangs.
 READER_WAIT_SECONDS: Final = CACHE_WAIT_SECONDS + 1
@@ -77,8 +84,8 @@ def slot_of(at: RowKey) -> str:
 
 
 def file_name(at: RowKey, row: bytes) -> str:
-    """Return the name of the file with the value of a row: its slot and its version."""
-    return slot_of(at) + row[ROW_VERSION].hex()
+    """Return the name of the file with the value of a row: its slot, version and format."""
+    return slot_of(at) + row[ROW_VERSION].hex() + FILE_SUFFIX
 
 
 class ValueCipher:
@@ -213,7 +220,8 @@ class CachedValue:
         finally:
             os.close(directory)
         namespace, key = self._at
-        self.connection.send(REQUEST_HEAD.pack(inode, namespace, len(key)) + key + self._row)
+        head = REQUEST_HEAD.pack(CACHE_FORMAT, inode, namespace, len(key))
+        self.connection.send(head + key + self._row)
         return self.connection
 
     def _receive(self, connection: socket.socket) -> None:

@@ -7,6 +7,7 @@ Keeps true
 * I3: while chunks of a new row are missing, readers see the previous row of the key, with the
   previous version and metadata. `arriving_values.py` decides on a key without one.
 * I12: a damaged or lost row raises StoreCorrupt. It never looks absent.
+* After an upgrade to a format that this release would misread, each read raises StoreVersionError.
 * A read waits for the node only if its value is in a bucket, is only cached, or is arriving.
 In and out: namespaces and keys in, copies of the stored values out.
 
@@ -156,12 +157,21 @@ class View:
     def __enter__(self) -> Self:
         try:
             replica = self._replica
-            transaction = self._transaction = replica.begin()
-            if transaction.id() != replica.checked_transaction:
-                replica.follow_commit(transaction)
+            self._transaction = replica.begin()
+            if self._transaction.id() != replica.checked_transaction:
+                self._follow_commit()
         except lmdb.Error as error:
             raise self._replica.store.translated(error) from error
         return self
+
+    def _follow_commit(self) -> None:
+        try:
+            while not self._replica.follow_commit(self._transaction):
+                self._transaction.abort()
+                self._transaction = self._replica.store.begin()
+        except StoreError:
+            self.__exit__(None, None, None)
+            raise
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._transaction.abort()
@@ -257,6 +267,8 @@ class Replica:
     their titles (default: the first account of the cluster). Raises StoreError when there is no
     readable store. Its subclass StoreAccessError means that the process cannot read safely, for
     example from a read-only mount. MasterKeyError means that it cannot read the master key.
+    StoreVersionError means that this program needs another release of kvp2p. Each read may raise
+    that too, when the node has upgraded its store.
 
     On an edge, each method raises RequestError `namespace_not_held` in place of
     `namespace_not_found`, and `not_ready` for a namespace that has not arrived completely. A
@@ -283,7 +295,7 @@ class Replica:
         _replicas.add(self)
 
     def _open(self, directory: Path) -> None:
-        self.store = LmdbStore.open(directory, readonly=True)
+        self.store = LmdbStore.open(directory, readonly=True, is_replica=True)
         self.tables: dict[str, Any] = self.store.environment.tables
         self._rows = self.tables[ROWS]
         self.begin: Callable[..., lmdb.Transaction[bytes]] = self.store.environment.handle.begin
@@ -569,8 +581,12 @@ class Replica:
         except lmdb.Error as error:
             raise self.store.translated(error) from error
 
-    def follow_commit(self, transaction: lmdb.Transaction[bytes]) -> None:
-        """Check whether the store is encrypted, and has lost rows. Call this after each commit."""
+    def follow_commit(self, transaction: lmdb.Transaction[bytes]) -> bool:
+        """Check the format, and whether the store is encrypted or has lost rows.
+
+        Call this after each commit. Return False if the transaction lacks the tables of an upgrade.
+        """
+        has_all_tables = not self.store.check_format(transaction)
         if self.plain_rows_end and not self.store.plain_rows_end(transaction):
             self.plain_rows_end = b""
         stored = transaction.get(meta.LOST_RANGES.name, None, self.tables[META])
@@ -580,7 +596,9 @@ class Replica:
                 self._nothing_lost = b"" if reader.lost_ranges else stored
         if stored == self._nothing_lost:
             self._whole_transaction = transaction.id()
-        self.checked_transaction = transaction.id()
+        if has_all_tables:
+            self.checked_transaction = transaction.id()
+        return has_all_tables
 
     def generation_of_edge(self, transaction: lmdb.Transaction[bytes]) -> bytes:
         """Return bytes that change with an edge's system rows, signing key or loading state."""

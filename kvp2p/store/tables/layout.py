@@ -83,7 +83,7 @@ HISTORY_KEYS: Final = "history_keys"
 BACKLOG: Final = "backlog"
 DELTAS: Final = "deltas"
 META: Final = "meta"
-TABLE_NAMES: Final = (
+TABLE_NAMES: Final = (  # of the first format; `upgrade_steps.py` adds the others
     *(ROWS, LONG_KEYS, SYSTEM_COPIES, LOG, EXPIRY, CHUNKS, PENDING, STAGING, TOMBSTONES),
     *(TAIL, JOURNAL, HASHES, HISTORY, HISTORY_INDEX, HISTORY_KEYS, BACKLOG, DELTAS, META),
 )
@@ -147,6 +147,9 @@ class WritableTables(ReadableTables, Protocol):
 
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
         """Remove several keys, from any table but `chunks`."""
+
+    def add_table(self, table: str) -> None:
+        """Create a table of `upgrade_steps.py`, unless it exists."""
 
 
 def short_hash(data: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""The table `meta`: values that describe the whole store, such as its position and its format.
+"""The table `meta`: values that describe the whole store, such as its position and its vote.
 
 Decides: the name and encoding of each value. A record is the JSON of its Struct. Integers are
 big-endian.
@@ -21,19 +21,13 @@ from kvp2p.core.data.messages import Member
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.unknown_fields import Record, needs_upgrade, record_of
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
-from kvp2p.core.formats import MapStruct
 from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, Version
 from kvp2p.core.state.store_port import Identity, LostRange, Purged, Recount, TermVote
 from kvp2p.store.tables.history import HistoryTotals
-from kvp2p.store.tables.layout import META, TOTALS_BYTES, decode_totals, encode_totals, split_key
-from kvp2p.store.tables.records import intact_value
-from kvp2p.version import __version__
+from kvp2p.store.tables.layout import TOTALS_BYTES, decode_totals, encode_totals, split_key
 
 T = TypeVar("T")
 _R = TypeVar("_R", bound=Record)
-
-FORMAT_VERSION: Final = 18  # raise it with each change of the layout or of an encoding
-FORMAT_KEY: Final = b"format"
 
 SECRET_PREFIX: Final = b"secret_"
 
@@ -50,37 +44,6 @@ class Field(Generic[T]):
     encode: Callable[[T], bytes]
     decode: Callable[[bytes], T]
     absent: T
-
-
-class _StoreFormat(MapStruct, frozen=True):
-    """The record `format`. It has these fields in all versions of the format."""
-
-    version: int = msgspec.field(name="format")
-    made_by: str = msgspec.field(name="made_by")
-
-
-def encode_format() -> bytes:
-    """Return the value of `format`: the format version, and the version of kvp2p."""
-    return msgspec.json.encode(_StoreFormat(FORMAT_VERSION, __version__))
-
-
-def check_format(raw: bytes | None, where: str) -> None:
-    """Raise StoreFormatError unless `raw`, the record `format`, names the current format."""
-    try:
-        # Earlier formats have no checksums.
-        record = intact_value(META, FORMAT_KEY, raw or b"") or raw or b""
-        found = msgspec.json.decode(record, type=_StoreFormat)
-    except ValueError as error:
-        raise StoreFormatError(
-            f"{where} is not a store of kvp2p: its format is missing or damaged. Use a directory "
-            "that `kvp2p init` created. If this is one, replace this node, or restore a backup"
-        ) from error
-    if found.version != FORMAT_VERSION:
-        raise StoreFormatError(
-            f"{where} has format {found.version}, made by kvp2p {found.made_by}; "
-            f"kvp2p {__version__} reads only format {FORMAT_VERSION}. Use the kvp2p that made it, "
-            "or create a new node with `kvp2p init`"
-        )
 
 
 def _decode_version(raw: bytes) -> Version:

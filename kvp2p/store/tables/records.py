@@ -18,13 +18,13 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from kvp2p.store.tables.layout import TABLE_NAMES
+from kvp2p.store.tables.upgrade_steps import known_tables
 
 _CHECKSUMS: Final = struct.Struct(">IQ")
 CHECKSUMS_BYTES: Final = _CHECKSUMS.size
 _VALUE: Final = slice(-CHECKSUMS_BYTES)
 _END: Final = slice(-CHECKSUMS_BYTES, None)
-_SEEDS: Final = {table: xxh3_64_intdigest(table.encode()) for table in TABLE_NAMES}
+_SEEDS: Final = {table: xxh3_64_intdigest(table.encode()) for table in known_tables()}
 _pack = _CHECKSUMS.pack
 
 

@@ -123,7 +123,7 @@ def test_cluster_without_a_bucket_gets_no_object() -> None:
     assert decode_bucket_row(tombstone_row(1)) is None
 
 
-@pytest.mark.parametrize("body", [b"", bytes(52), encode_object(value_object())[:-1]])
+@pytest.mark.parametrize("body", [b"", bytes(53), encode_object(value_object())[:-1]])
 def test_row_with_an_invalid_object_is_rejected(body: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match="chunk list"):
         check_row(b"key", encode_row(Kind.OBJECT, body, None, 0, version(1)))

@@ -127,7 +127,7 @@ chunk_lists = st.lists(chunk_ids, min_size=1, max_size=5).map(
 
 @st.composite
 def object_bodies(draw: st.DrawFn) -> bytes:
-    return encode_chunk_list(draw(chunk_lists)) + draw(st.binary(min_size=52, max_size=52))
+    return encode_chunk_list(draw(chunk_lists)) + draw(st.binary(min_size=53, max_size=53))
 
 
 @st.composite

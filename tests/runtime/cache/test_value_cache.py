@@ -54,7 +54,7 @@ class Node:
         value = os.urandom(size)
         with self.store.read() as txn:
             after, position = txn.position, moved_version(txn.position, 1)
-        body = chunk_list(value, CHUNK_BYTES) + os.urandom(52)
+        body = chunk_list(value, CHUNK_BYTES) + b"\x01" + os.urandom(52)
         row = self.rows[key] = encode_row(Kind.OBJECT, body, None, 0, position)
         entry = entry_of(after, position, {version_stamp(position): (SPACE, key, row)})
         self.values[row] = value
@@ -104,6 +104,28 @@ async def test_second_read_is_a_hit_that_needs_no_other_process(node: Node) -> N
     assert await node.read(b"a") == value
     assert (node.reads.misses, node.reads.hits, node.reads.hit_bytes) == (1, 1, LARGE)
     assert value[:32] not in node.file(b"a").read_bytes()
+
+
+async def test_file_of_another_format_is_a_miss_and_is_removed(node: Node) -> None:
+    value = node.put(b"a")
+    async with node.running():
+        await node.read(b"a")
+    other = node.file(b"a").rename(node.file(b"a").with_suffix(".99"))
+    async with node.running():
+        assert not other.exists()
+        assert await node.read(b"a") == value
+    assert node.fetched == [b"a", b"a"]
+
+
+async def test_reader_of_another_format_gets_both_versions(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.put(b"a")
+    monkeypatch.setattr("kvp2p.store.reads.cached_values.CACHE_FORMAT", 99)
+    async with node.running():
+        with pytest.raises(ValueUnavailable, match=r"cache format 99, .* only 1\. Use the same"):
+            await node.read(b"a")
+    assert node.fetched == []
 
 
 @pytest.mark.parametrize("bytes_max", [10_000_000, 0])

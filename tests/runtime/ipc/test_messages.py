@@ -12,6 +12,7 @@ from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX, LOCAL_MESSAGE_BYTES_MAX
 from kvp2p.runtime.ipc.messages import (
+    SOCKET_VERSION,
     Hello,
     LocalDecoder,
     LocalMessage,
@@ -60,6 +61,13 @@ def test_damaged_stream_is_rejected_or_is_another_valid_stream(
 def test_several_packets_in_one_piece_are_decoded() -> None:
     first, second = Hello("gateway", 7), Query(1, "status")
     assert LocalDecoder().feed(encode_local([first]) + encode_local([second])) == [first, second]
+
+
+def test_hello_of_a_later_release_may_have_more_fields() -> None:
+    body = msgspec.msgpack.encode([1, "node", 7, SOCKET_VERSION, "7.1.0", {"more": []}])
+    assert LocalDecoder().feed(len(body).to_bytes(4, "big") + body) == [
+        Hello("node", 7, release="7.1.0")
+    ]
 
 
 def test_no_messages_encode_to_no_bytes() -> None:

@@ -11,10 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged
+from kvp2p.core.data.row import ChunkList, ValueObject, chunk_id, decode_object, encode_object
+from kvp2p.core.errors import ArchiveError, BucketError, BucketRefused, ObjectDamaged, ObjectTooNew
+from kvp2p.core.ids import FIRST_EPOCH
 from kvp2p.core.limits import ARCHIVE_PROBLEM_CHARS_MAX
 from kvp2p.runtime.objects import object_store as bucket_module
 from kvp2p.runtime.objects.bucket_urls import checked_url, directory_of
+from kvp2p.runtime.objects.bucket_values import cipher_of_object
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket, seal, unseal
 from scripts.programs.cluster.ports import choose_ports
 
@@ -79,6 +82,24 @@ def test_object_is_compressed_and_can_be_read_only_with_its_key_and_name() -> No
     for key, name in ((b"1" * 32, "name"), (KEY, "other")):
         with pytest.raises(ObjectDamaged, match="was changed"):
             unseal(key, name, sealed, bytes)
+
+
+def test_object_of_a_newer_cluster_version_is_told_from_a_damaged_one() -> None:
+    with pytest.raises(ObjectTooNew, match=r"object name has cluster version 99, .* Upgrade"):
+        unseal(KEY, "name", seal(KEY, "name", b"content", 99), bytes)
+    sealed = seal(KEY, "name", b"content")
+    with pytest.raises(ObjectDamaged, match="was changed"):
+        unseal(KEY, "name", sealed[:2] + bytes([99]) + sealed[3:], bytes)
+    with pytest.raises(ObjectDamaged, match="development version"):
+        unseal(KEY, "name", b"\x02" + sealed[3:], bytes)
+
+
+def test_value_in_an_unknown_format_has_a_valid_row_and_is_not_decrypted() -> None:
+    chunks = ChunkList(3, 3, (chunk_id(b"tea"),))
+    stored = ValueObject(chunks, FIRST_EPOCH, bytes(16), KEY, format=99)
+    assert decode_object(encode_object(stored)) == stored
+    with pytest.raises(BucketRefused, match=r"has format 99, .* only 1\. Upgrade"):
+        cipher_of_object(stored)
 
 
 class Failing(BaseHTTPRequestHandler):

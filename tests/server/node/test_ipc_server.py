@@ -3,6 +3,7 @@ and clients that misbehave.
 """
 
 import json
+import os
 import stat
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -150,9 +151,10 @@ class LocalNode:
 
     @asynccontextmanager
     async def process(self) -> AsyncIterator[LocalProcess]:
-        """Connect, and skip the readiness message that every process gets first."""
+        """Connect, and skip the two messages that every process gets first."""
         async with await trio.open_unix_socket(str(self.path)) as stream:
             process = LocalProcess(stream)
+            assert await process.receive() == Hello("node", os.getpid())
             assert isinstance(await process.receive(), ReadinessReport)
             yield process
 
@@ -199,6 +201,17 @@ async def serving(
         yield LocalNode(path, driver, counters, server, gone)
         nursery.cancel_scope.cancel()
     audit.close()
+
+
+async def test_process_with_another_socket_version_changes_nothing(
+    store: GatedStore, short_tmp_path: Path
+) -> None:
+    async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
+        hello = Hello("scrub", 1, version=99)
+        await process.send(hello, SubmitWrite(1, in_ms(5_000), a_put(b"k", b"value")))
+        with pytest.raises((EOFError, trio.BrokenResourceError)):
+            await process.query("status")
+    assert not has_key(store, b"k")
 
 
 async def test_write_returns_a_version_that_can_be_awaited(

@@ -22,7 +22,13 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member, SnapshotPart
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.errors import ConfigError, StoreCorrupt, StoreError, StoreFormatError
+from kvp2p.core.errors import (
+    ConfigError,
+    StoreCorrupt,
+    StoreError,
+    StoreFormatError,
+    StoreVersionError,
+)
 from kvp2p.core.ids import (
     FIRST_EPOCH,
     DiskId,
@@ -41,6 +47,7 @@ from kvp2p.server.offline.data_directory import Created, create_cluster
 from kvp2p.server.offline.restore_backup import open_backup, restore_backup
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
+from kvp2p.version import CLUSTER_VERSIONS, __version__
 from scripts.programs.cluster.bit_flips import flip_random_bit
 from tests.store.batches import NAMESPACES, append, draw_whole_store, write
 from tests.store.whole_check import check_store
@@ -185,7 +192,11 @@ def test_backup_is_a_tar_with_a_manifest(node: Created, tmp_path: Path) -> None:
         assert content is not None
         manifest = json.loads(content.read())
     assert manifest == made.manifest.document()
-    assert (manifest["backup_format"], manifest["name"], manifest["other_members"]) == (2, "n1", 1)
+    assert (manifest["cluster_version"], manifest["name"], manifest["other_members"]) == (
+        CLUSTER_VERSIONS.newest,
+        "n1",
+        1,
+    )
     assert (manifest["cluster_id"], manifest["node_id"]) == (
         node.cluster_id.hex(),
         node.node_id.hex(),
@@ -491,14 +502,19 @@ def with_manifest(backup: Path, change: Callable[[dict[str, object]], object]) -
 
 def test_newer_format_is_refused_with_the_version_to_use(backup: Path, tmp_path: Path) -> None:
     newer = with_manifest(
-        backup, lambda manifest: manifest.update(backup_format=3, made_by="7.1.0")
+        backup, lambda manifest: manifest.update(cluster_version=99, made_by="7.1.0")
     )
     caught = restore_error(newer, tmp_path)
-    assert caught.type is StoreFormatError
+    assert caught.type is StoreVersionError
     assert (
-        "format 3, made by kvp2p 7.1.0; this version reads format 2."
-        " Restore it with kvp2p 7.1.0 or newer" in str(caught.value)
+        f"has cluster version 99, but kvp2p {__version__} supports only {CLUSTER_VERSIONS}."
+        " Upgrade to kvp2p 7.1.0 or newer" in str(caught.value)
     )
+
+
+def test_backup_from_before_the_first_release_is_refused(backup: Path, tmp_path: Path) -> None:
+    older = with_manifest(backup, lambda manifest: manifest.update(backup_format=2))
+    assert "from a development version before" in str(restore_error(older, tmp_path).value)
 
 
 @pytest.mark.parametrize("name", ["../outside", "lock", "store/data.mdb"])

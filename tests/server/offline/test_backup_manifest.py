@@ -9,7 +9,7 @@ from kvp2p.core.errors import StoreFormatError
 from kvp2p.server.offline.backup import MANIFEST_BYTES, Manifest, StoredFile, decode_manifest
 
 VALID = Manifest(
-    backup_format=2,
+    cluster_version=1,
     values_kept_until_ms=0,
     made_by="0.1.0",
     made_at="2026-01-31T23:59:59Z",

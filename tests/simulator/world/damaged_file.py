@@ -143,6 +143,10 @@ class BothTables:
         for tables in self._both:
             tables.delete(table, key)
 
+    def add_table(self, table: str) -> None:
+        for tables in self._both:
+            tables.add_table(table)
+
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
         for key in keys:
             self.delete(table, key)

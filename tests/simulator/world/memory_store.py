@@ -21,8 +21,9 @@ from kvp2p.core.ids import DiskId
 from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT
 from kvp2p.core.state.store_port import Identity
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables.layout import TABLE_KEY_BYTES_MAX, TABLE_NAMES
+from kvp2p.store.tables.layout import TABLE_KEY_BYTES_MAX
 from kvp2p.store.tables.meta import Decoded
+from kvp2p.store.tables.upgrade_steps import known_tables
 from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, initialize_store
 from tests.simulator.world.damaged_file import BothTables, DamagedFile
 
@@ -96,7 +97,7 @@ class _Changes(_Tables):
 
     def __init__(self, tables: dict[str, _Table]) -> None:
         super().__init__(tables)
-        self.changes: dict[str, dict[bytes, bytes | None]] = {name: {} for name in TABLE_NAMES}
+        self.changes: dict[str, dict[bytes, bytes | None]] = {name: {} for name in known_tables()}
 
     def get(self, table: str, key: bytes) -> bytes | None:
         changes = self.changes[table]
@@ -122,6 +123,9 @@ class _Changes(_Tables):
                 yield key, value
         for key in changed[index:]:
             yield from self._changed(changes, key)
+
+    def add_table(self, table: str) -> None:
+        assert table in self.changes, "a store in memory has all tables from its start"
 
     @staticmethod
     def _changed(changes: dict[bytes, bytes | None], key: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -174,9 +178,9 @@ class MemoryStore:
         *,
         bootstrapped: bool = True,
     ) -> None:
-        first = _Changes({name: _Table([], {}) for name in TABLE_NAMES})
+        first = _Changes({name: _Table([], {}) for name in known_tables()})
         initialize_store(first, identity, bootstrapped=bootstrapped)
-        self._begin({name: _Table([], {}) for name in TABLE_NAMES})
+        self._begin({name: _Table([], {}) for name in known_tables()})
         self._commit(first)
 
     def _begin(self, tables: dict[str, _Table]) -> None:

@@ -6,13 +6,18 @@ import subprocess
 import sys
 from pathlib import Path
 
-import lmdb
+import msgspec
 import pytest
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
+from kvp2p.core.data.row import encode_plain_row
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.server.supervisor.startup_checks import lock_directory
+from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
-from kvp2p.store.tables.meta import FORMAT_KEY
+from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat
+from kvp2p.version import CLUSTER_VERSIONS, __version__
 from scripts.programs.cluster.ports import choose_ports
 from tests.store.disk_shim import shim_environment
 
@@ -48,15 +53,25 @@ def serve(directory: Path, environment: dict[str, str] | None = None) -> str:
 
 
 @pytest.mark.long
-def test_other_format_is_refused_with_the_next_step(directory: Path) -> None:
-    with lmdb.open(str(directory / "store"), max_dbs=16, lib_version=0) as environment:
-        table = environment.open_db(META.encode())
-        with environment.begin(write=True) as transaction:
-            transaction.put(FORMAT_KEY, b'{"format":99,"made_by":"7.1.0"}', db=table)
-    stderr = serve(directory)
-    assert "child_cannot_start" in stderr
-    assert "store has format 99, made by kvp2p 7.1.0" in stderr
-    assert "Use the kvp2p that made it" in stderr
+@pytest.mark.parametrize("is_upgraded", [True, False])
+def test_newer_cluster_version_is_refused_and_no_file_changes(
+    directory: Path, *, is_upgraded: bool
+) -> None:
+    with LmdbStore.open(directory / "store") as store, store.write() as txn:
+        txn.put_row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, encode_plain_row(b"99", txn.position))
+        if is_upgraded:
+            txn.tables.put(META, FORMAT_KEY, msgspec.json.encode(StoreFormat(99, 1, "7.1.0", 99)))
+
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+    before = files()
+    wanted = "kvp2p 7.1.0 or newer" if is_upgraded else "a newer kvp2p"
+    assert serve(directory) == (
+        f"kvp2p: the store in {directory / 'store'} has cluster version 99, but kvp2p {__version__}"
+        f" supports only {CLUSTER_VERSIONS}. Upgrade to {wanted}; nothing was changed\n"
+    )
+    assert files() == before
 
 
 def test_directory_of_a_running_node_is_refused_with_the_process_id(directory: Path) -> None:
