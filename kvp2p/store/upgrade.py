@@ -11,9 +11,8 @@ transaction itself begins an upgrade when it stores a higher version.
 
 from __future__ import annotations
 
-from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
 from kvp2p.core.errors import StoreVersionError
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.store_format import (
     StoreFormat,
@@ -36,7 +35,7 @@ def format_of(store: LmdbStore) -> StoreFormat:
 def require_runnable(store: LmdbStore) -> None:
     """Raise StoreVersionError unless a node of this release can run on a store."""
     with store.read() as reader:
-        version = decode_cluster_version(reader.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY))
+        version = cluster_version_of(reader.ignoring_losses())
         what = f"the store in {store.directory}"
         if version > CLUSTER_VERSIONS.newest and reader.enrolment is None:
             raise StoreVersionError(too_new(what, version))
@@ -50,7 +49,7 @@ def begin_due_upgrade(store: LmdbStore) -> None:
     Raises StoreFull.
     """
     with store.read() as reader:
-        version = decode_cluster_version(reader.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY))
+        version = cluster_version_of(reader.ignoring_losses())
     if format_for(version) > format_of(store).version:
         with store.write(may_use_reserve=True) as writer:
             begin_upgrade(writer.tables, version)

@@ -163,7 +163,7 @@ def _entries(array: object, dump_format: DumpFormat) -> Iterator[tuple[str, Entr
             usage(
                 f"entry {number} has the unknown field {unknown[:80]!r}; the format {dump_format}"
                 f" has only {', '.join(known)}. Rename or remove the field, or use another"
-                f" --format. If a newer kvp2p than {__version__} wrote the file, import it with that"
+                f" --format. If a newer kvp2p than {__version__} wrote the file, use that one"
             )
         yield f"entry {number}", fields
 

@@ -228,7 +228,7 @@ def serve(
         "clock_offset_ms": clock_offset_ms,
     }
     config = load_config(directory / CONFIG_FILE, overrides)
-    if is_edge(config):
+    if is_edge(config, peeks=True):
         replace_process(config.directory, overrides)
     raise SystemExit(run(config))
 

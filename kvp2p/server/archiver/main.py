@@ -32,16 +32,15 @@ from kvp2p.core.archive.uploader import (
 )
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.data.cluster_version import (
-    CLUSTER_VERSION_KEY,
     FIRST_CLUSTER_VERSION,
-    decode_cluster_version,
 )
 from kvp2p.core.data.operations import Acknowledge, Put
 from kvp2p.core.errors import ArchiveError, BucketError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
+from kvp2p.core.ids import Now
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
 from kvp2p.core.member.events import Notice
 from kvp2p.core.state.archive_backlog import archive_of
+from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.runtime import log_output
 from kvp2p.runtime.child_process import EXIT_UNNEEDED, ChildProcess
 from kvp2p.runtime.config import SOCKET_FILE, STORE_DIRECTORY, NodeConfig
@@ -124,7 +123,7 @@ class ArchiverHost:
         now = Now(time.monotonic_ns(), time.time_ns() // 1_000_000)
         with self._store.read() as txn:
             effects = self.machine.handle(event, now, txn)
-            version = decode_cluster_version(txn.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY))
+            version = cluster_version_of(txn.ignoring_losses())
             self.has_archive = archive_of(txn) is not None
             self.has_log_to_upload = self.machine.has_log_to_upload(txn)
         for effect in effects:

@@ -116,14 +116,17 @@ def check_versions(config: NodeConfig) -> None:
         raise StoreVersionError(os.fsdecode(message))
 
 
-def is_edge(config: NodeConfig) -> bool:
+def is_edge(config: NodeConfig, *, peeks: bool = False) -> bool:
     """Return whether the store is that of an edge. If it cannot be read, the node process says why.
 
-    This needs no master key.
+    This needs no master key. If it `peeks`, no file changes, but a writer can make it fail.
     """
 
     def role() -> bytes:
-        found = open_environment(config.directory / STORE_DIRECTORY, None, readonly=True)
+        store = config.directory / STORE_DIRECTORY
+        found = (
+            peek_at_environment(store) if peeks else open_environment(store, None, readonly=True)
+        )
         # Read all keys, because a damaged one could mislead a search.
         names = found.handle.begin(found.tables[META]).cursor().iternext(values=False)
         return b"edge" if ENROLMENT.name in names else b""

@@ -513,6 +513,7 @@ async def test_readiness_is_sent_on_connect_and_after_each_change(
         node.server.report(False, "starting")
         async with await trio.open_unix_socket(str(node.path)) as stream:
             process = LocalProcess(stream)
+            assert isinstance(await process.receive(), Hello)
             received = [await process.receive()]
             node.server.report(True, "")
             node.server.report(True, "")
@@ -541,6 +542,7 @@ async def test_leaders_clock_is_sent_when_it_falls_or_rises_by_much(
                 return answer.clock_ahead_ms
 
             own_ms = time.time_ns() // MS - time.monotonic_ns() // MS
+            assert isinstance(await process.receive(), Hello)
             first_ms = await received_ms()
             assert abs(first_ms - own_ms) < 1_000
             shared.leads = False  # a follower reports the clock that it hears from peers
@@ -576,7 +578,9 @@ async def test_started_node_reports_that_it_is_ready(
         status = await process.query("status")
         assert status["ready"] is True
         async with await trio.open_unix_socket(str(node.path)) as stream:
-            received = await LocalProcess(stream).receive()
+            second = LocalProcess(stream)
+            assert isinstance(await second.receive(), Hello)
+            received = await second.receive()
             assert isinstance(received, ReadinessReport)
             assert (received.ready, received.reason) == (True, "")
 
