@@ -132,9 +132,8 @@ READS: list[Callable[[Replica], object]] = [
     lambda replica: replica.get("space", "key 00"),
     lambda replica: replica.get("space", "missing"),
     lambda replica: replica.find("space", "key 00"),
-    lambda replica: replica.list("space"),
+    lambda replica: replica.list_page("space"),
     lambda replica: replica.namespaces(),
-    lambda replica: replica.node_name,
 ]
 
 
