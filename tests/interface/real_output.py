@@ -1,0 +1,268 @@
+"""What only a running cluster shows: the JSON of commands, labels of metrics, and the audit log.
+
+Each command with --json runs once or more, in this process, against two members and an edge.
+Where a command prints a declared type, its facts come from that type. So they do not depend on
+which optional fields and lists the cluster has at that moment.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, Final
+from unittest.mock import patch
+
+import msgspec
+
+from kvp2p.cli.main import main
+from kvp2p.http.api.metrics import parse_sample
+from scripts.programs import ROOT
+from scripts.programs.cluster.ports import choose_ports
+from tests.interface.facts import Facts
+from tests.interface.json_schemas import add_result, json_type
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.waiting import wait_until
+
+_TYPE_FIELD: Final = "$type"
+_OPEN_FIELDS: Final = ("metadata", "headers", "files")  # the names inside them are data
+_LABELS_WITH_FIXED_VALUES: Final = ("lane", "le", "state")
+_SETTINGS: Final = {"audit.keys": "writes", "replication.first_contact_ms": 500}
+
+
+class Recorder:
+    """Runs commands at the node `asked`, and collects the `facts` of their JSON."""
+
+    asked: Served
+
+    def __init__(self) -> None:
+        self.facts = Facts()
+        self._types: dict[str, type] = {}
+
+    def run(self, command: str, arguments: str = "", *, status: int = 0) -> Any:
+        """Run a command with --json, and return its last document."""
+        words = ["kvp2p", *command.split(), *shlex.split(arguments)]
+        words += [] if command == "export" else ["--json"]  # an export is always JSON
+        variables = {"KVP2P_URL": self.asked.url, "KVP2P_TOKEN": self.asked.token}
+        with (
+            patch.object(sys, "argv", words),
+            patch.dict(os.environ, variables),
+            patch("kvp2p.cli.session.to_builtins", self._with_type),
+        ):
+            ended, text, remarks = _run_main()
+        assert ended == status, f"{shlex.join(words)} has ended with {ended}: {remarks}"
+        is_lines = text.startswith('{"')  # a single document is indented
+        documents = [json.loads(part) for part in (text.splitlines() if is_lines else [text])]
+        for document in documents:
+            self.add(document, f"kvp2p {command} --json")
+        return documents[-1]
+
+    def _with_type(self, declared: msgspec.Struct) -> dict[str, Any]:
+        self._types[type(declared).__name__] = type(declared)
+        return {**msgspec.to_builtins(declared), _TYPE_FIELD: type(declared).__name__}
+
+    def add(self, value: object, *path: str) -> None:
+        """Add the facts of a JSON value. A null says nothing about the type of a field."""
+        if isinstance(value, dict) and _TYPE_FIELD in value:
+            add_result(self.facts, self._types[value[_TYPE_FIELD]], *path)
+            return
+        is_open = value is None or path[-1] in _OPEN_FIELDS
+        subject = self.facts.add(*path, returns=None if is_open else [json_type(value)])
+        if isinstance(value, dict) and not is_open:
+            for name, field in value.items():
+                self.add(field, subject, name)
+        for item in value if isinstance(value, list) and not is_open else ():
+            self.add(item, subject, "each")
+
+    def add_labels(self, node: Served) -> None:
+        """Add the labels in the metrics of a node."""
+        for line in node.ask("GET", "/metrics").body.decode().splitlines():
+            if not line.startswith("#"):
+                name, labels = parse_sample(line.rpartition(" ")[0])
+                for label, value in labels.items():
+                    fixed = [value] if label in _LABELS_WITH_FIXED_VALUES else None
+                    self.facts.add(f"metric {name}", f"label {label}", values=fixed)
+
+
+def _run_main() -> tuple[object, str, str]:
+    """Run the command line. Return its exit code, and what it wrote to the descriptors 1 and 2."""
+    status: object = 0
+    with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
+        originals = os.dup(1), os.dup(2)
+        os.dup2(out.fileno(), 1)
+        os.dup2(err.fileno(), 2)
+        try:
+            main()
+        except SystemExit as ended:
+            status = ended.code or 0
+        finally:
+            for descriptor, original in enumerate(originals, 1):
+                os.dup2(original, descriptor)
+                os.close(original)
+        out.seek(0)
+        err.seek(0)
+        return status, out.read(), err.read()
+
+
+def real_output() -> Facts:
+    """Run a cluster, and return the facts of its output."""
+    with (
+        tempfile.TemporaryDirectory(prefix="kvp2p-") as name,
+        patch.object(tempfile, "tempdir", name),  # `undo` leaves files there
+        edge_cluster(Path(name), _SETTINGS) as cluster,
+    ):
+        recorder, folder = Recorder(), Path(name)
+        recorder.asked = cluster.member
+        _use_keys(recorder, folder)
+        _use_namespaces_and_tokens(recorder)
+        _use_object_stores(recorder, folder)
+        _use_directories(recorder, folder)
+        _use_edges(recorder, cluster, folder)
+        _lose_the_leader(recorder, cluster, folder)
+        for line in (cluster.member.directory / "audit.log").read_text().splitlines():
+            recorder.add(json.loads(line), "audit log")
+    return recorder.facts
+
+
+def _use_keys(recorder: Recorder, folder: Path) -> None:
+    run = recorder.run
+    attributes = "--metadata 1 --content-type text/plain --expires-in 3600"
+    first = run("put", f"menu tea green {attributes} --wait")["version"]
+    (folder / "binary").write_bytes(b"\xff")
+    run("put", f"menu binary --file {folder}/binary")
+    for key in ("tea", "binary"):
+        run("get", f"menu {key}")
+    run("get", "menu missing", status=1)
+    run("list", "menu")
+    run("list", "menu --limit 1")
+    run("wait", "menu")
+    _watch(recorder, events=3)
+    run("export", "menu")
+    run("delete", "menu tea --wait")
+    wait_until(lambda: "by" in run("history", "menu tea")["versions"][0])
+    run("restore-key", f"menu tea {first}")
+    (folder / "keys.json").write_text('[{"key": "new", "value": "1"}]')
+    for option in ("--dry-run", "--yes --wait"):
+        run("import", f"menu {folder}/keys.json --replace {option}")
+        run("delete", f"menu --prefix new {option}")
+    for option in ("--dry-run", "--yes"):
+        run("undo", f"menu --to {first} {option}")
+
+
+def _watch(recorder: Recorder, events: int) -> None:
+    """Read the first lines of a watch. It has no end, so it needs a process."""
+    node = recorder.asked
+    command = [sys.executable, "-m", "kvp2p", "--url", node.url, "--token", node.token]
+    with subprocess.Popen([*command, "watch", "menu"], stdout=subprocess.PIPE, cwd=ROOT) as watch:
+        assert watch.stdout is not None
+        try:
+            for _ in range(events):
+                recorder.add(json.loads(watch.stdout.readline()), "kvp2p watch --json")
+        finally:
+            watch.kill()
+
+
+def _use_namespaces_and_tokens(recorder: Recorder) -> None:
+    run = recorder.run
+    run("namespace create", "flags")
+    run("namespace set-flags", "flags on")
+    run("namespace list")
+    run("namespace keep-deleted")
+    run("namespace delete", "flags --yes")
+    run("namespace list", "--deleted")
+    run("namespace undelete", "flags")
+    run("namespace delete", "flags --yes --forever")
+    run("account create", "shop")
+    run("account quota", "shop --keys 5")
+    run("account list")
+    run("token url", "menu")
+    run("token url", "menu --key tea")
+    parent = run("token create", "parent -p admin")
+    run("token create", f"child -p read --token {parent['token']}")
+    run("token list")
+    run("access")
+    for option in ("", "--with-children"):
+        run("token revoke", f"{parent['id']} {option}")
+    run("token recover", f"--dir {recorder.asked.directory}")
+    join_token = run("join-token create")
+    run("join-token list")
+    run("join-token revoke", join_token["id"])
+    run("cluster ca")
+    run("cluster rotate-ca")
+    run("cluster finalize", "--yes")
+
+
+def _use_object_stores(recorder: Recorder, folder: Path) -> None:
+    run, key = recorder.run, f"--key file:{folder}/archive.key"
+    run("bucket set", (folder / "bucket").as_uri())
+    run("namespace set-storage", "secrets bucket")
+    run("bucket status")
+    run("scrub", f"--dir {recorder.asked.directory} --bucket")
+    run("archive start", f"{(folder / 'archive').as_uri()} {key}")
+    run("archive status")
+    run("archive verify", key)
+    run("archive stop", "--yes")
+    run("restore", f"{(folder / 'archive').as_uri()} {folder}/from-archive {key}")
+
+
+def _use_directories(recorder: Recorder, folder: Path) -> None:
+    run = recorder.run
+    run("backup", f"{recorder.asked.directory} {folder}/backup")
+    run("restore", f"{folder}/backup {folder}/from-backup")
+    data_port, mesh_port = choose_ports(2)
+    run("init", f"--dir {folder}/new --data-port {data_port} --mesh-port {mesh_port}")
+    run("config", f"--dir {folder}/new")
+    run("compact", f"--dir {folder}/new")
+    (folder / "master.key").touch(0o600)
+    (folder / "master.key").write_text("ab" * 32)
+    run("encrypt", f"--dir {folder}/new --master-key file:{folder}/master.key")
+
+
+def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
+    run = recorder.run
+    run("site set", "shop --read 'menu*' --write unknown")
+    edge = cluster.add_edge("till", site="shop")
+    run("status", f"--url {edge.url} --token {edge.token}")
+    run("edge set", "till --forget-after 3600")
+    run("edge list")
+    run("site list")
+    wait_until(lambda: b"kvp2p_cluster_edges{" in cluster.member.ask("GET", "/metrics").body)
+    recorder.add_labels(cluster.member)
+    recorder.add_labels(edge)
+    (folder / "sites.toml").write_text('[sites.shop]\nread = ["menu"]\n')
+    run("site import", f"{folder}/sites.toml")
+    run("edge rewind", "--yes")
+    run("edge adopt", "--yes")
+    run("edge remove", "till --yes")
+    edge.stop()
+    run("site remove", "shop --yes")
+
+
+def _lose_the_leader(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
+    """Let n1 take a write that n2 lacks, and then force n2 to lead."""
+    run, first = recorder.run, cluster.member
+    second = cluster.add_member("n2", first)
+    run("member list")
+    run("leader voters", "n1")
+    run("leader acknowledge")
+    second.stop()
+    run("put", "menu lost 1")
+    first.stop()
+    second.start()
+    recorder.asked = second
+    run("leader force", "n2 --yes")
+    first.start()
+    wait_until(lambda: bool(first.status()["other_epochs"] and second.status()["other_epochs"]))
+    run("status", status=1)
+    run("leader rejoin", "n1 --with n2 --yes")
+    run("leader journal")
+    run("leader journal", f"--export {folder}/lost")
+    run("leader journal", "n1 --discard --yes")
+    wait_until(lambda: any(peer["covered"] for peer in second.status()["peers"]))
+    wait_until(lambda: first.status()["takes_writes"])
+    run("leader move", "n1")
+    run("member remove", "n2 --yes")
