@@ -37,7 +37,13 @@ from kvp2p.core.edges.connection import MS, dialler_context
 from kvp2p.core.edges.edge.machine import EdgeMachine
 from kvp2p.core.edges.edge.store import apply_edge_batch, summarize_edge
 from kvp2p.core.edges.link_flow import LinkFlow
-from kvp2p.core.edges.messages import EdgeMessage, decode_message, decode_signed, encode
+from kvp2p.core.edges.messages import (
+    EdgeMessage,
+    decode_message,
+    decode_signed,
+    encode,
+    encode_body,
+)
 from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.edges.slices import serve_slice
@@ -59,6 +65,7 @@ from kvp2p.core.state.batches import ChunkBatch
 from kvp2p.core.state.store_port import Identity
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import encode_operations, encode_outcome
+from kvp2p.version import EDGE_PROTOCOLS
 from tests.fuzz.container_limits import EDGE_LIMITS, find_overlong
 from tests.simulator.world.memory_store import MemoryStore
 
@@ -111,7 +118,9 @@ def feed_delta(data: bytes) -> None:
     for kind in _SIGNED:
         with suppress(RemoteProtocolError):
             document = decode_signed(data, kind)
-            assert decode_signed(bytes(64) + encode(document), kind) == document, "it has changed"
+            assert decode_signed(bytes(64) + encode_body(document), kind) == document, (
+                "it has changed"
+            )
 
 
 @cache
@@ -264,8 +273,12 @@ class _Scene:
         ):
             link = self._thief_links[to_edge] = self._open(to_edge=to_edge)
             nonce = [x for x in self.sent if type(x) is messages.Challenge][-1].nonce
-            proof = PrivateKey(b"thief").sign(dialler_context(_CLUSTER, _TLS_KEY, nonce))
-            message = messages.EdgeProof("thief", proof, "", self._certificate if to_edge else b"")
+            proof = PrivateKey(b"thief").sign(
+                dialler_context(_CLUSTER, _TLS_KEY, nonce, EDGE_PROTOCOLS)
+            )
+            message = messages.EdgeProof(
+                EDGE_PROTOCOLS, "thief", proof, "", self._certificate if to_edge else b""
+            )
             self._run(events.Arrived(link, message), to_edge=to_edge)
         return self._thief_links[to_edge]
 
@@ -355,6 +368,7 @@ def _examples() -> list[EdgeMessage]:
         messages.More(),
         messages.Lacks(),
         messages.Busy(1_000),
+        messages.UnknownMessage(),
         messages.Graft(VERSION_ZERO),
         messages.Goodbye(messages.NOT_ADMITTED, "go"),
         messages.Announce(VERSION_ZERO, "thief", 0),
@@ -374,7 +388,7 @@ def delta_seeds() -> list[bytes]:
     ]
     writes = ((_MENU, b"tea", bytes(600), None),)
     delta = messages.Delta(FIRST_EPOCH, bytes(8), None, VERSION_ZERO, 0, 0, writes)
-    packed = bytes(64) + messages.encode_packed(delta)
+    packed = bytes(64) + messages.encode_body(delta)
     frames = [messages.Confirm(), messages.Fragment(0, encode(messages.Prune()), is_last=True)]
     return [*map(encode, [*_examples(), *frames]), *filter(None, inner), packed]
 

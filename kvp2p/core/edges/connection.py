@@ -1,23 +1,29 @@
 """What both machines do with a link: the proofs of its handshake, and a limit on useless messages.
 
     dialler (an edge)                          listener (a member or an edge)
-                            <--- Challenge     signs its TLS key
-    signs that TLS key  --- EdgeProof --->
-    and the nonce           <--- Renewal       only from a member
+                            <--- Challenge     signs its TLS key and its protocols
+    signs that TLS key, --- EdgeProof --->
+    the nonce and its       <--- Renewal       only from a member
+    own protocols
+
+The protocol of the link is the newest one that both ends support.
 
 Keeps true: E4. Both proofs name the TLS key of the listener. A relay that tunnels the connection
 does not have this key, so it can neither read nor change anything, nor use a proof elsewhere.
-No proof depends on a clock or on a certificate authority.
+No proof depends on a clock or on a certificate authority. E12. Later releases keep these two
+messages and their proofs, so that two nodes without a common protocol can say so.
 """
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import Final
 
 from kvp2p.core.edges.messages import PartRequest
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, Version
+from kvp2p.version import VersionRange
 
 MS: Final = 1_000_000  # nanoseconds
 NEVER: Final = 2**63
@@ -30,20 +36,35 @@ HANDSHAKE_NS: Final = 10_000 * MS  # guess
 _ALLOWANCE: Final = 10_000
 _ALLOWANCE_PER_SECOND: Final = 100
 REPEATED_REQUEST: Final = 100
+UNKNOWN_MESSAGE: Final = 10  # so a later release may send a few in a second
 PASSED_REPORT: Final = 2  # a relay uses at most half of its allowance for the reports of others
 NOT_WRITABLE: Final = (
     "the site of this edge may write nothing; write through a member, or see `kvp2p site set`"
 )
 
 
-def listener_context(cluster: ClusterId, tls_key: bytes) -> bytes:
+def listener_context(cluster: ClusterId, tls_key: bytes, protocols: tuple[int, int]) -> bytes:
     """Return what the end that accepts a link signs."""
-    return context(Purpose.LISTENER, cluster, tls_key)
+    return context(Purpose.LISTENER, cluster, tls_key + bytes(protocols))
 
 
-def dialler_context(cluster: ClusterId, tls_key: bytes, nonce: bytes) -> bytes:
+def dialler_context(
+    cluster: ClusterId, tls_key: bytes, nonce: bytes, protocols: tuple[int, int]
+) -> bytes:
     """Return what the end that dials signs."""
-    return context(Purpose.DIALLER, cluster, tls_key + nonce)
+    return context(Purpose.DIALLER, cluster, tls_key + nonce + bytes(protocols))
+
+
+def protocol_mismatch(*ends: tuple[str, tuple[int, int]]) -> str:
+    """Return the error for two nodes without a common protocol, or "". Each has a name."""
+    (old, older), (new, newer) = sorted(
+        ((name, VersionRange(*protocols)) for name, protocols in ends), key=itemgetter(1)
+    )
+    if older.newest >= newer.oldest:
+        return ""
+    return (
+        f"{old} supports edge protocol {older}, and {new} supports {newer}; upgrade kvp2p on {old}"
+    )
 
 
 class Allowance:

@@ -2,17 +2,19 @@
 
 Decides: their fields and limits. One websocket message is one *frame* in MessagePack: an array of
 its tag and its fields. A frame is a message, a fragment of one, or the confirmation of a fragment.
-Keeps true: a message is decoded completely or rejected completely.
+Keeps true: E12. Fields after the known ones are ignored, and a message with an unknown tag becomes
+an `UnknownMessage`. Any other fault rejects the whole message.
 In and out: `decode_frame`, `decode_message` and `decode_signed` raise RemoteProtocolError.
 
-A signed document travels as bytes, so that a relay passes on exactly what was signed.
+A signed document travels as bytes, so that a relay passes on exactly what was signed:
+signature (64) ‖ edge protocol (1) ‖ content. The last two are its *body*.
 """
 
 from __future__ import annotations
 
 import re
 from functools import cache
-from typing import Annotated, Final, TypeVar, cast
+from typing import Annotated, Final, TypeVar, cast, get_args
 
 import msgspec
 from msgspec import Meta
@@ -23,6 +25,7 @@ from kvp2p.core.data.edges import (
     Key32,
     KeyId,
     Signature,
+    StreamId,
     Successions,
     Url,
 )
@@ -59,9 +62,11 @@ from kvp2p.core.limits import (
     RUN_DIGEST_BYTES,
     RUNS_MAX,
 )
+from kvp2p.version import EDGE_PROTOCOLS, __version__
 
 HOLDING_BYTES: Final = 8  # only members choose what is hashed, so collisions are accidents
 NONCE_BYTES: Final = 16
+_CONTENT_AT: Final = SIGNATURE_BYTES + 1
 _MESH_URL: Final = re.compile(r"wss://([\w.-]+|\[[\w.:%-]+\]):[0-9]{1,5}")
 _T = TypeVar("_T")
 
@@ -74,8 +79,16 @@ _Digest = Annotated[bytes, exact_length(RUN_DIGEST_BYTES)]
 _Text = Annotated[str, Meta(max_length=EXPLANATION_CHARS_MAX, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
 _Label = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
 _Release = Annotated[str, Meta(max_length=32, pattern=r"^[0-9A-Za-z.+!-]*\Z")]
-VersionNumber = Annotated[int, between(1, UINT32_MAX)]
-_Small = Annotated[bytes, length(0, 4_096)]
+_ClusterVersion = Annotated[int, between(1, UINT32_MAX)]
+_Protocol = Annotated[int, between(1, 255)]
+_Protocols = tuple[_Protocol, _Protocol]  # the oldest and the newest
+_Token = Annotated[bytes, length(0, 4_096)]
+# The longest report of this release has 5.3 KiB. Relays must also pass those of later ones.
+_SignedReport = Annotated[bytes, length(0, 8_192)]
+
+
+class _Growing(ArrayStruct, frozen=True, forbid_unknown_fields=False):
+    """An array to which a later release may append fields. The arrays inside it cannot grow."""
 
 
 class ReportCall(ArrayStruct, frozen=True):
@@ -85,7 +98,7 @@ class ReportCall(ArrayStruct, frozen=True):
     number: Count
 
 
-class Delta(ArrayStruct, frozen=True):
+class Delta(_Growing, frozen=True):
     """The committed writes of a stream in (after, upto]. One without writes is a heartbeat.
 
     holding   the hash of all that chooses the rows of the stream, such as its namespaces
@@ -116,7 +129,7 @@ class Delta(ArrayStruct, frozen=True):
         return self.upto if self.start is None else self.start
 
 
-class RangeDelta(ArrayStruct, frozen=True):
+class RangeDelta(_Growing, frozen=True):
     """A part of a snapshot: the rows of a stream with keys in (after, upto], at a position.
 
     None is the start or the end of all keys. The range has `rows`, and the rows of the runs whose
@@ -134,17 +147,21 @@ class RangeDelta(ArrayStruct, frozen=True):
 
 
 class EdgeCertificate(ArrayStruct, frozen=True):
-    """Says that an edge may get a stream. A revocation after `position` makes it void."""
+    """Says that an edge may get a stream. A revocation after `position` makes it void.
+
+    It names the stream, because a right that an edge does not know may add namespaces to it.
+    """
 
     name: EdgeName
     public_key: Key32
     site: EdgeName
+    stream: Annotated[StreamId, exact_length(ID_BYTES)]
     rights: Rights
     position: VersionField
     issued_ms: _Milliseconds
 
 
-class EdgeReport(ArrayStruct, frozen=True):
+class EdgeReport(_Growing, frozen=True):
     """What an edge says about itself. `instance` is random for each start of its process.
 
     `key` is the signing key that it trusts. `holding` and `digest` are those of its store, as in a
@@ -165,9 +182,11 @@ class EdgeReport(ArrayStruct, frozen=True):
     holding: Annotated[bytes, length(0, HOLDING_BYTES)] = b""
     digest: Count = 0
     fetching: Fetching = Fetching()
-    newest_cluster_version: VersionNumber = 1
-    edge_protocol: VersionNumber = 1
+    newest_cluster_version: _ClusterVersion = 1
+    edge_protocol: _Protocol = 1
 
+
+SignedDocument = Delta | RangeDelta | EdgeCertificate | EdgeReport
 
 BEYOND_FORK: Final = "the cluster has begun the epoch"  # the start of such an edge's `problem`
 DISK_FULL: Final = "the disk is too full for new writes"  # likewise
@@ -176,15 +195,19 @@ DISK_FULL: Final = "the disk is too full for new writes"  # likewise
 # --- opening and closing a link
 
 
-class Challenge(ArrayStruct, frozen=True, tag=1):
+class UnknownMessage(_Growing, frozen=True, tag=0):
+    """Stands for each message of a later release whose tag this one does not know."""
+
+
+class Challenge(_Growing, frozen=True, tag=1):
     """The first message, from the end that has accepted the connection.
 
-    `proof` is its signature of its TLS key. A member signs with the cluster's key, and sends
-    `keys`. An edge signs with its own key, and sends its `certificate`.
+    `proof` is its signature of its TLS key and `protocols`. A member signs with the cluster's key,
+    and sends `keys`. An edge signs with its own key, and sends its `certificate`.
     `withholds_keys` only explains a proof that the edge cannot verify [E8].
     """
 
-    wire_version: Count
+    protocols: _Protocols
     cluster: Annotated[bytes, exact_length(ID_BYTES)]
     name: _Label
     nonce: Annotated[bytes, exact_length(NONCE_BYTES)]
@@ -194,9 +217,10 @@ class Challenge(ArrayStruct, frozen=True, tag=1):
     withholds_keys: bool = False
 
 
-class EdgeProof(ArrayStruct, frozen=True, tag=2):
-    """The answer of the edge that has dialled: its signature of that TLS key and the nonce."""
+class EdgeProof(_Growing, frozen=True, tag=2):
+    """The answer of the edge that has dialled. It signs that TLS key, the nonce and `protocols`."""
 
+    protocols: _Protocols
     name: EdgeName
     proof: Signature
     url: Url
@@ -208,11 +232,11 @@ class EdgeProof(ArrayStruct, frozen=True, tag=2):
         return self.url if _MESH_URL.fullmatch(self.url) else ""
 
 
-class Renew(ArrayStruct, frozen=True, tag=3):
+class Renew(_Growing, frozen=True, tag=3):
     """Ask a member for another Renewal."""
 
 
-class Renewal(ArrayStruct, frozen=True, tag=4):
+class Renewal(_Growing, frozen=True, tag=4):
     """A member's answer to an EdgeProof or a Renew. `mono_ns` is its monotonic clock.
 
     `rewind` is the version of an administrator's permission to go back to this epoch.
@@ -229,7 +253,7 @@ class Renewal(ArrayStruct, frozen=True, tag=4):
     forget_after_s: Count = 0
 
 
-class Goodbye(ArrayStruct, frozen=True, tag=5):
+class Goodbye(_Growing, frozen=True, tag=5):
     """The last message of a link. `code` is one of those below, or ""."""
 
     code: _Label
@@ -242,7 +266,7 @@ NOT_ADMITTED: Final = "not_admitted"  # from a member: the cluster has no such e
 # --- the tree
 
 
-class Graft(ArrayStruct, frozen=True, tag=6):
+class Graft(_Growing, frozen=True, tag=6):
     """Send the deltas after a position, and then each new one. None: only the new ones.
 
     With `is_once`, a member sends one delta, and changes no subscription.
@@ -252,27 +276,27 @@ class Graft(ArrayStruct, frozen=True, tag=6):
     is_once: bool = False
 
 
-class Prune(ArrayStruct, frozen=True, tag=7):
+class Prune(_Growing, frozen=True, tag=7):
     """Send no more deltas."""
 
 
-class Push(ArrayStruct, frozen=True, tag=8):
+class Push(_Growing, frozen=True, tag=8):
     """A signed Delta. A host may drop it if the link is congested: the receiver sees the gap."""
 
     signed: bytes
 
 
-class More(ArrayStruct, frozen=True, tag=9):
+class More(_Growing, frozen=True, tag=9):
     """The answer to the Graft at `after` was cut off. The receiver grafts again when it can."""
 
     after: VersionField | None = None
 
 
-class Lacks(ArrayStruct, frozen=True, tag=10):
+class Lacks(_Growing, frozen=True, tag=10):
     """The sender has no deltas that continue from the position of a Graft."""
 
 
-class Announce(ArrayStruct, frozen=True, tag=11):
+class Announce(_Growing, frozen=True, tag=11):
     """The position of the sender's last delta with writes, and its place in the tree.
 
     `root` is the edge that gets the sender's deltas from a member, `hops` links away. It is None
@@ -284,17 +308,17 @@ class Announce(ArrayStruct, frozen=True, tag=11):
     hops: _Hops
 
 
-class PassReport(ArrayStruct, frozen=True, tag=12):
+class PassReport(_Growing, frozen=True, tag=12):
     """A signed EdgeReport on its way up the tree."""
 
-    signed: _Small
+    signed: _SignedReport
     hops: _Hops = 0
 
 
 # --- snapshots and large values
 
 
-class PartRequest(ArrayStruct, frozen=True, tag=13):
+class PartRequest(_Growing, frozen=True, tag=13):
     """Ask for the RangeDelta after a key, at the position `least` or a later one."""
 
     after: _RowKey | None
@@ -306,7 +330,7 @@ class PartRequest(ArrayStruct, frozen=True, tag=13):
         return Part(signed, self.after is None or self.after[0] == SYSTEM_NAMESPACE)
 
 
-class Part(ArrayStruct, frozen=True, tag=14):
+class Part(_Growing, frozen=True, tag=14):
     """A signed RangeDelta. It is empty if the sender cannot serve the request now.
 
     `has_system_rows` is set if its range begins among the system rows. It only chooses the lane.
@@ -316,7 +340,7 @@ class Part(ArrayStruct, frozen=True, tag=14):
     has_system_rows: bool = False
 
 
-class SliceRequest(ArrayStruct, frozen=True, tag=15):
+class SliceRequest(_Growing, frozen=True, tag=15):
     """Ask for a slice of a chunk. The row must list it: a chunk id alone gives no access.
 
     request    the answer repeats it. It is 0 if the store of the sender wants the chunk
@@ -334,7 +358,7 @@ class SliceRequest(ArrayStruct, frozen=True, tag=15):
     is_first: bool = False
 
 
-class Slice(ArrayStruct, frozen=True, tag=16):
+class Slice(_Growing, frozen=True, tag=16):
     """Bytes of a chunk of `total_bytes`. `data` is empty if the sender lacks the chunk.
 
     Without a `refusal`, it may have it soon. `replaced_at` is a position without the row.
@@ -352,7 +376,7 @@ class Slice(ArrayStruct, frozen=True, tag=16):
 # --- writes, only between an edge and a member
 
 
-class WriteRequest(ArrayStruct, frozen=True, tag=17):
+class WriteRequest(_Growing, frozen=True, tag=17):
     """A write with the text of its caller's token. Without operations, it is a linearizable read.
 
     `operations` is CBOR (`wire/operation_codec.py`). `deadline_ns` is on the member's clock.
@@ -362,10 +386,10 @@ class WriteRequest(ArrayStruct, frozen=True, tag=17):
     deadline_ns: Count
     operations: bytes
     acknowledge: Acknowledge
-    token: _Small
+    token: _Token
 
 
-class UploadChunk(ArrayStruct, frozen=True, tag=18):
+class UploadChunk(_Growing, frozen=True, tag=18):
     """A chunk of a large value that a later WriteRequest will list."""
 
     request: Count
@@ -373,13 +397,13 @@ class UploadChunk(ArrayStruct, frozen=True, tag=18):
     content: Annotated[bytes, length(1, CHUNK_BYTES)]
 
 
-class UploadEnd(ArrayStruct, frozen=True, tag=19):
+class UploadEnd(_Growing, frozen=True, tag=19):
     """The chunks of an upload are no longer needed."""
 
     upload: Count
 
 
-class WriteResponse(ArrayStruct, frozen=True, tag=20):
+class WriteResponse(_Growing, frozen=True, tag=20):
     """The outcome of a WriteRequest or an UploadChunk, in CBOR.
 
     With `is_write_only`, the edge holds no namespace of the write, so it will never show it.
@@ -393,13 +417,13 @@ class WriteResponse(ArrayStruct, frozen=True, tag=20):
 # --- thin lines
 
 
-class Busy(ArrayStruct, frozen=True, tag=30):
+class Busy(_Growing, frozen=True, tag=30):
     """From a relay: a message has been arriving at its site for this long. It is only a hint."""
 
     arriving_ms: _Milliseconds
 
 
-class Fragment(ArrayStruct, frozen=True, tag=31):
+class Fragment(_Growing, frozen=True, tag=31):
     """The next bytes of a message in a lane. An empty last fragment withdraws the message."""
 
     lane: Annotated[int, between(0, 3)]
@@ -407,7 +431,7 @@ class Fragment(ArrayStruct, frozen=True, tag=31):
     is_last: bool
 
 
-class Confirm(ArrayStruct, frozen=True, tag=32):
+class Confirm(_Growing, frozen=True, tag=32):
     """The next Fragment has arrived."""
 
 
@@ -433,10 +457,19 @@ EdgeMessage = (
     | UploadEnd
     | WriteResponse
     | Busy
+    | UnknownMessage
 )
 EdgeFrame = EdgeMessage | Fragment | Confirm
+_TAGS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(EdgeFrame))
 
-encode: Final = msgspec.msgpack.Encoder().encode  # a message, or the body of a signed document
+
+class _Tagged(_Growing, frozen=True):
+    """The start of any frame."""
+
+    tag: Count
+
+
+encode: Final = msgspec.msgpack.Encoder().encode  # a message
 _decoder: Final = cache(msgspec.msgpack.Decoder)
 
 
@@ -451,27 +484,48 @@ def _decode(data: bytes, kind: object) -> object:
         raise RemoteProtocolError(f"a message is invalid: {str(error)[:200]!a}") from error
 
 
+def _decode_on_link(data: bytes, union: object) -> object:
+    try:
+        return _decode(data, union)
+    except RemoteProtocolError:
+        if cast("_Tagged", _decode(data, _Tagged)).tag in _TAGS:
+            raise
+    return UnknownMessage()
+
+
 def decode_frame(data: bytes) -> EdgeFrame:
     """Decode one websocket message."""
-    return cast("EdgeFrame", _decode(data, EdgeFrame))
+    return cast("EdgeFrame", _decode_on_link(data, EdgeFrame))
 
 
 def decode_message(data: bytes) -> EdgeMessage:
     """Decode one message."""
-    return cast("EdgeMessage", _decode(data, EdgeMessage))
+    return cast("EdgeMessage", _decode_on_link(data, EdgeMessage))
+
+
+def encode_body(document: SignedDocument) -> bytes:
+    """Return the body of a document, which its author then signs.
+
+    It has the oldest protocol of this release, because it may be passed on to any edge.
+    """
+    content = encode(document)
+    is_packed = isinstance(document, Delta | RangeDelta)
+    return bytes([EDGE_PROTOCOLS.oldest]) + (pack(content) if is_packed else content)
 
 
 def decode_signed(signed: bytes, kind: type[_T]) -> _T:
     """Decode the body of a signed document. The caller must check the signature."""
-    body = signed[SIGNATURE_BYTES:]
-    return cast("_T", _decode(unpack(body) if kind in (Delta, RangeDelta) else body, kind))
-
-
-def encode_packed(document: Delta | RangeDelta) -> bytes:
-    """Encode and compress the body of a delta or a part, which a member then signs."""
-    return pack(encode(document))
+    protocol, content = signed[SIGNATURE_BYTES:_CONTENT_AT], signed[_CONTENT_AT:]
+    if protocol in (b"", b"\0"):
+        raise RemoteProtocolError("a signed document names no edge protocol")
+    if protocol[0] > EDGE_PROTOCOLS.newest:
+        raise RemoteProtocolError(
+            f"a signed document has edge protocol {protocol[0]}, and kvp2p {__version__} supports "
+            f"{EDGE_PROTOCOLS}; upgrade the node that has received it"
+        )
+    return cast("_T", _decode(unpack(content) if kind in (Delta, RangeDelta) else content, kind))
 
 
 def decoded_bytes(signed: bytes) -> int:
     """Return the size of a signed delta or part without compression."""
-    return SIGNATURE_BYTES + unpacked_bytes(memoryview(signed)[SIGNATURE_BYTES:])
+    return _CONTENT_AT + unpacked_bytes(memoryview(signed)[_CONTENT_AT:])

@@ -1,6 +1,6 @@
 """Compression of deltas and of the parts of snapshots.
 
-Decides: which of them are compressed, and the layout of the compressed body.
+Decides: which of them are compressed, and the layout of their compressed content.
 Keeps true
 * A member compresses a body once, and signs the result. So relays pass on the same bytes, and an
   edge checks the signature before it unpacks anything.

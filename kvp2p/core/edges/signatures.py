@@ -27,6 +27,9 @@ from kvp2p.core.ids import ClusterId
 from kvp2p.core.limits import SIGNING_KEYS_MAX
 
 SIGNATURE_BYTES: Final = 64
+# A succession cannot be signed again, because its old key is gone. So its format never changes. A
+# later protocol would add another kind, in a further field of the Challenge.
+_SUCCESSION_PROTOCOL: Final = b"\x01"
 
 
 class Purpose(StrEnum):
@@ -123,4 +126,5 @@ def newest_key(cluster: ClusterId, known: Succession, keys: Sequence[Succession]
 
 
 def _succession(cluster: ClusterId, generation: int, public_key: bytes) -> bytes:
-    return context(Purpose.SUCCESSION, cluster, generation.to_bytes(8, "big") + public_key)
+    subject = _SUCCESSION_PROTOCOL + generation.to_bytes(8, "big") + public_key
+    return context(Purpose.SUCCESSION, cluster, subject)

@@ -8,6 +8,8 @@
 Decides: these two messages, and which way a relay uses. A *way* is the mesh URL of a member, or of
 the next relay.
 Keeps true
+* E12: both ends ignore unknown headers. `KV-Tunnel` is the version that a relay needs for the
+  request. It is not the edge protocol, because a relay only copies bytes.
 * The dialler cannot name a target. So a relay is no proxy to other hosts.
 * E4: a relay only sees encrypted bytes.
 * I9: the number of tunnels, their idle time and the relays in a row are limited. When all places
@@ -36,6 +38,7 @@ from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
 from kvp2p.net.edges.proxy import ANSWER_BYTES_MAX, Proxy, proxy_for
 from kvp2p.net.link_security import place_in
 from kvp2p.net.tcp import TcpSockets, TcpStream
+from kvp2p.version import __version__
 
 Ways = Callable[[], Sequence[tuple[str, bool]]]  # mesh URLs, each with `is_tunnel`
 
@@ -47,10 +50,12 @@ _PROXY_SECONDS: Final = 9.0  # less than the dialler waits, so that the reason n
 _NEXT_WAY_SECONDS: Final = 0.5  # after this time, a relay also tries its next way; guess
 _NEW_SECONDS: Final = 10.0  # by default, a member waits 5 s for a hello, and 5 s for the rest
 _CLOSING_SECONDS: Final = 5.0  # for the dialler's last message, after the member has closed
-_HEAD_BYTES_MAX: Final = 512
-_REQUEST: Final = b"CONNECT member HTTP/1.1\r\nMax-Forwards: %d\r\n\r\n"
-_REQUEST_FORM: Final = re.compile(_REQUEST.replace(b".", rb"\.").replace(b"%d", rb"(\d{1,3})"))
-_OPENED: Final = b"HTTP/1.1 200 OK\r\n\r\n"
+_HEAD_BYTES_MAX: Final = 2_048
+_TUNNEL_VERSION: Final = 1
+_REQUEST: Final = b"CONNECT member HTTP/1.1\r\n"
+_HEADERS: Final = b"KV-Tunnel: %d\r\nMax-Forwards: %d\r\n\r\n"
+_NUMERIC_HEADER: Final = re.compile(rb"^([\w-]+): *(\d{1,3})\r$", re.MULTILINE)
+_OPENED: Final = b"HTTP/1.1 200 OK\r\n"
 _REFUSED: Final = b"HTTP/1.1 503 "
 _BUSY: Final = b"HTTP/1.1 429 "
 _BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
@@ -132,13 +137,14 @@ async def _connect_through(
 
 async def _ask(stream: trio.SocketStream, hops: int) -> None:
     with suppress(*_BROKEN):  # the next call reports it
-        await stream.send_all(_REQUEST % hops)
+        await stream.send_all(_REQUEST + _HEADERS % (_TUNNEL_VERSION, hops))
     answer = await _read_head(stream)
     for status, error in ((_REFUSED, LinkClosed), (_BUSY, RelayBusy)):
         if answer.startswith(status):
-            reason = re.sub(rb"[^ -~]", b"", answer.removeprefix(status)).decode()
+            line, _, _ = answer.removeprefix(status).partition(b"\r\n")
+            reason = re.sub(rb"[^ -~]", b"", line).decode()
             raise error(f"the relay opens no tunnel: {reason}")
-    if answer != _OPENED:
+    if not (answer.startswith(_OPENED) and answer.endswith(b"\r\n\r\n")):
         raise LinkClosed("it opens no tunnel; only the mesh port of an edge does")
 
 
@@ -175,10 +181,20 @@ class Tunnels:
     @staticmethod
     async def read_request(stream: trio.SocketStream) -> int:
         """Read a CONNECT, and return its limit of relays. Raises LinkClosed for other requests."""
-        request = _REQUEST_FORM.fullmatch(await _read_head(stream))
-        if request is None:
+        head = await _read_head(stream)
+        numbers = {name.lower(): int(number) for name, number in _NUMERIC_HEADER.findall(head)}
+        version, hops = numbers.get(b"kv-tunnel"), numbers.get(b"max-forwards")
+        is_request = head.startswith(_REQUEST) and head.endswith(b"\r\n\r\n")
+        if is_request and version and version > _TUNNEL_VERSION:
+            reason = (
+                f"the request has tunnel version {version}, and kvp2p {__version__} supports "
+                f"{_TUNNEL_VERSION}; upgrade kvp2p on the relay"
+            )
+            await _refuse(stream, _REFUSED, reason)
+            raise LinkClosed(reason)
+        if not (is_request and version) or hops is None:
             raise LinkClosed("the request for a tunnel is invalid")
-        return min(int(request[1]), TUNNEL_HOPS_MAX)
+        return min(hops, TUNNEL_HOPS_MAX)
 
     async def serve(self, stream: trio.SocketStream, hops: int, address: str) -> None:
         """Answer a request, and copy bytes until one end closes. The caller closes `stream`."""
@@ -199,7 +215,7 @@ class Tunnels:
             await _refuse(stream, _BUSY if isinstance(error, RelayBusy) else _REFUSED, str(error))
             return
         async with TcpStream(stream) as near, TcpStream(onward) as far:
-            near.send_nowait(_OPENED)  # a new socket has room for it
+            near.send_nowait(_OPENED + b"\r\n")  # a new socket has room for it
             await _copy_both(near, far)
 
     async def _open_onward(self, hops: int) -> trio.SocketStream:

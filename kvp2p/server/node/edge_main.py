@@ -244,6 +244,7 @@ class Reports:
             disk_full=state.disk_full_reason,
             problems=[
                 *filter(None, [machine.link_problem()]),
+                *machine.version_problems(),
                 *status.skew_problem(skew_ms, self._config.replication),
             ],
             lag_ms=machine.lag_ms(),

@@ -45,6 +45,7 @@ from kvp2p.net.edges.tunnels import open_way
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import edge_client_context
 from kvp2p.store.reads.replica import Replica
+from kvp2p.version import EDGE_PROTOCOLS
 from scripts.programs.bench.results import CannotMeasure
 
 _RECEIVE_BYTES = 65_536
@@ -150,7 +151,7 @@ class BareEdges:
             for edge in list(self.edges):
                 await trio.sleep(REPORT_NS / 1e9 / len(self.edges))
                 if edge.head is not None and self.latest is not None:
-                    body = messages.encode(
+                    body = messages.encode_body(
                         messages.EdgeReport(
                             name=edge.name,
                             instance=bytes(4),
@@ -220,11 +221,13 @@ class BareEdges:
     def _on_message(self, edge: BareEdge, message: EdgeMessage) -> None:
         edge.inbox.append(message)
         if isinstance(message, messages.Challenge):
-            covered = listener_context(self._cluster, edge.tls_key)
+            covered = listener_context(self._cluster, edge.tls_key, message.protocols)
             if not is_signed(self.signing_key.public_key, covered, message.proof):
                 raise CannotMeasure("the proof of the member is invalid")
-            proof = edge.key.sign(dialler_context(self._cluster, edge.tls_key, message.nonce))
-            self.send(edge, messages.EdgeProof(edge.name, proof, ""))
+            proof = edge.key.sign(
+                dialler_context(self._cluster, edge.tls_key, message.nonce, EDGE_PROTOCOLS)
+            )
+            self.send(edge, messages.EdgeProof(EDGE_PROTOCOLS, edge.name, proof, ""))
         elif isinstance(message, messages.Renewal):
             self.send(edge, messages.Graft(None))
 

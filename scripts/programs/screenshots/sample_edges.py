@@ -109,7 +109,7 @@ async def _report(node: Node, edges: Sequence[SampleEdge], instance: bytes) -> N
                     shown, digest = shown_by_member(txn), state_digest(txn, holding.namespaces)
                 for edge in some:
                     key = edge.key or links.signing_key.id
-                    body = messages.encode(
+                    body = messages.encode_body(
                         messages.EdgeReport(
                             name=edge.name,
                             instance=instance,

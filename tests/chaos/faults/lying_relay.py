@@ -23,7 +23,14 @@ from msgspec import structs
 from kvp2p.core.data.row import Kind, encode_row, row_version
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.events import Arrived, CloseLink, Dial, Transmit
-from kvp2p.core.edges.messages import Announce, Delta, EdgeMessage, Push, decode_signed, encode
+from kvp2p.core.edges.messages import (
+    Announce,
+    Delta,
+    EdgeMessage,
+    Push,
+    decode_signed,
+    encode_body,
+)
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.net.clocks import WallClock
@@ -120,7 +127,7 @@ def _forge(liar: LyingLinks, push: Push | None) -> Sequence[EdgeMessage]:
         (namespace, key, encode_row(Kind.VALUE, b"forged", None, 0, row_version(row)), position)
         for namespace, key, row, position in delta.writes
     )
-    body = encode(structs.replace(delta, writes=writes))
+    body = encode_body(structs.replace(delta, writes=writes))
     signed = push.signed[:SIGNATURE_BYTES] + body, state.private_key.sign(state.delta_context, body)
     return [Push(random.choice(signed)) if writes else push]
 

@@ -27,6 +27,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
 from kvp2p.core.state.apply import apply_batch, write_alone
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.core.state.store_port import Identity
+from kvp2p.version import EDGE_PROTOCOLS
 from tests.core.edges.world import (
     ACCOUNT,
     CLUSTER,
@@ -174,7 +175,9 @@ def test_stolen_edge_that_ignores_the_proof_gets_nothing_before_the_adoption() -
     edge = world.add_edge("till")
     restored = Restored(world)
     raw = world.raw(restored)
-    covered = dialler_context(CLUSTER, restored.tls_key, raw.got(Challenge)[0].nonce)
-    raw.send(-1, EdgeProof(edge.name, PrivateKey(edge.secret).sign(covered), ""))
+    covered = dialler_context(
+        CLUSTER, restored.tls_key, raw.got(Challenge)[0].nonce, EDGE_PROTOCOLS
+    )
+    raw.send(-1, EdgeProof(EDGE_PROTOCOLS, edge.name, PrivateKey(edge.secret).sign(covered), ""))
     world.run(0.05)
     assert raw.received[1:] == [Goodbye("", "this edge waits for `kvp2p edge adopt`")]

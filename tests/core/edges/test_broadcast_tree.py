@@ -21,6 +21,7 @@ from kvp2p.core.edges.messages import (
     Push,
     decode_signed,
     encode,
+    encode_body,
 )
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, Version
@@ -357,7 +358,9 @@ def test_delta_of_another_epoch_changes_nothing() -> None:
     liar, victim = world.add_site(2)
     delta = structs.replace(decode_signed(victim.got(Push)[-1].signed, Delta), epoch=b"else")
     covered = context(Purpose.DELTA, CLUSTER, stream_of(["menu*"]))
-    signed = world.key.sign(covered, encode(structs.replace(delta, start=delta.upto, upto=FAR)))
+    signed = world.key.sign(
+        covered, encode_body(structs.replace(delta, start=delta.upto, upto=FAR))
+    )
     liar.send(liar.link_to(victim), Push(signed))
     world.run(0.1)
     assert victim.machine.state.head < FAR

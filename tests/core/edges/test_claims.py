@@ -3,7 +3,7 @@
 import pytest
 from msgspec import structs
 
-from kvp2p.core.edges.messages import Goodbye, PassReport, encode
+from kvp2p.core.edges.messages import Goodbye, PassReport, encode_body
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from tests.core.edges.world import CLUSTER, World
 
@@ -54,7 +54,7 @@ def test_report_with_an_invalid_text_is_dropped(field: str, text: str, is_valid:
     edge, contacts = world.add_edge("till"), world.member.machine.contacts
     world.run(5)
     lie = structs.replace(contacts["till"].report, clock_ms=world.now().wall_ms, **{field: text})
-    signed = PrivateKey(edge.secret).sign(context(Purpose.REPORT, CLUSTER), encode(lie))
+    signed = PrivateKey(edge.secret).sign(context(Purpose.REPORT, CLUSTER), encode_body(lie))
     edge.send(edge.link_to(world.member), PassReport(signed))
     world.run(1)
     assert (contacts["till"].report == lie) == is_valid

@@ -28,6 +28,7 @@ from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
 from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
 from kvp2p.core.state.batches import ForkBatch
+from kvp2p.version import EDGE_PROTOCOLS
 from tests.core.edges.world import (
     CLUSTER,
     MENU,
@@ -46,9 +47,12 @@ NEW_EPOCH = EpochId(b"next")
 def pose_as(world: World, target: Node, edge: EdgeNode, secret: bytes | None = None) -> Node:
     """Dial a node with the certificate of an edge, and with its key or another one."""
     raw = world.raw(target)
-    covered = dialler_context(CLUSTER, target.tls_key, raw.got(Challenge)[0].nonce)
+    covered = dialler_context(CLUSTER, target.tls_key, raw.got(Challenge)[0].nonce, EDGE_PROTOCOLS)
     proof = PrivateKey(secret or edge.secret).sign(covered)
-    raw.send(-1, EdgeProof(edge.name, proof, "", edge.machine.state.enrolment.certificate))
+    raw.send(
+        -1,
+        EdgeProof(EDGE_PROTOCOLS, edge.name, proof, "", edge.machine.state.enrolment.certificate),
+    )
     world.run(0.05)
     return raw
 
@@ -96,8 +100,8 @@ def test_proof_for_the_tls_key_of_a_relay_is_worthless_at_a_member() -> None:
     world = World()
     edge = world.add_edge("till")
     raw = world.raw(world.member)
-    covered = dialler_context(CLUSTER, edge.tls_key, raw.got(Challenge)[0].nonce)
-    raw.send(-1, EdgeProof("till", PrivateKey(edge.secret).sign(covered), ""))
+    covered = dialler_context(CLUSTER, edge.tls_key, raw.got(Challenge)[0].nonce, EDGE_PROTOCOLS)
+    raw.send(-1, EdgeProof(EDGE_PROTOCOLS, "till", PrivateKey(edge.secret).sign(covered), ""))
     world.run(0.1)
     assert refusal(raw)
 
@@ -106,7 +110,7 @@ def test_proof_for_the_tls_key_of_a_relay_is_worthless_at_a_member() -> None:
     ("change", "expected"),
     [
         ({"cluster": bytes(16)}, "another cluster"),
-        ({"wire_version": 9}, "wire version 9"),
+        ({"protocols": (1, 9)}, "not proved that it is a member"),
         ({"proof": bytes(64)}, "not proved that it is a member"),
         ({"certificate": b"of an edge"}, "belongs to an edge"),
     ],

@@ -31,6 +31,7 @@ from kvp2p.core.edges.publisher.open_streams import TURN_DELTAS, TURN_HEARTBEATS
 from kvp2p.core.edges.publisher.streams import cut_delta, holding_of, read_log
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Now
+from kvp2p.version import EDGE_PROTOCOLS
 from tests.core.edges.test_transfers import fill
 from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, World
 
@@ -87,8 +88,10 @@ class Chain:
         edge.stop()
         challenge = self.handle(events.LinkOpened(index, b"t" * 32))[-1].message
         assert isinstance(challenge, Challenge)
-        proof = PrivateKey(edge.secret).sign(dialler_context(CLUSTER, b"t" * 32, challenge.nonce))
-        self.handle(events.Arrived(index, EdgeProof(edge.name, proof, "")))
+        proof = PrivateKey(edge.secret).sign(
+            dialler_context(CLUSTER, b"t" * 32, challenge.nonce, EDGE_PROTOCOLS)
+        )
+        self.handle(events.Arrived(index, EdgeProof(EDGE_PROTOCOLS, edge.name, proof, "")))
         self.handle(events.Arrived(index, Graft(None)))
         self.settle()
 

@@ -22,6 +22,8 @@ from scripts.programs.bench.edges.costs import prices
 from tests.core.edges.world import MENU, World
 from tests.simulator.world.virtual_time import SECOND
 
+HEAD = bytes(64) + b"\1"  # a signature, and the protocol
+
 
 def declaring(size: int, content: bytes) -> bytes:
     return b"\xc1" + size.to_bytes(3, "big") + zlib.compress(content, wbits=-15)
@@ -50,7 +52,7 @@ def test_delta_is_compressed_but_the_write_with_its_token_is_not() -> None:
 @pytest.mark.parametrize("body", [b"\x90", bytes(512), b"\x90" + Random(0).randbytes(5_000)])
 def test_small_or_random_body_is_sent_as_it_is(body: bytes) -> None:
     assert pack(body) == unpack(body) == body
-    assert decoded_bytes(bytes(64) + body) == 64 + len(body)
+    assert decoded_bytes(HEAD + body) == len(HEAD + body)
 
 
 @pytest.mark.parametrize(
@@ -72,13 +74,13 @@ def test_invalid_packed_body_is_rejected(body: bytes, problem: str) -> None:
 
 def test_what_an_edge_signs_is_never_unpacked() -> None:
     with pytest.raises(RemoteProtocolError, match="a message is invalid"):
-        decode_signed(bytes(64) + declaring(10, bytes(10**6)), EdgeReport)
+        decode_signed(HEAD + declaring(10, bytes(10**6)), EdgeReport)
 
 
 def test_signature_is_checked_before_a_delta_is_unpacked() -> None:
     world = World()
     liar, victim = world.add_site(2)
-    liar.send(liar.link_to(victim), Push(bytes(64) + declaring(10, bytes(10**6))))
+    liar.send(liar.link_to(victim), Push(HEAD + declaring(10, bytes(10**6))))
     world.run(0.1)
     assert "invalid signature" in str(victim.noticed("edge_link_rejected")[0].fields["reason"])
 

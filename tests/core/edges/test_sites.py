@@ -26,6 +26,7 @@ from kvp2p.core.edges.messages import (
     Slice,
     SliceRequest,
     encode,
+    encode_body,
 )
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
@@ -232,7 +233,7 @@ def test_edge_that_only_another_epoch_has_admitted_gets_no_link() -> None:
     own = other.machine.state.certificate
     assert own is not None
     foreign = structs.replace(own, position=make_version(9, Stamp(1), EpochId(b"else")))
-    signed = world.key.sign(context(Purpose.CERTIFICATE, CLUSTER), encode(foreign))
+    signed = world.key.sign(context(Purpose.CERTIFICATE, CLUSTER), encode_body(foreign))
     other.machine.state.use(structs.replace(other.machine.state.enrolment, certificate=signed))
     assert "different epochs" in refusal(pose_as(world, root, other))
 

@@ -37,6 +37,7 @@ from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, STAMP_MAX
 from kvp2p.core.state.apply import current_ms_of
 from kvp2p.core.state.batches import ApplyBatch, PurgeLimits
 from kvp2p.core.state.judge import WriteGroup, judge
+from kvp2p.version import EDGE_PROTOCOLS
 from tests.core.edges.test_transfers import fill, trim_log
 from tests.core.edges.world import (
     ACCOUNT,
@@ -307,8 +308,10 @@ def test_member_with_uncovered_rows_serves_no_log_and_no_parts() -> None:
     raw = world.raw(world.member)
     with world.store.write() as txn:
         txn.set_uncovered(moved_version(version, 2**40))
-    covered = dialler_context(CLUSTER, world.member.tls_key, raw.got(Challenge)[0].nonce)
-    raw.send(-1, EdgeProof("till", PrivateKey(edge.secret).sign(covered), ""))
+    covered = dialler_context(
+        CLUSTER, world.member.tls_key, raw.got(Challenge)[0].nonce, EDGE_PROTOCOLS
+    )
+    raw.send(-1, EdgeProof(EDGE_PROTOCOLS, "till", PrivateKey(edge.secret).sign(covered), ""))
     edge.send(edge.link_to(world.member), PartRequest(None, old))
     world.run(0.05)
     assert edge.got(Part)[-1].signed == b""

@@ -27,6 +27,7 @@ from kvp2p.core.edges.messages import (
     Slice,
     SliceRequest,
     encode,
+    encode_body,
 )
 from kvp2p.core.edges.packing import unpack
 from kvp2p.core.edges.signatures import Purpose, context
@@ -360,7 +361,7 @@ def send_empty_parts(world: World, liar: EdgeNode, step: int = 0) -> None:
             upto=upto,
             rows=(),
         )
-        return Part(world.key.sign(context(Purpose.PART, CLUSTER, state.stream), encode(part)))
+        return Part(world.key.sign(context(Purpose.PART, CLUSTER, state.stream), encode_body(part)))
 
     liar.filter = empty
 

@@ -32,7 +32,9 @@ class Format(NamedTuple):
 
 def signed(kind: type) -> Format:
     return Format(
-        (kind,), edges.encode, lambda body: edges.decode_signed(bytes(SIGNATURE_BYTES) + body, kind)
+        (kind,),
+        edges.encode_body,
+        lambda body: edges.decode_signed(bytes(SIGNATURE_BYTES) + body, kind),
     )
 
 

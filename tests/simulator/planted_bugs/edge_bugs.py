@@ -16,7 +16,14 @@ from kvp2p.core.edges.events import (
     PublisherEffect,
     PublisherEvent,
 )
-from kvp2p.core.edges.messages import Delta, Push, Slice, WriteRequest, decode_signed, encode
+from kvp2p.core.edges.messages import (
+    Delta,
+    Push,
+    Slice,
+    WriteRequest,
+    decode_signed,
+    encode_body,
+)
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
@@ -37,7 +44,9 @@ class _TakesAnyDelta(EdgeHost):
                 delta = self.change(decode_signed(event.message.signed, Delta))
             except RemoteProtocolError:
                 return super()._handle(event)
-            signed = PrivateKey(CLUSTER_KEY, bytes(32)).sign(state.delta_context, encode(delta))
+            signed = PrivateKey(CLUSTER_KEY, bytes(32)).sign(
+                state.delta_context, encode_body(delta)
+            )
             event = Arrived(event.link, Push(signed))
         return super()._handle(event)
 

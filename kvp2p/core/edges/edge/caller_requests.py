@@ -52,6 +52,7 @@ _OPENING_ROUND_TRIPS: Final = 3  # of TCP, TLS and the websocket
 _PULL_NS: Final = 250 * MS  # a caller waits this long for the tree, and then between pulls; guess
 _LEADERLESS_NS: Final = 5_000 * MS  # for a missing leader, an edge changes its member this often
 _SENT_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX * 3 // 8  # of writes, and again of chunks
+_OUTCOME_FIELDS: Final = len(Outcome.__struct_fields__)  # a later release may append others [E12]
 _NOT_CAUGHT_UP: Final = refused(
     "not_caught_up", "this edge does not show all writes up to the requested version yet"
 )
@@ -142,7 +143,8 @@ class CallerRequests:
 
     def on_response(self, link: EdgeLink, response: WriteResponse) -> None:
         state = self.state
-        outcome = decode_outcome(cbor.decode(response.outcome, EDGE_MESSAGE_BYTES_MAX))
+        fields = cbor.decode(response.outcome, EDGE_MESSAGE_BYTES_MAX)
+        outcome = decode_outcome(fields[:_OUTCOME_FIELDS] if type(fields) is list else fields)
         passed = self._passed.get(response.request)
         if passed is None or passed.link is not link:
             return

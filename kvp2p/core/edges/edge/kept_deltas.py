@@ -25,6 +25,7 @@ from kvp2p.core.edges.edge.shared_state import EdgeState
 from kvp2p.core.edges.edge.store import DeltaBatch
 from kvp2p.core.edges.messages import Delta, decode_signed, decoded_bytes
 from kvp2p.core.edges.signatures import is_signed
+from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_ms
 from kvp2p.core.limits import EDGE_CERTIFICATE_MS, EDGE_KEPT_BYTES_MAX, EDGE_WAITING_DELTAS_MAX
 from kvp2p.core.state.store_port import KeptDelta
@@ -47,11 +48,14 @@ class KeptDeltas:
     def _is_of_this_stream(self, newest: KeptDelta) -> bool:
         """One check is enough: the first delta of a chain has removed all others from the store."""
         state = self.state
-        return (
-            newest.upto == state.head
-            and is_signed(state.enrolment.key.public_key, state.delta_context, newest.signed)
-            and decode_signed(newest.signed, Delta).epoch == state.epoch.id
-        )
+        try:
+            return (
+                newest.upto == state.head
+                and is_signed(state.enrolment.key.public_key, state.delta_context, newest.signed)
+                and decode_signed(newest.signed, Delta).epoch == state.epoch.id
+            )
+        except RemoteProtocolError:  # a later release has stored it
+            return False
 
     @property
     def position(self) -> Version:

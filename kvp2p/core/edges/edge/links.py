@@ -29,6 +29,7 @@ from kvp2p.core.edges.connection import (
     Allowance,
     dialler_context,
     listener_context,
+    protocol_mismatch,
 )
 from kvp2p.core.edges.edge.clock import TOLERANCE_MS
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
@@ -102,7 +103,10 @@ class Links:
     """Opens and closes links. `join` has the URLs from the settings: of members or of relays.
 
     `report` sends a report on a link, with a reading of the cluster's clock and a problem.
+    `mismatches` has the errors of dials without a common protocol: by neighbour, or "" for members.
     """
+
+    protocols = EDGE_PROTOCOLS
 
     def __init__(
         self,
@@ -114,6 +118,7 @@ class Links:
     ) -> None:
         self.state = state
         self.ways: list[Way] = []
+        self.mismatches: dict[str, str] = {}
         self._url = url
         self._join = join
         self._failures = ["", ""]  # of the last direct dial, and of the last one through a relay
@@ -444,11 +449,13 @@ class Links:
         if state.certificate is None or state.enrolment.refusal:
             self.close(link, "this edge has no valid certificate")
             return
-        proof = state.private_key.sign(listener_context(state.cluster, link.tls_key))
+        proof = state.private_key.sign(
+            listener_context(state.cluster, link.tls_key, self.protocols)
+        )
         state.send(
             link,
             Challenge(
-                wire_version=EDGE_PROTOCOLS.newest,
+                protocols=self.protocols,
                 cluster=state.cluster,
                 name=state.name,
                 nonce=link.nonce,
@@ -461,12 +468,7 @@ class Links:
         state = self.state
         if challenge.cluster != state.cluster:
             raise RemoteProtocolError("it belongs to another cluster")
-        if challenge.wire_version != EDGE_PROTOCOLS.newest:
-            raise RemoteProtocolError(
-                f"it has wire version {challenge.wire_version}, and this edge "
-                f"{EDGE_PROTOCOLS}; run the same release of kvp2p on both"
-            )
-        covered = listener_context(state.cluster, link.tls_key)
+        covered = listener_context(state.cluster, link.tls_key, challenge.protocols)
         if link.is_member and challenge.certificate:
             # No fault: a member behind NAT may have the same private address in another network.
             self.close(link, "this address belongs to an edge, not to a member")
@@ -481,7 +483,7 @@ class Links:
                 self.close(link, _NOT_ADOPTED)
                 return
             link.name = challenge.name
-            if key != state.enrolment.key:
+            if key != state.enrolment.key and not self._mismatch(link, challenge.protocols):
                 state.notice("signing_key_changed", generation=key.generation)
                 state.use(structs.replace(state.enrolment, key=key, certificate=b""))
                 state.store_enrolment()
@@ -491,15 +493,37 @@ class Links:
             return
         link.nonce = challenge.nonce
         link.renew_sent_ns = state.now_ns
-        proof = state.private_key.sign(dialler_context(state.cluster, link.tls_key, link.nonce))
+        covered = dialler_context(state.cluster, link.tls_key, link.nonce, self.protocols)
+        proof = state.private_key.sign(covered)
         certificate = b"" if link.is_member else state.enrolment.certificate
-        state.send(link, EdgeProof(state.name, proof, self._url, certificate))
+        # Also without a common protocol, so that the other end can log whom that concerns.
+        state.send(link, EdgeProof(self.protocols, state.name, proof, self._url, certificate))
+        peer = "" if link.is_member else link.name
+        self.mismatches.pop(peer, None)
+        mismatch = self._close_on_mismatch(link, challenge.protocols)
+        if mismatch and self._is_dialled(peer):
+            self.mismatches[peer] = mismatch
+
+    def _is_dialled(self, peer: str) -> bool:
+        return not peer or any(known.name == peer for known in self.state.enrolment.neighbours)
+
+    def _mismatch(self, link: EdgeLink, protocols: tuple[int, int]) -> str:
+        return protocol_mismatch((self.state.name, self.protocols), (link.name, protocols))
+
+    def _close_on_mismatch(self, link: EdgeLink, protocols: tuple[int, int]) -> str:
+        """Close a link whose proven other end has no common protocol. Return that error, or ""."""
+        if mismatch := self._mismatch(link, protocols):
+            self.state.notice("edge_protocol_mismatch", "warning", peer=link.name, reason=mismatch)
+            self.close(link, mismatch)
+        return mismatch
 
     def on_proof(self, link: EdgeLink, proof: EdgeProof) -> None:
         state = self.state
-        covered = dialler_context(state.cluster, link.tls_key, link.nonce)
-        if not self._admit(link, proof.certificate, covered, proof.proof):
+        covered = dialler_context(state.cluster, link.tls_key, link.nonce, proof.protocols)
+        is_admitted = self._admit(link, proof.certificate, covered, proof.proof)
+        if not is_admitted or self._close_on_mismatch(link, proof.protocols):
             return
+        self.mismatches.pop(link.name, None)
         accepted = [other for other in state.open_links(to_members=False) if other.number > 0]
         same = [other for other in accepted if other.name == link.name]
         if len(same) > 2:  # a link from before its restart, or a copy of its directory
@@ -539,7 +563,7 @@ class Links:
         own = self.state.certificate
         if own is None or other.name == own.name:
             return "an edge does not link to itself, or without a certificate"
-        if (other.site, other.rights.stream) != (own.site, self.state.stream):
+        if (other.site, other.stream) != (own.site, self.state.stream):
             return "the two edges have different sites or namespaces"
         if version_epoch(other.position) != version_epoch(own.position):
             self.renew_early()  # one epoch may have admitted an edge that the other does not know
@@ -676,6 +700,9 @@ class Links:
             if neighbour.name in self._retries and neighbour in state.enrolment.neighbours
         }
         state.use(structs.replace(state.enrolment, neighbours=kept))
+        self.mismatches = {
+            peer: error for peer, error in self.mismatches.items() if self._is_dialled(peer)
+        }
         self.review()
 
     def has_fresh_clock(self, link: EdgeLink) -> bool:

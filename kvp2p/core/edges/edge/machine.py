@@ -14,7 +14,7 @@ from msgspec import structs
 
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges import messages
-from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, Allowance
+from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, UNKNOWN_MESSAGE, Allowance
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS, Tree
 from kvp2p.core.edges.edge.caller_requests import CallerRequests
 from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
@@ -54,7 +54,7 @@ from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import Random
 from kvp2p.core.state.batches import LogTrim
-from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS, __version__
+from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 _FULL_RETRY_NS: Final = 2_000 * MS  # guess
 _NOT_COMPARED: Final = "it has not finished comparing its rows with those of a member"
@@ -303,6 +303,8 @@ class EdgeMachine:
                 self._on_renewal(link, message)
             case messages.WriteResponse() if link.is_member:
                 self.callers.on_response(link, message)
+            case messages.UnknownMessage():
+                link.allowance.spend(UNKNOWN_MESSAGE, self.state.now_ns)
             case _ if not link.is_member:
                 self._on_request(link, message)
             case _:
@@ -390,6 +392,10 @@ class EdgeMachine:
         failure = self.links.failure
         return "it has no upstream" + (f", and reaches no member ({failure})" if failure else "")
 
+    def version_problems(self) -> list[str]:
+        """Return what fails because this edge, or another node, needs an upgrade."""
+        return list(self.links.mismatches.values())
+
     def _problem(self) -> str:
         # A snapshot waits for as long as a forged position is ahead of the members [E10].
         unfinished = "" if self.state.store.progress.is_complete else _NOT_COMPARED
@@ -440,7 +446,7 @@ class EdgeMachine:
             digest=state.store.digest,
             fetching=self._fetching(),
             newest_cluster_version=CLUSTER_VERSIONS.newest,
-            edge_protocol=EDGE_PROTOCOLS.newest,
+            edge_protocol=self.links.protocols.newest,
         )
         covered = context(Purpose.REPORT, state.cluster)
-        state.send(link, PassReport(state.private_key.sign(covered, messages.encode(report))))
+        state.send(link, PassReport(state.private_key.sign(covered, messages.encode_body(report))))

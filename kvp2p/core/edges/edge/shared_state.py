@@ -13,6 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import structs
+
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import ChunkId
@@ -23,6 +25,7 @@ from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult, EdgeSummary, Enro
 from kvp2p.core.edges.events import EdgeEffect, LinkId, StoreBatch, Transmit
 from kvp2p.core.edges.messages import EdgeCertificate, EdgeMessage, PartRequest, decode_signed
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
+from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, Now, Version
 from kvp2p.core.limits import DAMAGED_CHUNKS_MAX
 from kvp2p.core.member.events import Notice
@@ -134,14 +137,18 @@ class EdgeState:
         self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
         guess_ms = now.wall_ms + summary.clock_offset_ms
         self.clock = EdgeClock(lambda: self.now.uptime_ns // MS, guess_ms, self.current_ms)
-        self.use(summary.enrolment)
+        try:
+            self.use(summary.enrolment)
+        except RemoteProtocolError as error:  # a later release has stored the certificate
+            self.notice("edge_protocol_mismatch", "warning", reason=str(error))
+            self.use(structs.replace(summary.enrolment, certificate=b""))
 
     def use(self, enrolment: Enrolment) -> None:
         """Use another enrolment. The caller stores it."""
         self.enrolment = enrolment
         signed = enrolment.certificate
         self.certificate = decode_signed(signed, EdgeCertificate) if signed else None
-        self.stream = (self.certificate.rights if self.certificate else NO_RIGHTS).stream
+        self.stream = self.certificate.stream if self.certificate else NO_RIGHTS.stream
         self.delta_context = context(Purpose.DELTA, self.cluster, self.stream)
 
     # --- effects

@@ -26,9 +26,11 @@ from kvp2p.core.edges.connection import (
     NEVER,
     REPEATED_REQUEST,
     REPORT_NS,
+    UNKNOWN_MESSAGE,
     Allowance,
     dialler_context,
     listener_context,
+    protocol_mismatch,
 )
 from kvp2p.core.edges.events import (
     Arrived,
@@ -44,7 +46,7 @@ from kvp2p.core.edges.events import (
     Transmit,
     Wake,
 )
-from kvp2p.core.edges.messages import EdgeMessage, Graft, PartRequest, encode
+from kvp2p.core.edges.messages import EdgeMessage, Graft, PartRequest
 from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges, KnownEdge
 from kvp2p.core.edges.publisher.edge_writes import EdgeWrites, LinkWrites
 from kvp2p.core.edges.publisher.open_streams import OpenStreams, Stream
@@ -90,6 +92,8 @@ class _Session:
 
 class PublisherMachine:
     """The publisher of one member. `contacts` has the last report of each edge, by name."""
+
+    protocols = EDGE_PROTOCOLS
 
     def __init__(self, cluster_key: bytes, random: Random) -> None:
         self.directory = Directory()
@@ -156,6 +160,9 @@ class PublisherMachine:
 
     def _send(self, session: _Session, message: EdgeMessage) -> None:
         self._emit(Transmit((session.number,), message))
+
+    def _sign(self, covered: bytes, document: messages.SignedDocument) -> bytes:
+        return self._key.sign(covered, messages.encode_body(document))
 
     def _set_clock(self, clock: MemberClock) -> None:
         back_ms = self._clock.clock_ahead_ms - clock.clock_ahead_ms
@@ -235,22 +242,20 @@ class PublisherMachine:
             written_ms = version_ms(upto)
             lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
         start = None if after == upto else after
-        body = messages.encode_packed(
-            messages.Delta(
-                epoch=txn.epoch.id,
-                holding=stream.holding.digest,
-                start=start,
-                upto=upto,
-                clock_ms=clock_ms,
-                lag_ms=lag_ms,
-                writes=changes.writes,
-                purge=changes.purge,
-                digest=digest,
-                call=self._calls.call_for(stream.holding.namespaces),
-            )
+        delta = messages.Delta(
+            epoch=txn.epoch.id,
+            holding=stream.holding.digest,
+            start=start,
+            upto=upto,
+            clock_ms=clock_ms,
+            lag_ms=lag_ms,
+            writes=changes.writes,
+            purge=changes.purge,
+            digest=digest,
+            call=self._calls.call_for(stream.holding.namespaces),
         )
         self.deltas_signed += 1
-        return messages.Push(self._key.sign(context(Purpose.DELTA, self._cluster, stream.id), body))
+        return messages.Push(self._sign(context(Purpose.DELTA, self._cluster, stream.id), delta))
 
     # --- links
 
@@ -268,13 +273,13 @@ class PublisherMachine:
         if reason or self._signing is None:
             self._close(session, reason)
             return
-        proof = self._key.sign(listener_context(self._cluster, event.tls_key))
+        proof = self._key.sign(listener_context(self._cluster, event.tls_key, self.protocols))
         keys = self._signing.shown_keys
         withholds = self._signing.withheld > 0
         self._send(
             session,
             messages.Challenge(
-                wire_version=EDGE_PROTOCOLS.newest,
+                protocols=self.protocols,
                 cluster=self._cluster,
                 name=self._txn.identity.name,
                 nonce=nonce,
@@ -342,7 +347,7 @@ class PublisherMachine:
 
     def _on_proof(self, session: _Session, proof: messages.EdgeProof) -> None:
         known = self.directory.edges.get(proof.name)
-        covered = dialler_context(self._cluster, session.tls_key, session.nonce)
+        covered = dialler_context(self._cluster, session.tls_key, session.nonce, proof.protocols)
         if known is None or not is_signed(known.row.public_key, covered, proof.proof):
             reason = (
                 f"the cluster has no edge {proof.name} with this key: it was removed, replaced or "
@@ -353,6 +358,12 @@ class PublisherMachine:
                 self._close(session, "this member is behind, and does not know this edge")
             else:
                 self._close(session, reason, messages.NOT_ADMITTED)
+            return
+        own = (self._txn.identity.name, self.protocols)
+        if mismatch := protocol_mismatch(own, (proof.name, proof.protocols)):
+            fields: dict[str, object] = {"peer": proof.name, "reason": mismatch}
+            self._emit(Notice("edge_protocol_mismatch", "warning", fields))
+            self._close(session, mismatch)
             return
         if not self._is_covered:
             self._close(session, "this member is catching up")
@@ -388,17 +399,15 @@ class PublisherMachine:
         row = known.row
         clock_ms = self._clock_ms()
         self._store_address(session, known)
-        body = encode(
-            messages.EdgeCertificate(
-                name=session.name,
-                public_key=row.public_key,
-                site=row.site,
-                rights=known.rights,
-                position=self.directory.position,
-                issued_ms=max(0, clock_ms - self._lag_ms()),
-            )
+        certificate = messages.EdgeCertificate(
+            name=session.name,
+            public_key=row.public_key,
+            site=row.site,
+            stream=known.stream,
+            rights=known.rights,
+            position=self.directory.position,
+            issued_ms=max(0, clock_ms - self._lag_ms()),
         )
-        certificate = self._key.sign(context(Purpose.CERTIFICATE, self._cluster), body)
         members = tuple(
             Address(member.name, member.mesh_url)
             for member in txn.members
@@ -408,7 +417,7 @@ class PublisherMachine:
         rewind = txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b""
         is_for_this_epoch = row_body(rewind) == txn.epoch.id.hex().encode()
         renewal = messages.Renewal(
-            certificate=certificate,
+            certificate=self._sign(context(Purpose.CERTIFICATE, self._cluster), certificate),
             members=members,
             neighbours=neighbours,
             epoch=txn.epoch.id,
@@ -454,6 +463,8 @@ class PublisherMachine:
                 self._writes.on_request(
                     session.writer, message, known.rights, self._txn, self._clock_ms(), now_ns
                 )
+            case messages.UnknownMessage():
+                allowance.spend(UNKNOWN_MESSAGE, now_ns)
             case _:
                 raise RemoteProtocolError(f"an edge must not send a {type(message).__name__}")
 
@@ -518,6 +529,5 @@ class PublisherMachine:
                     rows=found.rows,
                     equal=found.equal,
                 )
-                body = messages.encode_packed(part)
-                signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
+                signed = self._sign(context(Purpose.PART, self._cluster, stream.id), part)
         self._send(session, request.answer(signed))

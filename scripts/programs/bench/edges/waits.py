@@ -63,7 +63,7 @@ class _AnsweringEdges(BareEdges):
             holding=delta.holding,
         )
         covered = context(Purpose.REPORT, self._cluster)
-        self.send(edge, messages.PassReport(edge.key.sign(covered, messages.encode(report))))
+        self.send(edge, messages.PassReport(edge.key.sign(covered, messages.encode_body(report))))
 
 
 def measure_rows(effort: Effort) -> tuple[Row, ...]:

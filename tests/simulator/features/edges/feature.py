@@ -18,6 +18,7 @@ from typing import Final
 
 from msgspec import structs
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import CreateNamespace, Put
@@ -343,7 +344,8 @@ def _rows_for(
             known = held | write_only
             is_wanted = bool(known if token.namespaces is None else known & token.namespaces)
         else:
-            is_wanted = key.startswith(REVOKED_PREFIX) or namespace_of_key(key) in held
+            is_for_all = key == CLUSTER_VERSION_KEY or key.startswith(REVOKED_PREFIX)
+            is_wanted = is_for_all or namespace_of_key(key) in held
             if namespace_of_key(key) in write_only:
                 found[namespace, WRITE_ONLY_PREFIX + key.partition(b"/")[2]] = row
         if is_wanted:

@@ -31,7 +31,7 @@ from kvp2p.core.edges.messages import (
     Push,
     RangeDelta,
     decode_signed,
-    encode,
+    encode_body,
 )
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES, PrivateKey, Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_BYTES, VERSION_ZERO, ClusterId, Version
@@ -118,7 +118,7 @@ def _forged(signed: bytes) -> bytes:
         for namespace, key, row, at in delta.writes
         if namespace != SYSTEM_NAMESPACE
     )
-    return encode(structs.replace(delta, writes=writes, clock_ms=delta.clock_ms + 1))
+    return encode_body(structs.replace(delta, writes=writes, clock_ms=delta.clock_ms + 1))
 
 
 def forge(liar: Liar, link: int, message: EdgeMessage | None) -> list[EdgeMessage]:
@@ -231,7 +231,7 @@ def swap_runs(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeM
         return [structs.replace(message, runs=tuple(zip(ends, digests[::-1], strict=True)))]
     if isinstance(message, Part) and message.signed and liar.random.random() < 0.5:
         part = structs.replace(decode_signed(message.signed, RangeDelta), rows=())
-        return [Part(message.signed[:SIGNATURE_BYTES] + encode(part))]
+        return [Part(message.signed[:SIGNATURE_BYTES] + encode_body(part))]
     return _honest(message)
 
 
@@ -240,7 +240,7 @@ def pose(liar: Liar, _link: int, message: EdgeMessage | None) -> list[EdgeMessag
     if not isinstance(message, messages.EdgeProof | messages.Challenge):
         return _honest(message)
     own = decode_signed(message.certificate, messages.EdgeCertificate)
-    changed = encode(structs.replace(own, name="e1", site="elsewhere", rights=Rights(("*",))))
+    changed = encode_body(structs.replace(own, name="e1", site="elsewhere", rights=Rights(("*",))))
     others = [x.certificate for x in liar.loot.messages if isinstance(x, messages.EdgeProof)]
     signed = (message.certificate, message.certificate[:SIGNATURE_BYTES] + changed, *others[-2:])
     return [structs.replace(message, name="e1", certificate=liar.random.choice(signed))]
