@@ -269,6 +269,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "LinkWrites.uploads": EDGE_UPLOAD_CHUNKS_MAX,
     "Links._failures": 2,
     "Links._join": ROSTER_ROWS_MAX,
+    "Links.mismatches": 2 * EDGE_NEIGHBOURS_MAX + 1,
     "Links._retries": 2 * EDGE_NEIGHBOURS_MAX,
     "Links._revoked": EDGE_REVOCATIONS_MAX,
     "Links.ways": ROSTER_ROWS_MAX + 2 * EDGE_NEIGHBOURS_MAX,

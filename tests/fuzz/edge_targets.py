@@ -77,7 +77,7 @@ _TLS_KEY: Final = b"t" * 32
 _START_MS: Final = 1_800_000_000_000
 _CHUNK, _SECRET_CHUNK = b"a chunk of the menu", b"a chunk of a secret"
 _SIGNING: Final = next_signing_row(_CLUSTER, _CLUSTER_KEY, bytes(32), None)
-_SIGNED: Final = (
+_SIGNED: Final[tuple[type[messages.SignedDocument], ...]] = (
     messages.Delta,
     messages.RangeDelta,
     messages.EdgeCertificate,

@@ -7,17 +7,19 @@ an `UnknownMessage`. Any other fault rejects the whole message.
 In and out: `decode_frame`, `decode_message` and `decode_signed` raise RemoteProtocolError.
 
 A signed document travels as bytes, so that a relay passes on exactly what was signed:
-signature (64) ‖ edge protocol (1) ‖ content. The last two are its *body*.
+signature (64) ‖ edge protocol (1) ‖ content. The last two are its *body*. The content of a
+certificate is JSON, and that of the others is MessagePack.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from functools import cache
-from typing import Annotated, Final, TypeVar, cast, get_args
+from typing import Annotated, ClassVar, Final, TypeVar, cast, get_args
 
 import msgspec
-from msgspec import Meta
+from msgspec import Meta, field
 
 from kvp2p.core.data.edges import (
     Address,
@@ -31,7 +33,9 @@ from kvp2p.core.data.edges import (
 )
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.data.sites import Rights
+from kvp2p.core.data.sites import NO_RIGHTS, Rights
+from kvp2p.core.data.system_rows import decode_value
+from kvp2p.core.data.unknown_fields import Record, document_of
 from kvp2p.core.edges.packing import pack, unpack, unpacked_bytes
 from kvp2p.core.edges.shown import Fetching, Shown
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
@@ -146,19 +150,21 @@ class RangeDelta(_Growing, frozen=True):
     equal: Annotated[tuple[_Digest, ...], length(0, RUNS_MAX)] = ()
 
 
-class EdgeCertificate(ArrayStruct, frozen=True):
+class EdgeCertificate(Record, frozen=True):
     """Says that an edge may get a stream. A revocation after `position` makes it void.
 
-    It names the stream, because a right that an edge does not know may add namespaces to it.
+    It names the stream, because a right that an edge does not know may add namespaces to it. With
+    a critical unknown field, the edge passes on no writes. It still reads and relays.
     """
 
-    name: EdgeName
-    public_key: Key32
-    site: EdgeName
-    stream: Annotated[StreamId, exact_length(ID_BYTES)]
-    rights: Rights
-    position: VersionField
-    issued_ms: _Milliseconds
+    stand_ins: ClassVar[Mapping[str, object]] = {"rights": NO_RIGHTS}
+    name: EdgeName = field(name="name")
+    public_key: Key32 = field(name="public_key")
+    site: EdgeName = field(name="site")
+    stream: Annotated[StreamId, exact_length(ID_BYTES)] = field(name="stream")
+    position: VersionField = field(name="position")
+    issued_ms: _Milliseconds = field(name="issued_ms")
+    rights: Rights = field(name="rights", default=NO_RIGHTS)
 
 
 class EdgeReport(_Growing, frozen=True):
@@ -508,9 +514,13 @@ def encode_body(document: SignedDocument) -> bytes:
 
     It has the oldest protocol of this release, because it may be passed on to any edge.
     """
-    content = encode(document)
-    is_packed = isinstance(document, Delta | RangeDelta)
-    return bytes([EDGE_PROTOCOLS.oldest]) + (pack(content) if is_packed else content)
+    if isinstance(document, EdgeCertificate):
+        content = msgspec.json.encode(document_of(document))  # escapes would triple its size
+    elif isinstance(document, EdgeReport):
+        content = encode(document)
+    else:
+        content = pack(encode(document))
+    return bytes([EDGE_PROTOCOLS.oldest]) + content
 
 
 def decode_signed(signed: bytes, kind: type[_T]) -> _T:
@@ -523,7 +533,11 @@ def decode_signed(signed: bytes, kind: type[_T]) -> _T:
             f"a signed document has edge protocol {protocol[0]}, and kvp2p {__version__} supports "
             f"{EDGE_PROTOCOLS}; upgrade the node that has received it"
         )
-    return cast("_T", _decode(unpack(content) if kind in (Delta, RangeDelta) else content, kind))
+    if kind is not EdgeCertificate:
+        return cast("_T", _decode(content if kind is EdgeReport else unpack(content), kind))
+    if (certificate := decode_value(content, EdgeCertificate)) is None:
+        raise RemoteProtocolError("a certificate is invalid")
+    return cast("_T", certificate)
 
 
 def decoded_bytes(signed: bytes) -> int:

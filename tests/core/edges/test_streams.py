@@ -291,7 +291,7 @@ def test_member_without_a_clock_or_with_an_invalid_namespace_row_does_no_harm() 
 
 
 @pytest.mark.parametrize(
-    "data", [b"", b"\x91\x63", b"\x92\x08\xa1x", bytes(EDGE_MESSAGE_BYTES_MAX + 1)], ids=len
+    "data", [b"", b"\x91\x08", b"\x92\x08\xa1x", bytes(EDGE_MESSAGE_BYTES_MAX + 1)], ids=len
 )
 def test_invalid_message_is_a_protocol_error(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError):

@@ -501,7 +501,7 @@ def test_own_part_waits_for_the_deltas_before_it() -> None:
     world.member.filter = lambda _, message: None if isinstance(message, Push) else message
     world.put(b"00300", b"new")
     world.run(1)
-    assert b"new" in unpack(edge.got(Part)[-1].signed[64:])
+    assert b"new" in unpack(edge.got(Part)[-1].signed[65:])
     assert edge.value(b"00300") is None
     world.member.filter = lambda _, message: message
     world.run_until(edge.has_same_rows)

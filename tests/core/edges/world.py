@@ -180,7 +180,7 @@ class MemberNode(Node):
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         self.store = world.store
-        self.machine = PublisherMachine(CLUSTER_KEY, Random(name))
+        self.machine = world.publisher_type(CLUSTER_KEY, Random(name))
         self.submitted: list[events.Submit] = []
         self.ended_uploads: list[int] = []
         self.answers_writes = self.has_leader = True
@@ -336,6 +336,7 @@ class World:
     opening_ms: dict[str, int] = field(default_factory=dict)  # how long a dial takes, by URL
     cuts: set[frozenset[str]] = field(default_factory=set)
     uplink_ms: int = 20
+    publisher_type: type[PublisherMachine] = PublisherMachine
 
     def __post_init__(self) -> None:
         self.tunnel_delay_s: Callable[[EdgeMessage], float] = lambda _: 0  # of what members send

@@ -5,7 +5,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import pytest
 import trio
@@ -29,6 +29,7 @@ from kvp2p.core.edges.messages import (
     Part,
     Prune,
     Push,
+    UnknownMessage,
     WriteResponse,
     encode,
 )
@@ -48,8 +49,10 @@ from kvp2p.net.edges.tunnels import open_way
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue
+from kvp2p.version import __version__
 from tests.net.hosts import Node, running
 from tests.net.members.test_link_admission import Security
+from tests.simulator.features.edges.later_release import LATER_MESSAGE, LaterMessage, grown
 from tests.waiting import until
 
 _T = TypeVar("_T")
@@ -292,7 +295,9 @@ async def test_circle_of_relays_ends_at_the_hop_limit(monkeypatch: pytest.Monkey
 async def test_dialler_cannot_choose_the_target_of_a_tunnel() -> None:
     async with ends() as (relay, member), await open_way(relay.url, is_tunnel=False) as stream:
         relay.ways = [(member.url, False)]
-        await stream.send_all(b"CONNECT 127.0.0.1:22 HTTP/1.1\r\nMax-Forwards: 8\r\n\r\n")
+        await stream.send_all(
+            b"CONNECT 127.0.0.1:22 HTTP/1.1\r\nKV-Tunnel: 1\r\nMax-Forwards: 8\r\n\r\n"
+        )
         assert await stream.receive_some() == b""
 
 
@@ -409,3 +414,43 @@ async def test_busy_relay_in_a_chain_asks_to_come_again(monkeypatch: pytest.Monk
             await open_way(near.url, is_tunnel=True)
         monkeypatch.setattr(tunnels, "_NEW_SECONDS", 0)
         await edge.dial(member, -2, via=near)
+
+
+async def test_link_survives_the_fields_and_messages_of_a_later_release() -> None:
+    async with ends() as (edge, member):
+        await edge.dial(member)
+        known = len(member.messages())
+        for message in (LATER_MESSAGE, LaterMessage(bytes(LARGE)), grown(WriteResponse(1, b""))):
+            edge.send(cast("EdgeMessage", message), -1)
+        await until(lambda: len(member.messages()) == known + 3)
+    assert member.messages()[known:] == [UnknownMessage(), UnknownMessage(), WriteResponse(1, b"")]
+
+
+@pytest.mark.parametrize(
+    ("headers", "answer"),
+    [
+        (b"Later: a\r\nmax-forwards: 8\r\nKV-Tunnel: 1", b"HTTP/1.1 200 OK\r\n\r\n"),
+        (
+            b"KV-Tunnel: 2",
+            b"tunnel version 2, and kvp2p %b supports 1; upgrade" % __version__.encode(),
+        ),
+    ],
+)
+async def test_relay_ignores_unknown_headers_and_checks_the_version(
+    headers: bytes, answer: bytes
+) -> None:
+    async with ends() as (relay, member), await open_way(relay.url, is_tunnel=False) as stream:
+        relay.ways = [(member.url, False)]
+        await stream.send_all(b"CONNECT member HTTP/1.1\r\n" + headers + b"\r\n\r\n")
+        assert answer in await stream.receive_some()
+
+
+async def test_dialler_ignores_unknown_headers_of_a_relay() -> None:
+    near, far = map(trio.SocketStream, trio.socket.socketpair())
+    async with near, far:
+        await far.send_all(
+            b"HTTP/1.1 200 OK\r\nLater: a\r\n\r\nHTTP/1.1 503 no\r\nLater: a\r\n\r\n"
+        )
+        await tunnels._ask(near, 1)
+        with pytest.raises(LinkClosed, match=r"opens no tunnel: no$"):
+            await tunnels._ask(near, 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulator.command.edge_figures import show_figures
-from tests.simulator.features.edges import figures
+from tests.simulator.features.edges import feature, figures
 from tests.simulator.features.edges.faults import EDGE_FAULTS
 from tests.simulator.features.edges.lies import LIES
 from tests.simulator.features.edges.network import framed_bytes
@@ -13,8 +13,15 @@ from tests.simulator.tests.edge_runs import short_run
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kinds", [tuple(EDGE_FAULTS), tuple(LIES)], ids=["faults", "lies"])
-def test_site_keeps_its_promises(kinds: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(
+    ("kinds", "later_release_chance"),
+    [(tuple(EDGE_FAULTS), 1), (tuple(LIES), 0)],
+    ids=["faults with a later release", "lies"],
+)
+def test_site_keeps_its_promises(
+    monkeypatch: pytest.MonkeyPatch, kinds: tuple[str, ...], later_release_chance: float
+) -> None:
+    monkeypatch.setattr(feature, "_LATER_RELEASE_CHANCE", later_release_chance)
     report = short_run(0, kinds)
     assert report.violations == ()
     assert len(report.fired.keys() & kinds) > len(kinds) // 2

@@ -101,9 +101,11 @@ class CallerRequests:
 
     def write_refusal(self) -> str:
         """Return why this edge passes on no writes, or ""."""
-        certificate = self.state.certificate
+        state, certificate = self.state, self.state.certificate
         is_read_only = certificate is not None and not certificate.rights.has_writes
-        return self.state.enrolment.refusal or (NOT_WRITABLE if is_read_only else "")
+        return (
+            state.enrolment.refusal or state.unsupported or (NOT_WRITABLE if is_read_only else "")
+        )
 
     def on_write(self, event: CallerWrite | StageChunk) -> None:
         state = self.state

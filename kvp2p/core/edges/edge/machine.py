@@ -393,8 +393,10 @@ class EdgeMachine:
         return "it has no upstream" + (f", and reaches no member ({failure})" if failure else "")
 
     def version_problems(self) -> list[str]:
-        """Return what fails because this edge, or another node, needs an upgrade."""
-        return list(self.links.mismatches.values())
+        """Return what fails until a node is upgraded, unless `link_problem` says it."""
+        shown = self.link_problem()
+        problems = (self.state.unsupported, *self.links.mismatches.values())
+        return [problem for problem in problems if problem and problem not in shown]
 
     def _problem(self) -> str:
         # A snapshot waits for as long as a forged position is ahead of the members [E10].

@@ -19,6 +19,7 @@ from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.data.sites import NO_RIGHTS
+from kvp2p.core.data.unknown_fields import needs_upgrade
 from kvp2p.core.edges.connection import MS, NEVER, Allowance
 from kvp2p.core.edges.edge.clock import EdgeClock
 from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult, EdgeSummary, EnrolmentBatch
@@ -147,8 +148,11 @@ class EdgeState:
         """Use another enrolment. The caller stores it."""
         self.enrolment = enrolment
         signed = enrolment.certificate
-        self.certificate = decode_signed(signed, EdgeCertificate) if signed else None
-        self.stream = self.certificate.stream if self.certificate else NO_RIGHTS.stream
+        self.certificate = certificate = decode_signed(signed, EdgeCertificate) if signed else None
+        self.stream = certificate.stream if certificate else NO_RIGHTS.stream
+        self.unsupported = ""  # why a field of a later release forbids writes [E12]
+        if certificate and certificate.critical_fields:
+            self.unsupported = needs_upgrade("the certificate of this edge", certificate)
         self.delta_context = context(Purpose.DELTA, self.cluster, self.stream)
 
     # --- effects

@@ -31,6 +31,7 @@ from kvp2p.core.data.system_rows import (
     decode_namespace,
     shows_namespace,
 )
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.limits import EDGE_NEIGHBOURS_MAX
@@ -165,6 +166,11 @@ class Directory:
 
     def _rights_of(self, site: str) -> Rights:
         return self.sites[site].row.rights if site in self.sites else NO_RIGHTS
+
+    def rows_of(self, edge: KnownEdge) -> tuple[Record, ...]:
+        """Return the row of an edge, and that of its site."""
+        site = self.sites.get(edge.row.site)
+        return (edge.row,) if site is None else (edge.row, site.row)
 
     def edges_of(self, site: str) -> Collection[str]:
         """Return the names of the edges of a site."""

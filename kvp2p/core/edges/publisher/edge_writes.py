@@ -15,7 +15,7 @@ Keeps true
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -43,7 +43,7 @@ from kvp2p.core.data.system_rows import (
     shows_namespace,
     token_key,
 )
-from kvp2p.core.data.unknown_fields import require_supported
+from kvp2p.core.data.unknown_fields import Record, require_supported
 from kvp2p.core.edges.connection import MS, NOT_WRITABLE
 from kvp2p.core.edges.events import LinkId, PublisherEffect, Submit, Transmit
 from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
@@ -61,6 +61,7 @@ from kvp2p.core.member.events import EndUpload, Reply, StageChunk
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
+from kvp2p.version import __version__
 
 _NOT_GRANTED: Final = (
     "the site of this edge may not write this namespace; write through a member, or see "
@@ -112,12 +113,14 @@ class EdgeWrites:
         self,
         writer: LinkWrites,
         message: WriteRequest | UploadChunk | UploadEnd,
+        *,
         rights: Rights,
+        rows: Iterable[Record],
         txn: ReadTransaction,
         clock_ms: int,
         now_ns: int,
     ) -> None:
-        """Handle a message. `rights` are those of the site of the edge."""
+        """Handle a message. `rights` are those of the edge's site. `rows` are those of both."""
         if isinstance(message, UploadEnd):
             if message.upload in writer.uploads:
                 self._end_upload(writer, message.upload)
@@ -129,14 +132,14 @@ class EdgeWrites:
             if isinstance(message, UploadChunk):
                 effect: Submit | StageChunk = self._stage(writer, message, rights)
             else:
-                operations = decode_operations(
-                    cbor.decode(message.operations, EDGE_MESSAGE_BYTES_MAX)
-                )
+                operations = _operations_in(message)
                 if not operations:
                     writer.load.requests += 1
                     self._next_readers.append((writer, message.request))
                     self._submit_read(now_ns)
                     return
+                for row in rows:
+                    require_supported(row, "this edge or its site")
                 token = _token_of(txn, message.token, clock_ms)
                 is_write_only = _check(txn, operations, token, rights, writer)
                 deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
@@ -201,6 +204,18 @@ class EdgeWrites:
         if writer.is_linked:
             response = WriteResponse(request, cbor.encode(encode_outcome(outcome)), is_write_only)
             self._emit(Transmit((writer.link,), response))
+
+
+def _operations_in(request: WriteRequest) -> tuple[Operation, ...]:
+    """Decode a write. An unknown operation or option may restrict it, so refuse the write [E12]."""
+    try:
+        return decode_operations(cbor.decode(request.operations, EDGE_MESSAGE_BYTES_MAX))
+    except RemoteProtocolError as error:
+        raise RequestError(
+            "upgrade_required",
+            f"the member has kvp2p {__version__}, and cannot read this write ({error}); if the "
+            "edge has a later release, upgrade the members",
+        ) from error
 
 
 def _token_of(txn: ReadTransaction, text: bytes, clock_ms: int) -> Token:

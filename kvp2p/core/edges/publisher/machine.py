@@ -461,7 +461,13 @@ class PublisherMachine:
                 self._renew(session, known)
             case messages.WriteRequest() | messages.UploadChunk() | messages.UploadEnd():
                 self._writes.on_request(
-                    session.writer, message, known.rights, self._txn, self._clock_ms(), now_ns
+                    session.writer,
+                    message,
+                    rights=known.rights,
+                    rows=self.directory.rows_of(known),
+                    txn=self._txn,
+                    clock_ms=self._clock_ms(),
+                    now_ns=now_ns,
                 )
             case messages.UnknownMessage():
                 allowance.spend(UNKNOWN_MESSAGE, now_ns)

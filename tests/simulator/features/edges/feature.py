@@ -46,6 +46,7 @@ from tests.simulator.features.edges.faults import (
 )
 from tests.simulator.features.edges.hosts import EdgeHost, PublisherHost
 from tests.simulator.features.edges.inspector import Inspector
+from tests.simulator.features.edges.later_release import LaterPublisher
 from tests.simulator.features.edges.lies import LIES
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import uplink_of
@@ -62,6 +63,7 @@ CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag coun
 ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
 CONFIRMED_S_MAX: Final = 20.0  # less than the time between two regular reports
 CUT_OFF_S_MAX: Final = 60.0
+_LATER_RELEASE_CHANCE: Final = 0.3
 _KEPT: Final = NamespaceId(b"never is deleted")
 _GRANTS: Final = [
     Grant(("is moved *", "kept", "title *")),
@@ -98,6 +100,10 @@ class Edges(Feature):
         self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))
         self.waiters = Waiters(self.inspector, seeds.random("waiters"))
         self._random = seeds.random("sites")
+        self._releases = seeds.random("releases")
+        self._has_later_release = self._releases.random() < _LATER_RELEASE_CHANCE
+        if self._has_later_release:
+            self.mesh.around.publisher_type = LaterPublisher
 
     def boot(self) -> None:
         """Let the edges join and start."""
@@ -121,6 +127,7 @@ class Edges(Feature):
             edge.clock_offset_ms = random.choice((0, 0, 0, -YEAR_MS, YEAR_MS))
             edge.sync_ms = random.choice((0.5, 5.0, 50.0))
             edge.cached = random.choice(CACHED)
+            edge.is_later_release = self._has_later_release and self._releases.random() < 0.5
             edge.start()
         self.counts["edges"] = len(mesh.edges)
 

@@ -37,6 +37,7 @@ from kvp2p.core.ids import Now
 from kvp2p.core.member.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
 from kvp2p.core.member.machine import MemberMachine
 from tests.simulator.features.edges.caches import SLICE_WAIT_MS, Cache
+from tests.simulator.features.edges.later_release import as_later_release
 from tests.simulator.features.edges.network import EdgeNetwork, Endpoint, Place
 from tests.simulator.trace import show_outcome
 from tests.simulator.world.clocks import Oscillator
@@ -60,6 +61,7 @@ class Surroundings:
     cluster: Cluster
     network: EdgeNetwork
     is_traced: bool = True
+    publisher_type: type[PublisherMachine] = PublisherMachine
     on_stored: Callable[[EdgeHost, EdgeBatch], None] = lambda _edge, _batch: None
     on_notice: Callable[[Endpoint, Notice], None] = lambda _node, _notice: None
     bucket: dict[ChunkId, bytes] = field(default_factory=dict)  # the chunks of all objects
@@ -173,6 +175,7 @@ class EdgeHost(_Process):
     cache: Cache
     cached: tuple[str, ...] = ()  # its setting `cached_namespaces`
     sync_ms = 2.0
+    is_later_release = False
 
     def __init__(
         self,
@@ -288,7 +291,8 @@ class EdgeHost(_Process):
     def transmit(self, links: tuple[int, ...], message: EdgeMessage) -> None:
         """Send a message of the machine."""
         if self.lie is None:
-            self.around.network.transmit(self, links, message)
+            for sent in as_later_release(message) if self.is_later_release else (message,):
+                self.around.network.transmit(self, links, sent)
         else:
             for link in links:
                 self.lie(link, message)
@@ -351,7 +355,7 @@ class PublisherHost(_Process):
     def start(self) -> None:
         """Start the process."""
         self._begin_life()
-        self.machine = PublisherMachine(CLUSTER_KEY, self.random)
+        self.machine = self.around.publisher_type(CLUSTER_KEY, self.random)
         self.store, self._member_life, self._late = self.member.disk.store, self.member.life, []
 
     def _has_member(self) -> bool:

@@ -209,7 +209,7 @@ class EdgeNetwork:
             end = node.ends.get(number)
             if end is None or end.peer is None:
                 continue
-            if type(message) is Push and (
+            if isinstance(message, Push) and (
                 self._random.random() < self.drop_chance or end.flow.is_congested(now_ns)
             ):
                 continue
