@@ -333,7 +333,7 @@ class MissingNode(Struct, kw_only=True):
     """
 
     name: str
-    role: Literal["member", "edge"]
+    role: str  # member or edge
     site: str | None = None
     reason: str
     message: str

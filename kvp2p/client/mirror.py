@@ -60,6 +60,8 @@ FILE_AFTER_S: Final = 2.0  # a start waits this long for a node, and then uses t
 REFUSED_PAUSE_S: Final = 30.0  # a refusal lasts until a person acts
 SAVE_AGE_S: Final = 600.0  # an unchanged file is saved this often, to update its age
 
+FILE_FORMAT: Final = 1  # a later release may add fields without raising it
+
 Callback = TypeVar("Callback", bound=Callable[[dict[str, bytes | None]], object])
 Perform = Callable[[Series[Change]], AsyncGenerator[Change, None]]
 
@@ -337,6 +339,9 @@ class MirrorSource:
             return
         try:
             saved = json.loads(self.file.read_bytes())
+            if saved["format"] != FILE_FORMAT:
+                found = f"it has format {saved['format']}"
+                raise ValueError(f"{found}, and this client reads format {FILE_FORMAT}")
             source = (saved["namespace"], saved["prefix"])
             current_at = float(saved["current_at"])
             puts = {
@@ -371,7 +376,12 @@ class MirrorSource:
 
     def _write(self, file: Path, puts: list[Change], current_at: float) -> None:
         """Replace the file in one step. Only its owner may read it."""
-        head = {"namespace": self.namespace, "prefix": self.prefix, "current_at": current_at}
+        head = {
+            "format": FILE_FORMAT,
+            "namespace": self.namespace,
+            "prefix": self.prefix,
+            "current_at": current_at,
+        }
         descriptor, name = tempfile.mkstemp(prefix=f"{file.name}.", dir=file.parent)
         try:
             with os.fdopen(descriptor, "w") as new:

@@ -4,7 +4,8 @@ Decides: when to leave a node: when its stream ends, when it is silent, and when
 lags. The watch then continues at the next node, after the last position.
 Keeps true: the events of an atomic write are delivered only when all of them have arrived. So a
 break never makes the caller see a part of a group, or a group twice. At `ready`, the caller has all
-keys, also those whose large values were read apart from the stream.
+keys, also those whose large values were read apart from the stream. Events of a later release
+are skipped.
 Source: HTML Living Standard, section 9.2 (server-sent events), as far as nodes use it: lines end
 with a line feed, and an event has one line of data.
 """
@@ -36,6 +37,7 @@ SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]
 _INCOMPLETE: Final = "0"  # the position until all existing keys are sent
 _DELIVERED: Final = get_args(EventKind)
+_KNOWN: Final = frozenset({*_DELIVERED, "heartbeat", "end"})
 
 
 def watch_events(
@@ -111,7 +113,10 @@ class EventStream:
             try:
                 lines = (line.partition(":") for line in block.decode().split("\n"))
                 fields = {name: value.removeprefix(" ") for name, _, value in lines}
-                data = json.loads(fields["data"]) if "data" in fields else None
+                if "event" not in fields or fields["event"] in _KNOWN:
+                    data = json.loads(fields["data"]) if "data" in fields else None
+                else:  # only its id counts, which may also end a group
+                    data = {} if "id" in fields else None
             except ValueError as error:
                 raise self._invalid(f"an invalid event: {error}") from error
             if isinstance(data, dict):

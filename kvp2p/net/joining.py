@@ -26,6 +26,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import random
+import re
 import ssl
 import time
 from collections.abc import Awaitable, Callable
@@ -37,6 +38,7 @@ import trio
 
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.system_rows import decode_value
+from kvp2p.core.data.unknown_fields import later_format
 from kvp2p.core.errors import (
     ConfigError,
     HandshakeRefused,
@@ -70,6 +72,7 @@ from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS, VersionRange, __vers
 
 _FINGERPRINT_BYTES: Final = 32
 _SECRET_MARK: Final = "kvj_"  # by this mark, the audit log and other tools find secrets
+_LATER_FORMAT: Final = re.compile(rf"\b{_SECRET_MARK}(\d{{1,3}})\.", re.ASCII)
 _EDGE_MARK: Final = "edge"
 # The member answers when the leader has confirmed the write, or after its deadline of 5 s.
 JOIN_SECONDS: Final = 15.0
@@ -87,6 +90,7 @@ class JoinToken(NamedTuple):
 
     `address` is the host and port of a member's mesh port. `fingerprint` is the SHA-256 hash of the
     authority's certificate (DER). A token for edges has `edge/` before its last part.
+    This is format 1. A later format has its number and a dot after the mark, as in `kvj_2.`.
     """
 
     address: str
@@ -125,6 +129,8 @@ def fingerprint_of(certificate: str) -> bytes:
 
 def parse_join_token(given: str) -> JoinToken:
     """Parse the text of a join token. Raises ConfigError if it is incomplete."""
+    if later := _LATER_FORMAT.search(given):
+        raise ConfigError(later_format("the join token", int(later[1]), 1))
     if given.startswith(("ws://", "wss://")) and given.count("/") < 4:
         raise ConfigError(
             f"{given} is only an address. A new node needs a join token: run "

@@ -15,7 +15,9 @@ _SECRET_CHARS: Final = 43
 # A shorter part has less than 96 of the 256 random bits, so the rest cannot be guessed.
 _PART_CHARS_MIN: Final = 16
 _MARKED: Final = re.compile(
-    rf"(kv[a-z]{{0,16}}(?:_|%5[Ff]))((?:[\w-]|%2[Dd]|%5[Ff]){{{_PART_CHARS_MIN},}})", re.ASCII
+    r"(kv[a-z]{0,16}(?:_|%5[Ff])(?:\d{1,3}\.)?)"  # the mark, and the number of a later format
+    rf"((?:[\w-]|%2[Dd]|%5[Ff]){{{_PART_CHARS_MIN},}})",
+    re.ASCII,
 )
 _UNMARKED: Final = re.compile(rf"(?<![\w-])()([\w-]{{{_SECRET_CHARS}}})(?![\w-])", re.ASCII)
 

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { readFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { test } from "node:test";
 import { gzipSync } from "node:zlib";
@@ -10,6 +10,7 @@ import { gzipSync } from "node:zlib";
 import { BatchIncomplete, Client, KvError, NotArrived } from "../../kvp2p/client/js/kvp2p.js";
 
 const { urls, nowhere, losesAnswers, cutsGroups, space } = JSON.parse(process.env.NODES);
+const { laterNode, scratch } = JSON.parse(process.env.NODES);
 const token = process.env.KVP2P_TOKEN;
 const connect = (url, options) => new Client({ url, token, retrySeconds: 60, ...options });
 const kv = connect(urls[0]);
@@ -446,4 +447,27 @@ test("the types declare the methods that exist", () => {
   const types = readFileSync(new URL("../../kvp2p/client/js/kvp2p.d.ts", import.meta.url), "utf8");
   const declared = types.split("export class Client")[1].match(/(?<=^ {2})\w+(?=\()/gm);
   assert.deepEqual(new Set(declared), new Set(Object.getOwnPropertyNames(Client.prototype)));
+});
+
+test("fields, events and files of a later release are ignored", async (context) => {
+  const later = connect(laterNode);
+  await later.putMany(space, [["later/0", "1"]]);
+  await later.put(space, "a", "kept");
+  const listed = await all(later.list(space, { prefix: "later/", values: true }));
+  assert.deepEqual([listed.length, listed[0].value], [1, "1"]);
+  const events = later.watch(space, { prefix: "later/", skipExisting: true });
+  assert.equal((await events.next()).value.type, "ready");
+  await later.write(space, ["later/1", "later/2"].map((key) => ({ op: "put", key, value: "" })));
+  const group = (await changes(events, 2)).map(({ type, key, more }) => [type, key, more]);
+  assert.deepEqual(group, [["put", "later/1", true], ["put", "later/2", false]]);
+  await events.return();
+
+  const file = `${scratch}/mirror`;
+  const mirror = await later.mirror(space, "a", { file });
+  await mirror.close();
+  assert.equal(mirror.get("a").text(), "kept");
+  writeFileSync(file, JSON.stringify({ ...JSON.parse(readFileSync(file)), format: 2 }));
+  const { mock } = context.mock.method(console, "warn", () => {});
+  await assert.rejects(connect(nowhere, { retrySeconds: 0 }).mirror(space, "a", { file }));
+  assert.match(mock.calls[0].arguments[0], /it has format 2, and this client reads format 1/);
 });

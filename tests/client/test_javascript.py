@@ -13,6 +13,7 @@ import pytest
 
 from kvp2p import Client, __version__
 from scripts.programs.third_party.installing import NPM, installed
+from tests.client.later_node import later_node
 from tests.client.rig import NOWHERE, CuttingProxy, json_lines
 from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
 from tests.documents.test_documents import ROOT, code_blocks
@@ -46,10 +47,17 @@ def test_package_has_the_version_of_kvp2p() -> None:
 
 
 @pytest.mark.long
-def test_module_passes_its_cases_against_real_nodes(space: str, urls: list[str]) -> None:
-    with CuttingProxy(urls[0], b"HTTP/1.1") as loses, CuttingProxy(urls[0], b"4/middle") as cuts:
+def test_module_passes_its_cases_against_real_nodes(
+    space: str, urls: list[str], tmp_path: Path
+) -> None:
+    with (
+        CuttingProxy(urls[0], b"HTTP/1.1") as loses,
+        CuttingProxy(urls[0], b"4/middle") as cuts,
+        later_node(urls[0]) as later,
+    ):
         nodes = {"urls": urls, "space": space, "nowhere": NOWHERE}
         nodes |= {"losesAnswers": loses.url, "cutsGroups": cuts.url}
+        nodes |= {"laterNode": later, "scratch": str(tmp_path)}
         run("node", "client_cases.mjs", NODES=json.dumps(nodes))
 
 

@@ -25,6 +25,8 @@ const KEY_OVERHEAD_BYTES = 400;
 const FILE_AFTER_MS = 2_000;
 const REFUSED_PAUSE_MS = 30_000;
 const SAVE_AGE_SECONDS = 600;
+const FILE_FORMAT = 1;
+const EVENTS = /^(put|delete|expired|skipped|ready|reset)$/; // that a watch yields
 const VALUE_HEADERS = /^(content-type|content-encoding|cache-control)$/i;
 const USERS_FIELDS = new Set(["metadata", "values"]); // the user has chosen the names inside them
 // Node.js reports these causes before it has sent a byte. Browsers report no cause.
@@ -461,8 +463,7 @@ export class Client {
         // namespace that had the title before.
         const isOutdated = error.code === "unauthorized" || isMissingNamespace(error);
         const isRenewable = isOutdated && typeof this.#token === "function" && state.hasEvents;
-        const mayMove =
-          error.code === "namespace_not_held" && misdirected.add(node).size < this.#urls.length;
+        const mayMove = isMisdirected(error) && misdirected.add(node).size < this.#urls.length;
         if (!(error instanceof KvError && (error.retryable || isRenewable || mayMove))) throw error;
         onBreak?.(error);
         failures = state.hasEvents ? 0 : failures + 1;
@@ -492,7 +493,7 @@ export class Client {
       for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
         if (type === "end") throw new KvError(data.code, data.message, data);
         state.hasEvents = true;
-        if (type !== "heartbeat") group.push({ type, ...withBytes(camelCased(data)) });
+        if (EVENTS.test(type)) group.push({ ...withBytes(camelCased(data)), type });
         if (data.more) continue;
         const before = state.position;
         state.position = id ?? before;
@@ -854,6 +855,10 @@ class MirrorFile {
   async load() {
     try {
       const saved = JSON.parse(await this.#fs.readFile(this.path, "utf8"));
+      if (saved.format !== FILE_FORMAT) {
+        const found = `it has format ${saved.format}`;
+        throw new Error(`${found}, and this client reads format ${FILE_FORMAT}`);
+      }
       if (saved.namespace !== this.namespace || saved.prefix !== this.prefix) return null;
       const values = camelCased(saved.keys).map((data) => [data.key, valueOf(withBytes(data))]);
       this.isSaved = true;
@@ -876,7 +881,8 @@ class MirrorFile {
     const newPath = `${path}.${crypto.randomUUID()}`;
     this.isSaved = true;
     try {
-      const text = JSON.stringify({ namespace, prefix, current_at: currentAt, keys });
+      const head = { format: FILE_FORMAT, namespace, prefix, current_at: currentAt };
+      const text = JSON.stringify({ ...head, keys });
       await this.#fs.writeFile(newPath, text, { flag: "wx", mode: 0o600, flush: true });
       await this.#fs.rename(newPath, path);
       [this.#savedAt, this.#errorCode] = [currentAt, null];
@@ -960,7 +966,10 @@ async function* serverSentEvents(body, timer) {
         const colon = line.indexOf(":");
         fields[line.slice(0, colon)] = line.slice(colon + 1).trimStart();
       }
-      if (fields.data) yield { type: fields.event, id: fields.id, data: JSON.parse(fields.data) };
+      const { event: type, id, data } = fields;
+      const isKnown = EVENTS.test(type) || type === "heartbeat" || type === "end";
+      // Of an event of a later release, only the id counts. It may also end a group.
+      if (isKnown ? data : id) yield { type, id, data: isKnown ? JSON.parse(data) : {} };
     }
   }
 }
@@ -977,7 +986,7 @@ function camelCased(json) {
   );
 }
 
-function withBytes({ base64, value, ...data }) {
+function withBytes({ base64, value, bytes: _, ...data }) {
   if (value === undefined) return data;
   if (!base64) return { ...data, value, bytes: bytesOf(value) };
   return { ...data, bytes: Uint8Array.from(atob(value), (char) => char.charCodeAt(0)) };
@@ -1062,6 +1071,11 @@ function batchOutcomes({ status, headers, bytes }, batch) {
 function keyError(error, signal) {
   signal?.throwIfAborted();
   return error instanceof KvError ? error : new KvError("not_sent", `${error}`, { cause: error });
+}
+
+// Whether another node may serve the request. The event that ends a watch has no status.
+function isMisdirected({ status, code }) {
+  return status === 421 || code === "namespace_not_held" || code === "upgrade_required";
 }
 
 // A namespace is also missing briefly while titles are swapped.

@@ -47,7 +47,7 @@ export function clusterPage(root, signal) {
 function summaryOf({ state, remarks }) {
   const problems = remarks.filter((remark) => remark.is_problem);
   const others = remarks.filter((remark) => !remark.is_problem);
-  const [kind, words] = STATES[state];
+  const [kind, words] = STATES[state] ?? ["warn", `The state is ${state}`];
   const needsLook = state === "well" && problems.length > 0;
   const item = ({ text }) => el("li", {}, withCode(text));
   return el(

@@ -102,7 +102,7 @@ export function leaderSection(members, settings, refresh) {
         ? voters.map(nameOf).sort().join(", ")
         : `${voters}, or fewer while the cluster has fewer members. A voter that is gone ` +
           `for ${number(seconds)} s is replaced.`,
-      Acknowledge: `${acknowledge}: ${ACKNOWLEDGE[acknowledge]}.`,
+      Acknowledge: `${acknowledge}: ${ACKNOWLEDGE[acknowledge] ?? "see the documents"}.`,
     }),
   ];
 }

@@ -48,7 +48,9 @@ function branch(head, items, isLoose) {
 }
 
 export function worstState({ states }) {
-  return WORST_FIRST.find((state) => states[state] > 0) ?? "current";
+  // A state of a later release must not look current.
+  const isCurrent = Object.entries(states).every(([state, count]) => state === "current" || !count);
+  return WORST_FIRST.find((state) => states[state] > 0) ?? (isCurrent ? "current" : "unknown");
 }
 
 // The greater it is, the sooner a site needs attention.

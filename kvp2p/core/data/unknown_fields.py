@@ -63,6 +63,14 @@ def needs_upgrade(subject: str, record: Record) -> str:
     )
 
 
+def later_format(subject: str, found: int, newest: int) -> str:
+    """Return the error message for a text, such as a cursor, that a later release has made."""
+    return (
+        f"{subject} has format {found}, but kvp2p {__version__} reads only up to format {newest}; "
+        "upgrade kvp2p on this node"
+    )
+
+
 def require_supported(record: Record, subject: str) -> None:
     """Raise RequestError `upgrade_required` if a record has critical fields."""
     if record.critical_fields:

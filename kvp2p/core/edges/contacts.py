@@ -34,7 +34,7 @@ _OVERLAP_MS: Final = 5_000  # the clocks of two processes of an edge may differ 
 _COPIED_MS: Final = 4 * SILENT_MS  # how long an edge counts as copied; guess
 
 
-class LastReport(ArrayStruct, frozen=True):
+class LastReport(ArrayStruct, frozen=True, forbid_unknown_fields=False):
     """A `Contact` as one member sends it to another. The report arrived `age_ms` ago.
 
     `first_ms`, `clock_ms` and `copied_ms` are times of the cluster's clock, as in a `Contact`.
@@ -87,8 +87,8 @@ class ContactQuery(NamedTuple):
 
     @staticmethod
     def parse(name: str) -> ContactQuery:
-        """Undo `name`. Raises ValueError."""
-        started_ns, after, *others = name.removeprefix("contacts?").split(",")
+        """Undo `name`. A later release may add ignorable parts after `&`. Raises ValueError."""
+        started_ns, after, *others = name.removeprefix("contacts?").partition("&")[0].split(",")
         awaited = [
             Awaited(NamespaceId(both[:ID_BYTES]), Version(both[ID_BYTES:]))
             for both in map(bytes.fromhex, others)
@@ -96,11 +96,13 @@ class ContactQuery(NamedTuple):
         return ContactQuery(int(started_ns), int(after), tuple(awaited))
 
 
-class ContactPage(ArrayStruct, frozen=True):
+class ContactPage(ArrayStruct, frozen=True, forbid_unknown_fields=False):
     """Contacts of one member, up to the number `upto`. It has collected them for `listened_ms`.
 
     `key` is its signing key, which the asking member may not know yet. `shown` is what its own
     readers see. `started_ns` is 0 while it runs no publisher.
+
+    A later release may append fields with defaults, here and in `LastReport`.
     """
 
     listened_ms: int

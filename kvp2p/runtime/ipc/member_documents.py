@@ -1,9 +1,12 @@
 """The documents that members send each other over the links: status, traffic, contacts of edges.
 
-Decides: the names and the encoding of these documents: JSON, compressed with zlib.
+Decides: the names and the encoding of these documents: a byte for the format, then JSON,
+compressed with zlib.
 Keeps true:
 * Only members have links, and they hold all data anyway. So a question has no token. The node that
   asks has checked the token of its caller.
+* Members of two releases read each other's documents. A reader skips unknown fields, and a new
+  field has a default. A document with an unknown name or format counts as no answer.
 * I9. A document is limited before and after it is unpacked. A status that is too long keeps its
   totals, and leaves out its lists.
 * Documents are made here, and not in the node process, where a long status would delay writes.
@@ -37,6 +40,7 @@ _NAME: Final = re.compile(r"status|traffic(?:\?after=(\d{1,12}))?", re.ASCII)
 # says for how many ms the member has had no contacts.
 _NO_CONTACTS: Final = re.compile(r"no-contacts\?(\d{1,15})", re.ASCII)
 _UNPACKED_BYTES_MAX: Final = 32 * DOCUMENT_BYTES_MAX  # zlib shrinks a status to about a sixth
+_FORMAT: Final = b"\x01"
 T = TypeVar("T")
 
 
@@ -65,8 +69,11 @@ class MemberDocuments:
     async def fetch(self, member: NodeId, name: str, kind: type[T]) -> T | None:
         """Return a document of a member, or None if the links bring no valid one."""
         try:
+            packed = await self._node.query(name, member)
+            if not packed.startswith(_FORMAT):
+                return None
             unpacker = zlib.decompressobj()
-            text = unpacker.decompress(await self._node.query(name, member), _UNPACKED_BYTES_MAX)
+            text = unpacker.decompress(packed[len(_FORMAT) :], _UNPACKED_BYTES_MAX)
             return msgspec.json.decode(text, type=kind) if unpacker.eof else None
         except (KvError, zlib.error, ValueError, RecursionError, msgspec.DecodeError):
             return None
@@ -100,7 +107,7 @@ def first_that_fits(documents: Iterable[object]) -> bytes:
     """Return the first document that fits into a message, packed, or else b""."""
     for text in map(msgspec.json.encode, documents):
         if len(text) <= _UNPACKED_BYTES_MAX:
-            packed = zlib.compress(text)
+            packed = _FORMAT + zlib.compress(text)
             if len(packed) <= DOCUMENT_BYTES_MAX:
                 return packed
     return b""

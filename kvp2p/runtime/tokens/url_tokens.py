@@ -23,6 +23,8 @@ The name is the id of the namespace, or the hash of its title. The token for a t
 namespace that has this title at the moment, if the parent may evaluate its flags.
 Any member or edge that receives the parent token can make it. It is always the same, and ends only
 with its parent: a provider keeps the URL of its stream. It reveals only when flags change.
+
+Both have format 1. A later format has its number and a dot after the mark, as in `kvu_2.`.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ from kvp2p.core.data.system_rows import (
     client_key,
     hash_client_key,
 )
-from kvp2p.core.data.unknown_fields import require_supported
+from kvp2p.core.data.unknown_fields import later_format, require_supported
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.state.store_port import ReadTransaction
@@ -56,6 +58,7 @@ from kvp2p.store.reads.replica import View
 IN_URL: Final = b"\n"
 _START: Final = b"kvu_"
 _STREAM: Final = re.compile(rb"kvf_([\w-]{75})")
+_LATER_FORMAT: Final = re.compile(rb"kv[uf]_(\d{1,3})\.")
 _SIGNATURE_BYTES: Final = 64  # Ed25519
 _FIELDS: Final = struct.Struct(">8s16sQB")
 _STREAM_FIELDS: Final = struct.Struct(">8s16s32s")
@@ -169,7 +172,9 @@ def _signing_row(txn: ReadTransaction) -> SigningRow:
 
 
 def parse_url_token(text: bytes) -> UrlTokenClaims | StreamTokenClaims:
-    """Return the content of a URL token. Raises RequestError `unauthorized`."""
+    """Return the content of a URL token. Raises RequestError."""
+    if later := _LATER_FORMAT.match(text):
+        raise RequestError("upgrade_required", later_format("the URL token", int(later[1]), 1))
     if found := _STREAM.fullmatch(text):
         content = base64.urlsafe_b64decode(found[1] + b"=")
         return StreamTokenClaims(*_STREAM_FIELDS.unpack(content))

@@ -43,7 +43,7 @@ from kvp2p.core.data.system_rows import (
     namespace_key,
     shows_namespace,
 )
-from kvp2p.core.data.unknown_fields import require_supported
+from kvp2p.core.data.unknown_fields import later_format, require_supported
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.core.limits import (
@@ -280,7 +280,9 @@ def encode_cursor(namespace: NamespaceId, key: bytes) -> str:
 def decode_cursor(namespace: NamespaceId, cursor: str) -> bytes:
     """Return the key after which the list continues.
 
-    Raises RequestError `bad_cursor` when the text is not a cursor of this namespace.
+    Raises RequestError `bad_cursor` when the text is not a cursor of this namespace, and
+    `upgrade_required` for a later format. All formats begin with their version, and end with this
+    checksum.
     """
     raw = b""
     if len(cursor) <= CURSOR_CHARS_MAX:
@@ -288,6 +290,8 @@ def decode_cursor(namespace: NamespaceId, cursor: str) -> bytes:
             raw = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
     body, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
     key = body[_KEY_AT:]
+    if body[:1] > _VERSION and checksum == _checksum(body):
+        raise RequestError("upgrade_required", later_format("the cursor", body[0], _VERSION[0]))
     if body[:1] != _VERSION or checksum != _checksum(body) or not 1 <= len(key) <= KEY_BYTES_MAX:
         raise RequestError("bad_cursor", _DAMAGED)
     if body[1:_KEY_AT] != namespace:

@@ -55,6 +55,7 @@ from kvp2p.store.tables.layout import expiry_key
 
 # The text for a watcher without a position. If it returns with this text, it starts over.
 NO_POSITION: Final = "0"
+_POSITION_FORMAT: Final = b"\x01"
 
 
 class Watch:
@@ -237,15 +238,16 @@ def is_left_behind(txn: ReadTransaction, version: Version) -> bool:
 def encode_position(position: Position | None, namespace: NamespaceId, prefix: bytes) -> str:
     """Return the text of a position: base64url of these bytes.
 
-        checksum 4 ‖ length 1 ‖ `expired_upto` without its last bytes 0xff ‖ version 20 ‖
+        checksum 4 ‖ format 1 ‖ length 1 ‖ `expired_upto` without its last bytes 0xff ‖ version 20 ‖
         `awaited` 20, unless it is zero ‖ `skipped_until_s` 8, unless it is zero
 
-    A position belongs to one namespace and prefix. With others, the watcher starts over.
+    A position belongs to one namespace and prefix. With others, the watcher starts over. So it does
+    with an unknown format: all formats begin with this checksum.
     """
     if position is None:
         return NO_POSITION
     expired_upto = position.expired_upto.rstrip(b"\xff")
-    body = bytes([len(expired_upto)]) + expired_upto + position.version
+    body = _POSITION_FORMAT + bytes([len(expired_upto)]) + expired_upto + position.version
     body += b"" if position.awaited == VERSION_ZERO else position.awaited
     body += position.skipped_until_s.to_bytes(8, "big") if position.skipped_until_s else b""
     checked = xxh32_digest(namespace + prefix + body) + body
@@ -263,7 +265,10 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
         checked = base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
     except ValueError:
         checked = b""
-    body = checked[4:]
+    is_intact = checked[:4] == xxh32_digest(namespace + prefix + checked[4:])
+    if is_intact and checked[4:5] != _POSITION_FORMAT:
+        return None
+    body = checked[5:]
     versions = body[1 + body[0] :] if body and body[0] <= EXPIRY_KEY_BYTES else b""
     skipped_until_s = 0
     if len(versions) % VERSION_BYTES == 8:
@@ -272,7 +277,7 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
         raise RequestError(
             "bad_position", f"invalid position {text[:80]!r}; use the id of an event"
         )
-    if checked[:4] != xxh32_digest(namespace + prefix + body):
+    if not is_intact:
         return None
     expired_upto = body[1 : 1 + body[0]].ljust(EXPIRY_KEY_BYTES, b"\xff")
     awaited = Version(versions[VERSION_BYTES:] or VERSION_ZERO)

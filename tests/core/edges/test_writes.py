@@ -13,7 +13,7 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.row import chunk_id, row_body
 from kvp2p.core.data.sites import Rights
-from kvp2p.core.data.system_rows import Permission, decode_token, hash_token
+from kvp2p.core.data.system_rows import Permission, decode_token, hash_token, namespace_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.messages import (
     EdgeProof,
@@ -348,3 +348,15 @@ def test_token_of_a_later_release_reaches_an_edge_whole_and_cannot_write_if_crit
         with edge.store.read() as txn:
             token = decode_token(key, row_body(txn.row(SYSTEM_NAMESPACE, key) or b""))
         assert (token.namespaces, token.unknown) == (frozenset({MENU}), ((name, "1"),))
+
+
+def test_namespace_with_a_critical_field_takes_no_writes_but_still_reaches_an_edge() -> None:
+    world, edge = writable()
+    key = namespace_key(MENU)
+    value = row_body(world.system_row(key) or b"").replace(b"{", b'{"codec":"zstd",', 1)
+    world.write(Put(SYSTEM_NAMESPACE, key, value))
+    assert edge.outcome(edge.write(PUT)).code == "upgrade_required"
+    world.put(b"later")
+    world.run_until(lambda: edge.value(b"later"))
+    with edge.store.read() as txn:
+        assert txn.row(SYSTEM_NAMESPACE, key) == world.system_row(key)

@@ -3,7 +3,6 @@
 import json
 import re
 import socket
-import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -21,6 +20,7 @@ from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import NodeStateBatch
 from kvp2p.http.api.traffic_history import INTERVALS_MAX, Intervals
 from kvp2p.http.gateway.counters import Counters
+from kvp2p.runtime.ipc.member_documents import first_that_fits
 from scripts.programs.cluster.ports import choose_ports
 from tests.http.api.test_admin_routes import NAMESPACE, Served, serving_api
 
@@ -142,9 +142,9 @@ async def test_silent_members_delay_the_status_by_two_seconds_in_total(
         async with serving_api(short_tmp_path) as served:
             with served.node.store.write() as txn:
                 apply_batch(txn, NodeStateBatch(members=members))
-            status = json.dumps({"node_id": members[0].node.hex(), "position": "00" * 20}).encode()
+            status = {"node_id": members[0].node.hex(), "position": "00" * 20}
             for member in members[:2]:  # the second one claims to be the first
-                served.node.documents[f"{member.node.hex()}/status"] = zlib.compress(status)
+                served.node.documents[f"{member.node.hex()}/status"] = first_that_fits([status])
             with trio.fail_after(15):
                 cluster = (await served.client.get("/admin/v1/cluster", timeout=15)).json()
     assert [member["name"] for member in cluster["members"] if member["status"]] == ["n0"]

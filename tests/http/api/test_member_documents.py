@@ -4,15 +4,17 @@ import zlib
 from random import Random
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 
 from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
+from kvp2p.core.edges.contacts import ContactPage, ContactQuery, LastReport
 from kvp2p.core.edges.shown import Shown
 from kvp2p.core.errors import NodeUnavailable
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import DOCUMENT_BYTES_MAX, MEMBERS_MAX
-from kvp2p.runtime.ipc.member_documents import MemberDocuments
+from kvp2p.runtime.ipc.member_documents import MemberDocuments, first_that_fits
 from kvp2p.runtime.ipc.messages import Query
 from kvp2p.runtime.ipc.node_client import NodeClient
 
@@ -90,14 +92,15 @@ async def test_only_known_documents_are_made() -> None:
 @pytest.mark.parametrize(
     "forged",
     [
-        b"not zlib",
-        zlib.compress(b"{}")[:-1],
-        zlib.compress(b'{"name":5}'),
-        zlib.compress(b'{"name":"\xff"}'),
-        zlib.compress(b'{"x":' + b"[" * 1_000_000),
-        zlib.compress(b"{}" + b" " * 64 * DOCUMENT_BYTES_MAX),
+        b"\x02" + zlib.compress(b"{}"),
+        b"\x01not zlib",
+        b"\x01" + zlib.compress(b"{}")[:-1],
+        b"\x01" + zlib.compress(b'{"name":5}'),
+        b"\x01" + zlib.compress(b'{"name":"\xff"}'),
+        b"\x01" + zlib.compress(b'{"x":' + b"[" * 1_000_000),
+        b"\x01" + zlib.compress(b"{}" + b" " * 64 * DOCUMENT_BYTES_MAX),
     ],
-    ids=["garbage", "truncated", "wrong type", "not UTF-8", "deep", "bomb"],
+    ids=["later format", "garbage", "truncated", "wrong type", "not UTF-8", "deep", "bomb"],
 )
 async def test_invalid_document_counts_as_none(forged: bytes) -> None:
     node = Loop()
@@ -111,3 +114,19 @@ def test_questions_above_the_limit_get_an_empty_answer_at_once() -> None:
     for number in range(MEMBERS_MAX + 1):
         node.on_query(Query(number, "status"))
     assert node.answers.receive_nowait() == b""
+
+
+async def test_documents_of_an_earlier_and_a_later_release_are_read() -> None:
+    node = Loop()
+    report = LastReport("till", b"", 1, 2, 3, 4, "n1", "0.1.0", "", 0)
+    page = ContactPage(5, [report], upto=6)
+    listened_ms, (listed,), *rest = msgspec.to_builtins(page)
+    cases: tuple[tuple[object, object], ...] = (
+        ([listened_ms, [[*listed, "later"]], *rest, {"later": 1}], page),
+        ([listened_ms, [listed[:10]]], ContactPage(5, [report])),
+        ({"name": "n2", "later": 1, "purge": {"later": 1}}, NodeStatus(name="n2")),
+    )
+    for sent, read in cases:
+        node.forged = first_that_fits([sent])
+        assert await documents_of(node, None).fetch(MEMBER, "any", type(read)) == read
+    assert ContactQuery.parse("contacts?1,2&later=3") == ContactQuery(1, 2)

@@ -15,6 +15,7 @@ import re
 from functools import lru_cache
 from itertools import groupby, product
 from operator import itemgetter
+from string import ascii_lowercase
 from typing import Final
 
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
@@ -30,6 +31,7 @@ from kvp2p.core.limits import (
 from kvp2p.http.consistency import is_linearizable
 from kvp2p.http.json_text import compact_metadata, require_metadata_size
 from kvp2p.http.value_headers import encode_headers
+from kvp2p.version import __version__
 
 _CONDITIONS: Final = frozenset({b"if-match", b"if-none-match"})
 _RANGES: Final = frozenset({b"range", b"if-range"})
@@ -74,12 +76,17 @@ _KNOWN: Final = (
     | _OPTIONS
     | {b"transfer-encoding", b"expect", b"origin", *_UNSUPPORTED}
 )
-# The first four bytes of the known names, in every mix of upper and lower case.
+# Any other header that begins with `KV-` is rejected: in a later release it may restrict a request.
+# Clients that pass a response on may send these, which only responses or gateways have.
+_IGNORED: Final = frozenset(b"kv-version kv-headers kv-lag kv-visible kv-client-address".split())
+# The first four bytes of the names that must be read, in every mix of upper and lower case.
 KNOWN_STARTS: Final = frozenset(
-    bytes(start) for name in _KNOWN for start in product(*zip(name[:4], name.upper(), strict=False))
+    bytes(start)
+    for name in (*_KNOWN, *(b"kv-%c" % letter for letter in ascii_lowercase.encode()))
+    for start in product(*zip(name[:4], name.upper(), strict=False))
 )
 # A pattern for the known names. `re` skips a branch fastest if it begins with a set of characters.
-KNOWN_NAME: Final = b"(?:%b)" % b"|".join(
+KNOWN_NAME: Final = b"(?:%b|[kK][vV]-[^:]*+)" % b"|".join(
     b"[%c%c](?i:%b)" % (first, first ^ 0x20, b"|".join(name[1:] for name in names))
     for first, names in groupby(sorted(_KNOWN), itemgetter(0))
 )
@@ -95,6 +102,14 @@ _ENTITY_TAG: Final = re.compile(rb'(?:W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
 def _value_headers(*texts: bytes | None) -> bytes:
     pairs = zip(VALUE_HEADERS, texts, strict=True)
     return encode_headers({name: text.decode("latin-1") for name, text in pairs if text})
+
+
+def _unknown_header(name: bytes) -> RequestError:
+    return RequestError(
+        "bad_request",
+        f"kvp2p {__version__} does not know the header {name[:80].decode('latin-1')!r}; check its "
+        "name, or upgrade this node",
+    )
 
 
 def _quoted_version(text: bytes) -> Version | None:
@@ -113,6 +128,8 @@ class HeaderFields:
             name, _, value = line.partition(b":")
             name = name.lower()
             if name not in _KNOWN:
+                if name.startswith(b"kv-") and name not in _IGNORED:
+                    raise _unknown_header(name)
                 continue
             if name not in values:
                 values[name] = value.strip()
