@@ -110,7 +110,7 @@ def test_wait_for_a_version_of_another_namespace_ends_before_the_next_heartbeat(
         (Put(SYSTEM_NAMESPACE, b"voters", b"{}"), b"writer", "member_required"),
         (DeleteNamespace(MENU), b"writer", "forbidden"),
         (
-            Put(MENU, b"k", large_put(b"k", b"v")[0].value + bytes(52), is_object=True),
+            Put(MENU, b"k", large_put(b"k", b"v")[0].value + bytes(53), is_object=True),
             b"writer",
             "forbidden",
         ),
