@@ -380,8 +380,8 @@ def _first_rows(
     signing = next_signing_row(identity.cluster, credentials.cluster_key, salt, None, occasion)
     admitted = admission(identity.node, public_key_of(credentials.private_key))
     rows: tuple[tuple[bytes, bytes], ...] = (
-        (CLUSTER_VERSION_KEY, encode_cluster_version(CLUSTER_VERSIONS.newest)),
         system_rows.encode_token(token),
+        (CLUSTER_VERSION_KEY, encode_cluster_version(CLUSTER_VERSIONS.newest)),
         (AUTHORITY_KEY, credentials.authority),
         (SIGNING_KEY, system_rows.encode_value(signing)),
         (admitted.key, admitted.value),
