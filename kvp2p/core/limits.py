@@ -583,7 +583,7 @@ ARCHIVE_OBJECT_BYTES: Final = 4 * 1024 * 1024
 ARCHIVE_GAPS_MAX: Final = 8  # that the status shows. It merges older ones. Guess.
 ARCHIVE_PROBLEM_CHARS_MAX: Final = 512
 ARCHIVE_RETENTION_SECONDS_DEFAULT: Final = 30 * 86_400
-ARCHIVE_RETENTION_SECONDS_MIN: Final = 3_600
+ARCHIVE_RETENTION_SECONDS_MIN: Final = 60  # the same as the shortest time to keep of the bucket
 ARCHIVE_RETENTION_SECONDS_MAX: Final = 3_660 * 86_400
 
 # --- Values in a bucket

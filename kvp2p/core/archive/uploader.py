@@ -66,7 +66,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UploaderSettings:
-    """The times and sizes of the uploader. Only the simulator and tests change them."""
+    """The times and sizes of the uploader. A node has those of `settings_for_retention`."""
 
     upload_ms: int = 1_000  # between two segments. A loss of all machines loses about as much
     # Members take over when writes wait this long and the row does not change. Longer than an
@@ -80,6 +80,20 @@ class UploaderSettings:
     # requests at once, and each takes 30 ms.
     request_cost_bytes: int = 64 * 1024
     replay_bytes_min: int = 64 * 1024 * 1024  # a shorter log replays in a few seconds
+
+
+def settings_for_retention(retention_s: int) -> UploaderSettings:
+    """Return the settings of a node. A retention of under an hour shortens some in proportion.
+
+    Otherwise the archive would hold more than an hour of writes, however short its retention.
+    """
+    usual = UploaderSettings()
+    delay_ms = min(usual.removal_delay_ms, 1_000 * retention_s)
+    return UploaderSettings(
+        removal_delay_ms=delay_ms,
+        check_ms=usual.check_ms * delay_ms // usual.removal_delay_ms,
+        replay_bytes_min=usual.replay_bytes_min * delay_ms // usual.removal_delay_ms,
+    )
 
 
 class PutObject(NamedTuple):

@@ -29,6 +29,7 @@ from kvp2p.core.archive.uploader import (
     UploaderResult,
     UploaderSettings,
     UploaderTick,
+    settings_for_retention,
 )
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.data.cluster_version import (
@@ -122,9 +123,12 @@ class ArchiverHost:
         """Handle an event, and start its requests."""
         now = Now(time.monotonic_ns(), time.time_ns() // 1_000_000)
         with self._store.read() as txn:
+            archive = archive_of(txn)
+            if archive is not None:
+                self.machine.settings = settings_for_retention(archive.retention_s)
             effects = self.machine.handle(event, now, txn)
             version = cluster_version_of(txn.ignoring_losses())
-            self.has_archive = archive_of(txn) is not None
+            self.has_archive = archive is not None
             self.has_log_to_upload = self.machine.has_log_to_upload(txn)
         for effect in effects:
             if isinstance(effect, Notice):

@@ -6,7 +6,14 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.archive.objects import SnapshotManifest
-from kvp2p.core.archive.uploader import BucketAction, DeleteObjects, ListFolder, PutObject
+from kvp2p.core.archive.uploader import (
+    BucketAction,
+    DeleteObjects,
+    ListFolder,
+    PutObject,
+    UploaderSettings,
+    settings_for_retention,
+)
 from kvp2p.core.data.archive_row import ARCHIVE_KEY
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.row import chunk_id
@@ -395,6 +402,14 @@ def test_retention_keeps_all_that_a_restore_within_it_needs_and_removes_the_rest
     floor = world.objects("snapshots")[0].after
     assert min(stored.position for stored in world.objects("log") + world.objects("parts")) == floor
     assert world.progress.stored_bytes == sum(map(len, world.bucket.objects.values()))
+
+
+def test_only_a_retention_of_under_an_hour_shortens_the_times_of_the_uploader() -> None:
+    assert settings_for_retention(HOUR_S) == UploaderSettings()
+    assert settings_for_retention(720 * HOUR_S) == UploaderSettings()
+    assert settings_for_retention(HOUR_S // 4) == UploaderSettings(
+        removal_delay_ms=900_000, check_ms=225_000, replay_bytes_min=16 * 1024 * 1024
+    )
 
 
 def test_append_only_archive_keeps_all_states_until_it_may_delete_again() -> None:
