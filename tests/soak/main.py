@@ -1,23 +1,25 @@
 """Run a cluster under steady load, and find out what grows.
 
-Clients write, delete and read at a steady rate; most values expire after a minute. One node stops
-and starts again and again. Everything that is added is removed at the same pace. So after the first
-values have expired, nothing may grow: not the memory, open files and threads of any process, not
-the tasks of nodes and gateways, not the store's file, values, tombstones, log and history. For each
-of these the report shows the growth per hour, its confidence interval (Theil and Sen), and a
-verdict:
+The cluster has a site of edges, an archive and a bucket, and all its retentions are short. Clients
+write, delete, read and watch at a steady rate, at members and edges. Some values are large, some
+are in the bucket, and most expire after a minute. One member and one edge stop and start again and
+again. Everything that is added is removed at the same pace. So after five minutes, nothing may
+grow: not the memory, open files and threads of any process, not the tasks of nodes and gateways,
+not values, tombstones, log and history, and no disk (stores, caches, other files, archive, bucket).
+For each of these the report shows the growth per hour, its confidence interval (Theil and Sen), and
+a verdict:
 
   flat       the whole interval is below the bound
   unclear    the bound is inside the interval; a longer run may decide
   grows      the whole interval is above the bound
   too short  the process or the run did not live long enough
 
-The bounds are in tests/soak/samples.py. For memory the bound is 64 bytes for each write.
+The bounds are in tests/soak/samples.py. For memory and disks it is 64 bytes for each write.
 DIR/samples.jsonl has all samples. The first half of a run is a warm-up, which is not judged. A run
 of half an hour shows what leaks with each write; slower leaks take hours.
 
-Exit status: 0 nothing grows, and all nodes are equal at the end; 1 otherwise, or when nothing could
-be judged; 2 wrong usage.
+Exit status: 0 nothing grows, all members are equal at the end, and the archive can be restored;
+1 otherwise, or when nothing could be judged; 2 wrong usage.
 """
 
 from __future__ import annotations
@@ -32,25 +34,18 @@ from typing import Any, Final
 
 import trio
 
-from kvp2p import Client
 from kvp2p.cli.standard_streams import run_program
+from scripts.programs.cluster.archive import run_kvp2p, wait_until_archived
 from scripts.programs.cluster.node_status import wait_until_equal
-from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster.state_file import read_state
 from scripts.programs.cluster_trial import make_parser, run_trial
 from scripts.programs.progress import elapsed, progress
 from tests.soak.samples import Samples
+from tests.soak.short_retentions import ARCHIVE, BUCKET, start_with_short_retentions
 from tests.soak.slopes import MINUTES_MIN, WARM_UP_SHARE
 from tests.soak.soak_report import describe, print_table
 from tests.soak.steady_use import SteadyUse
 
-# With these settings, nodes purge deleted and expired values within half a minute. With the default
-# settings it would take an hour, longer than most soaks.
-SETTINGS: Final = {
-    "replication.purge_after_ms": 20_000,
-    "replication.purge_interval_ms": 2_000,
-    "replication.log_age_ms": 30_000,
-}
 SAMPLES_MAX: Final = 1_000  # the most samples in each series; longer runs take them less often
 SAMPLE_SECONDS_MIN: Final = 3.0
 EQUAL_SECONDS_MAX: Final = 30.0
@@ -73,6 +68,13 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         help="the number of members, 3 or more (default: 4)",
     )
     parser.add_argument(
+        "--edges",
+        type=int,
+        default=3,
+        metavar="N",
+        help="the number of edges, 2 or more (default: 3)",
+    )
+    parser.add_argument(
         "--rate", type=float, default=40, metavar="R", help="writes per second (default: 40)"
     )
     parser.add_argument(
@@ -82,27 +84,19 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         help="the seed of all random choices (default: a random seed)",
     )
     parsed = parser.parse_args(arguments)
-    if parsed.nodes < 3 or parsed.minutes * parsed.rate * 60 < 1:
-        parser.error("--nodes must be 3 or more, --minutes and --rate above 0")
+    if parsed.nodes < 3 or parsed.edges < 2 or parsed.minutes * parsed.rate * 60 < 1:
+        parser.error("--nodes must be 3 or more, --edges 2 or more, --minutes and --rate above 0")
     return parsed
-
-
-def _keep_deleted_namespaces_briefly(directory: Path) -> None:
-    """With the default time, the deleted namespaces would grow for a week."""
-    state = read_state(directory)
-    with Client([node.data_url for node in state.nodes], state.admin_token) as client:
-        client.admin("PUT", "/settings", {"keep_deleted_s": 1})
 
 
 async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dict[str, Any]:
     """Run a soak on a new cluster in `directory`, write samples.jsonl beside it, and return the
     results.
     """
-    start = partial(start_cluster, directory, arguments.nodes, gateways=1, settings=SETTINGS)
+    start = partial(start_with_short_retentions, directory, arguments.nodes, arguments.edges)
     await trio.to_thread.run_sync(start)
-    await trio.to_thread.run_sync(_keep_deleted_namespaces_briefly, directory)
     seconds = arguments.minutes * 60
-    samples = Samples()
+    samples = Samples([directory / ARCHIVE, directory / BUCKET])
     use = SteadyUse(directory, arguments.rate, random.Random(seed))
     began = trio.current_time()
     with progress("soak") as shown:
@@ -121,6 +115,7 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
         await take_sample(samples, directory, began)
         wait = partial(wait_until_equal, directory, EQUAL_SECONDS_MAX)
         equal_after_s = await trio.to_thread.run_sync(wait)
+        await use.attempt(_verify_archive, directory)
     path = trio.Path(directory.parent / "samples.jsonl")
     await path.write_text(samples.lines(), encoding="utf-8")
     series = list(samples.longest(WARM_UP_SHARE * seconds))
@@ -129,6 +124,12 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
         "minutes": arguments.minutes,
         **describe(series, use, seconds, equal_after_s),
     }
+
+
+def _verify_archive(directory: Path) -> None:
+    """Raise CannotError if retention has removed an object that a restore needs."""
+    wait_until_archived(directory)
+    run_kvp2p(directory, "archive", "verify")
 
 
 async def take_samples(samples: Samples, directory: Path, began: float, seconds: float) -> None:

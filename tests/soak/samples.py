@@ -1,4 +1,4 @@
-"""Samples of processes and nodes, from /proc, the store's file and `/metrics`.
+"""Samples of processes and nodes, from /proc, their disks and `/metrics`.
 
 Decides: what is sampled, and by how much it may grow.
 Keeps true: each process has its own series, so a process that is started again begins a new one.
@@ -10,20 +10,20 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvp2p.runtime.config import STORE_DIRECTORY
-from kvp2p.store.file_locks import DATA_FILE
+from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
 from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.bucket import disk_bytes
 from scripts.programs.cluster.node_status import http_request, read_pids
-from scripts.programs.cluster.state_file import State
+from scripts.programs.cluster.state_file import Node, State
 from scripts.programs.process_usage import anonymous_mb
 from tests.soak.slopes import HOUR_S, Point
 
-BLOCK_BYTES: Final = 512  # the unit of st_blocks on every file system (inode(7))
 METRIC: Final = re.compile(r"^(kvp2p_\w+) (\S+)$", re.MULTILINE)
 
 
@@ -44,6 +44,7 @@ class Quantity(NamedTuple):
 # open files grows with each closed link or connection. Many of these close in each minute, so such
 # a leak soon exceeds the bound per hour.
 MEMORY: Final = Quantity("MB", per_write=64 / 1e6)
+DISK: Final = MEMORY
 COUNT: Final = Quantity("", per_hour=12)
 ROWS: Final = Quantity("", per_write=0.01)  # at most one row in a hundred writes may stay for ever
 
@@ -71,26 +72,27 @@ class Samples:
     the process id 0.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, object_stores: Iterable[Path] = ()) -> None:
+        self._object_stores = tuple(object_stores)  # the folders of the archive and the bucket
         self._series: dict[tuple[str, str, int], Series] = {}
 
     def take(self, state: State, at_s: float) -> None:
-        """Take a sample of every running node."""
-        for node in state.nodes:
+        """Take a sample of every running node, and of the object stores."""
+        for folder in self._object_stores:
+            self.add("cluster", folder.name, DISK, 0, at_s, disk_bytes(folder) / 1e6)
+        for node in state.all_nodes:
             pids = read_pids(node) if node.is_alive() else None
             if pids is None:
                 continue
             for name, pid in _processes(pids):
                 self._take_process(node.name, name, pid, at_s)
-            file_mb = (
-                (node.directory / STORE_DIRECTORY / DATA_FILE).stat().st_blocks * BLOCK_BYTES / 1e6
-            )
-            self.add(node.name, "store file", MEMORY, 0, at_s, file_mb)
+            for what, size in _disk_use(node).items():
+                self.add(node.name, what, DISK, 0, at_s, size / 1e6)
             with Replica(node.directory) as replica, replica.store.read() as txn:
                 values = sum(totals.live for _, totals in txn.all_totals())
                 history_mb = txn.history_totals.kept / 1e6
             self.add(node.name, "values", ROWS, 0, at_s, values)
-            self.add(node.name, "history", MEMORY, 0, at_s, history_mb)
+            self.add(node.name, "history", DISK, 0, at_s, history_mb)
             answer = http_request(node, "/metrics", state.admin_token)
             for metric, value in METRIC.findall(answer[1].decode()) if answer is not None else ():
                 if metric in GAUGES:
@@ -138,9 +140,19 @@ class Samples:
             self.add(node, f"{name} {what}", quantity, pid, at_s, value)
 
 
+def _disk_use(node: Node) -> dict[str, int]:
+    """Return the bytes of all files of a node, by kind. Its output belongs to `scripts/cluster`."""
+    sizes = {path.name: disk_bytes(path) for path in node.directory.iterdir() if path != node.log}
+    return {
+        "store file": sizes.pop(STORE_DIRECTORY),
+        "cache": sizes.pop(CACHE_DIRECTORY, 0),
+        "other files": sum(sizes.values()),
+    }
+
+
 def _processes(pids: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
     """Yield name and id of each running process of a node."""
-    named = [(name, pids[name]) for name in ("supervisor", "node", "api")]
+    named = [(name, pid) for name, pid in pids.items() if name != "gateways"]
     gateways = [(f"gateway {number}", pid) for number, pid in enumerate(pids["gateways"], 1)]
     yield from ((name, pid) for name, pid in named + gateways if pid is not None)
 

@@ -1,8 +1,8 @@
-"""The steady use of a cluster during a soak. Clients write, delete, read and disconnect. The last
-node, called the *guest*, stops and starts again and again.
+"""The steady use of a cluster during a soak. Clients write, delete, read, watch and disconnect.
+The last member and the last edge, called the *guests*, stop and start again and again.
 
 Keeps true: everything that is added is removed at the same pace, so nothing may grow. Values expire
-or are deleted, namespaces are deleted, and connections are closed. All nodes except the guest run
+or are deleted, namespaces are deleted, and connections are closed. All nodes except the guests run
 without a restart, so a slow leak in their processes can show.
 """
 
@@ -11,34 +11,39 @@ from __future__ import annotations
 import random
 import signal
 from collections import Counter
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import trio
 
+from kvp2p import AsyncClient
 from kvp2p.client import Namespace, RequestFailed
-from scripts.programs.cluster.members import remove_member
+from scripts.programs.cluster.members import remove_node
 from scripts.programs.cluster.signals import signal_node, stop_node
 from scripts.programs.cluster.start_nodes import add_node, restart_node
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.programs.cluster_clients import config_for, create_namespace, open_clients
 from scripts.programs.load_generator import run_open_loop
 from scripts.programs.outcome_client import ClientConfig, OutcomeClient, open_client
+from tests.soak.short_retentions import BRIEF_PREFIX, NAMESPACE, OBJECTS, rotate_audit_logs
 
-NAMESPACE: Final = "soak"
 KEYS: Final = 500  # these keys are written and deleted again and again
 LARGE_KEYS: Final = 20
 # Large values have only these two sizes, because LMDB stores a chunk in adjacent pages. With random
 # sizes the store's file would grow for an hour, to three times the size of the values, until it has
 # a free gap for each size.
 LARGE_BYTES: Final = (60_000, 120_000)
+OBJECT_KEYS: Final = 100
+OBJECT_BYTES: Final = (2_000, 20_000, 60_000)
 EXPIRES_IN_S_MIN, EXPIRES_IN_S_MAX = 60, 75  # nodes accept 60 s or more
 VISIT_EVERY: Final = 25  # writes for each visit, in which a client connects, reads and disconnects
 NAMESPACE_EVERY: Final = 400  # writes for each namespace that is created and deleted
 PAGE_KEYS: Final = 100
+WATCH_SECONDS: Final = 5.0
+ROTATE_SECONDS: Final = 10.0
 CLIENT: Final = ClientConfig(reconnects=True, read_attempts_max=3)
 STAYS_SECONDS = (5.0, 15.0)
 # How long the guest is stopped. After the longer times, the other nodes have already trimmed the
@@ -49,7 +54,7 @@ Result = TypeVar("Result")
 
 
 class SteadyUse:
-    """Clients and a guest that use a running cluster. `counts` says how often they did what."""
+    """Clients and guests that use a running cluster. `counts` says how often they did what."""
 
     def __init__(self, directory: Path, rate: float, randomness: random.Random) -> None:
         self.directory = directory
@@ -58,18 +63,23 @@ class SteadyUse:
         self.counts: Counter[str] = Counter()
         self.failures: list[str] = []
         self._token = ""
-        self._clients: list[OutcomeClient] = []  # one for each node except the guest
+        self._clients: list[OutcomeClient] = []  # one for each node except the guests
 
     async def run(self, seconds: float) -> None:
-        """Use the cluster for `seconds`, and return when the guest runs again."""
+        """Use the cluster for `seconds`, and return when the guests run again."""
         state = read_state(self.directory)
         self._token = state.admin_token
-        *staying, guest = state.nodes
+        guest, guest_edge = state.nodes[-1], state.edges[-1]
+        staying = [node for node in state.all_nodes if node not in (guest, guest_edge)]
         async with AsyncExitStack() as stack:
             self._clients += (await open_clients(stack, state, staying, CLIENT)).values()
             await create_namespace(NAMESPACE, self._clients)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._come_and_go, guest, trio.current_time() + seconds)
+                until = trio.current_time() + seconds
+                nursery.start_soon(self._replace_guest, guest, until)
+                nursery.start_soon(self._come_and_go, guest_edge, until)
+                nursery.start_soon(self._keep_watching, staying, until)
+                nursery.start_soon(self._keep_rotating, until)
                 summary = await run_open_loop(self._write, rate_per_s=self.rate, duration_s=seconds)
             self.counts.update(summary.outcomes)
 
@@ -81,10 +91,12 @@ class SteadyUse:
         draw = self.random.random()
         client, other = self.random.sample(self._clients, 2)
         if number % NAMESPACE_EVERY == 0:
-            await self._create_and_delete_namespace(client, f"for a moment {number}")
+            await self._create_and_delete_namespace(client, f"{BRIEF_PREFIX}{number}")
         if number % VISIT_EVERY == 0:
             await self._visit()
         value = b"%d " % number + self.random.randbytes(self.random.randint(20, 400))
+        if draw < 0.08:
+            return await self._write_object(client, other)
         if draw < 0.45:
             key = f"session/{number}"
             expires_in_s = self.random.randint(EXPIRES_IN_S_MIN, EXPIRES_IN_S_MAX)
@@ -104,16 +116,44 @@ class SteadyUse:
         await other.get(NAMESPACE, key)
         return outcome.outcome
 
+    async def _write_object(self, client: OutcomeClient, other: OutcomeClient) -> str:
+        """Write or delete a value in the bucket. Read another one, which may be in a cache."""
+        key, read = (f"object/{self.random.randrange(OBJECT_KEYS)}" for _ in range(2))
+        if self.random.random() < 0.1:
+            outcome = await client.delete(OBJECTS, key)
+        else:
+            value = self.random.randbytes(self.random.choice(OBJECT_BYTES))
+            expires_in_s = self.random.choice((None, EXPIRES_IN_S_MIN))
+            outcome = await client.put(OBJECTS, key, value, expires_in_s=expires_in_s)
+            self.counts["objects"] += outcome.outcome == "acked"
+        await other.get(OBJECTS, read)
+        return outcome.outcome
+
+    async def _keep_watching(self, nodes: Sequence[Node], until: float) -> None:
+        """Watch at one node after the other."""
+        while trio.current_time() < until:
+            async with AsyncClient(self.random.choice(nodes).data_url, self._token) as client:
+                with trio.move_on_at(min(until, trio.current_time() + WATCH_SECONDS)):
+                    async with aclosing(client.watch(NAMESPACE, "key/")) as changes:
+                        async for _ in changes:
+                            self.counts["events"] += 1
+
+    async def _keep_rotating(self, until: float) -> None:
+        with trio.move_on_at(until):
+            while True:
+                await trio.sleep(ROTATE_SECONDS)
+                await trio.to_thread.run_sync(rotate_audit_logs, self.directory)
+
     async def _visit(self) -> None:
         """Connect to any running node, read a page of keys with their values, and disconnect."""
-        nodes = [node for node in read_state(self.directory).nodes if node.is_alive()]
+        nodes = [node for node in read_state(self.directory).all_nodes if node.is_alive()]
         try:
             async with self._open(self.random.choice(nodes)) as client:
                 page = await client.list_keys(NAMESPACE, limit=PAGE_KEYS)
                 await client.get_many(NAMESPACE, [key.name for key in page.keys])
             self.counts["visits"] += 1
         except RequestFailed:
-            self.counts["visits cut short"] += 1  # the guest has just stopped or started
+            self.counts["visits cut short"] += 1  # a guest has just stopped or started
 
     def _open(self, node: Node) -> AbstractAsyncContextManager[OutcomeClient]:
         return open_client(node.data_url, self._token, config=config_for(node, CLIENT))
@@ -126,32 +166,36 @@ class SteadyUse:
             await client.delete_namespace(made.id)
             self.counts["namespaces"] += 1
 
-    # --- the guest
+    # --- the guests
 
-    async def _come_and_go(self, guest: Node, until: float) -> None:
+    async def _replace_guest(self, guest: Node, until: float) -> None:
         """Replace the guest by a new node, then stop and start this new node again and again.
 
         The first guest is removed from the members, because it may be a voter.
         """
-        await self._try(signal_node, guest, signal.SIGKILL)
-        await self._try(remove_member, self.directory, guest.name)
-        added = await self._try(add_node, self.directory)
+        await self.attempt(signal_node, guest, signal.SIGKILL)
+        await self.attempt(remove_node, self.directory, guest.name)
+        added = await self.attempt(add_node, self.directory)
         if added is not None:
             guest = added
             self.counts["joins"] += 1
+        await self._come_and_go(guest, until)
+
+    async def _come_and_go(self, guest: Node, until: float) -> None:
         while trio.current_time() < until:
-            await trio.sleep(self.random.uniform(*STAYS_SECONDS))
+            with trio.move_on_at(until):
+                await trio.sleep(self.random.uniform(*STAYS_SECONDS))
             guest = read_state(self.directory).node(guest.name)
             if self.random.choice((True, False)):
-                await self._try(stop_node, guest)
+                await self.attempt(stop_node, guest)
             else:
-                await self._try(signal_node, guest, signal.SIGKILL)
+                await self.attempt(signal_node, guest, signal.SIGKILL)
             self.counts["leavings"] += 1
             rest = max(0.0, until - trio.current_time())
             await trio.sleep(min(self.random.uniform(*AWAY_SECONDS), rest))
-            await self._try(restart_node, self.directory, guest.name)
+            await self.attempt(restart_node, self.directory, guest.name)
 
-    async def _try(self, act: Callable[..., Result], *arguments: Any) -> Result | None:
+    async def attempt(self, act: Callable[..., Result], *arguments: Any) -> Result | None:
         """Call a function in a thread. After an error, keep its text and return None."""
         try:
             return await trio.to_thread.run_sync(partial(act, *arguments))

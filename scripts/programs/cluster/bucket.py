@@ -58,12 +58,14 @@ def cache_files(node: Node) -> list[Path]:
 
 
 def disk_bytes(folder: Path) -> int:
-    """Return what a folder takes on the disk.
+    """Return what a folder or a file takes on the disk.
 
     All files are listed before the first is measured. So those that count existed at one moment.
     """
     total = 0
-    for path in [folder, *folder.rglob("*")]:
+    # Unlike `rglob`, `walk` accepts folders that are removed meanwhile.
+    inside = [Path(at, name) for at, folders, files in os.walk(folder) for name in folders + files]
+    for path in [folder, *inside]:
         with suppress(FileNotFoundError):
             total += 512 * os.lstat(path).st_blocks
     return total

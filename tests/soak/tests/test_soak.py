@@ -23,7 +23,7 @@ def directory(short_tmp_path: Path) -> Iterator[Path]:
 async def test_short_soak_samples_every_process_and_fails_without_a_verdict(
     directory: Path,
 ) -> None:
-    arguments = parse(["--minutes", "0.05", "--nodes", "3", "--rate", "30"])
+    arguments = parse(["--minutes", "0.05", "--nodes", "3", "--edges", "2", "--rate", "30"])
     document = await soak(arguments, 1, directory)
     assert document["violations"] == [
         "nothing could be judged, because every series is too short; run 9 minutes or more"
@@ -38,6 +38,12 @@ async def test_short_soak_samples_every_process_and_fails_without_a_verdict(
         assert series[node, "history"]["last"] < series[node, "store file"]["last"]
         assert series[node, "node tasks"]["last"] > 1
         assert series[node, "log positions"]["last"] > 0
+    for role in ("publisher", "archiver", "bucket"):
+        assert series["n1", f"{role} memory"]["last"] > 1
+    assert series["e1", "node descriptors"]["last"] > 3
+    for disk in (("e1", "store file"), ("n1", "other files"), ("cluster", "archive")):
+        assert series[disk]["last"] > 0
+    assert series["cluster", "bucket"]["last"] > series["cluster", "bucket"]["first"]
     assert {row["verdict"] for row in document["series"]} == {"too short"}
     assert document["counts"]["joins"] == 1
 
