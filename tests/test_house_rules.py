@@ -335,7 +335,7 @@ def project_files() -> list[str]:
             listing, cwd=ROOT, capture_output=True, text=True, check=True
         ).stdout.split("\0")
     except (OSError, subprocess.CalledProcessError):
-        hidden = re.compile(r"(^|/)(\.git|\.venv|\.\w+_cache|\.hypothesis|__pycache__)(/|$)")
+        hidden = re.compile(r"(^|/)(\.(git|venv|clients|\w+_cache|hypothesis)|__pycache__)(/|$)")
         names = [
             name
             for file in ROOT.rglob("*")

@@ -77,6 +77,7 @@ from scripts.programs.bench.figures import (
 )
 from scripts.programs.bench.results import Figure, document_head
 from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.other_commits import checkout_of
 
 Measure = Callable[[Effort], Figure]
 FIGURES: dict[str, Measure] = {
@@ -169,10 +170,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument(
         "--against",
-        type=Path,
-        metavar="DIR",
-        help="compare with the checkout of kvp2p in DIR: the bulk writes of the figure `peers`, or "
-        "without a figure, GET and PUT on three nodes",
+        metavar="COMMIT",
+        help="compare with a commit, a release or the folder of a checkout: the bulk writes of the "
+        "figure `peers`, or without a figure, GET and PUT on three nodes",
     )
     parsed = parser.parse_args(arguments)
     unknown = [name for name in parsed.figures if name not in FIGURES]
@@ -180,8 +180,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error(f"there is no figure {unknown[0]!r}; there are {', '.join(FIGURES)}")
     if parsed.against and parsed.figures not in ([], ["peers"]):
         parser.error("--against takes no figure except `peers`")
-    if parsed.against and not (parsed.against / "scripts" / "cluster").is_file():
-        parser.error(f"{parsed.against} is not a checkout of kvp2p: it has no scripts/cluster")
+    try:
+        parsed.against = parsed.against and checkout_of(parsed.against)
+    except CannotError as error:
+        parser.error(str(error))
     for part in parsed.part or ():
         if parsed.figures != [figure := FIGURE_OF_PART[part]]:
             parser.error(f"this is a part of one figure: scripts/bench --part {part} {figure}")

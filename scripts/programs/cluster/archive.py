@@ -10,7 +10,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -21,28 +20,35 @@ from scripts.programs.cluster.data_directories import join, settings_of
 from scripts.programs.cluster.node_status import ask_status
 from scripts.programs.cluster.start_nodes import restart_node, start_cluster, wait_for_leader
 from scripts.programs.cluster.state_file import CannotError, read_state
+from scripts.programs.other_commits import python_of
 
 KEY_FILE = "archive.key"
 ARCHIVED_SECONDS_MAX = 60.0
 
 
-def run_kvp2p(directory: Path, *arguments: str) -> Any:
+def run_kvp2p(directory: Path, *arguments: str, beside: str = "") -> Any:
     """Run a command against the running members, and return its JSON. Raises CannotError."""
-    done = call_kvp2p(directory, *arguments)
+    done = call_kvp2p(directory, *arguments, beside=beside)
     if done.returncode:
         raise CannotError(f"`kvp2p {' '.join(arguments[:2])}` has failed: {done.stderr.strip()}")
     return json.loads(done.stdout)
 
 
-def call_kvp2p(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run a command with --json against the running members. Its files stay in `directory`."""
+def call_kvp2p(
+    directory: Path, *arguments: str, beside: str = ""
+) -> subprocess.CompletedProcess[str]:
+    """Run a command with --json against the running members. Its files stay in `directory`.
+
+    With `beside`, the command is that of this node's checkout, as on the machine of the node.
+    """
     state = read_state(directory)
+    python = python_of(state.node(beside).checkout if beside else None)
     nodes = [node for node in state.nodes if node.is_alive()] or state.nodes
     variables = {"KVP2P_URL": ",".join(node.data_url for node in nodes)}
     variables |= {"KVP2P_CA_FILE": nodes[0].ca_file} if nodes[0].is_alive() else {}
     as_json = () if arguments[0] == "export" else ("--json",)  # an export is always JSON
     return subprocess.run(
-        [sys.executable, "-m", "kvp2p", *arguments, *as_json],
+        [python, "-P", "-m", "kvp2p", *arguments, *as_json],
         env={**os.environ, **variables, "KVP2P_TOKEN": state.admin_token, "TMPDIR": str(directory)},
         capture_output=True,
         text=True,

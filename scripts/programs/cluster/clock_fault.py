@@ -8,18 +8,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvp2p.core.data.operations import Ending
-from kvp2p.runtime.ipc.messages import SetClock
-from scripts.programs.cluster.node_socket import send_request
-from scripts.programs.cluster.state_file import (
-    CannotError,
-    UsageError,
-    changing,
-    read_state,
-    write_state,
-)
-
-_REQUEST = 1
+from scripts.programs.cluster.own_code import perform
+from scripts.programs.cluster.state_file import UsageError, changing, read_state, write_state
 
 
 def shift_clock(directory: Path, name: str, offset_ms: int) -> None:
@@ -36,10 +26,5 @@ def shift_clock(directory: Path, name: str, offset_ms: int) -> None:
                 "made with `start --faults`"
             )
         if node.is_alive():
-            try:
-                outcome = send_request(node, SetClock(_REQUEST, offset_ms))
-            except CannotError as error:
-                raise CannotError(f"{error}; the clock of {name} is unchanged") from error
-            if outcome.ending is not Ending.ACKED:
-                raise CannotError(f"{name} refuses: {outcome.message} ({outcome.code})")
+            perform(node, "set_clock", offset_ms=offset_ms)
         write_state(directory, state.updated(node._replace(clock_offset_ms=offset_ms)))

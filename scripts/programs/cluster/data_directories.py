@@ -1,7 +1,7 @@
 """Makes the data directories of nodes: of a new cluster, of one more node, or after a lost disk.
 
 Keeps true: after a failure, no new directory is left, and every old directory is in its place
-again.
+again. The code of a node's own checkout makes its directory.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.own_code import perform
 from scripts.programs.cluster.ports import PORTS_PER_NODE, choose_ports, ports_from
 from scripts.programs.cluster.proxy_process import ensure_proxy
 from scripts.programs.cluster.state_file import (
@@ -46,14 +47,12 @@ def make_cluster(
     *,
     has_faults: bool,
     settings: Mapping[str, object] | None = None,
+    checkout: str | None = None,
 ) -> State:
     """Make the data directory of the first node of a new cluster. Nothing is started.
 
     Return the state with all nodes. The others get their directories when they join.
     """
-    from kvp2p.core.errors import KvError
-    from kvp2p.server.offline.data_directory import create_cluster
-
     found = [path.name for path in directory.iterdir() if path.name != STATE_LOCK_FILE]
     if found:
         raise CannotError(
@@ -74,29 +73,19 @@ def make_cluster(
         _new_node(directory, f"n{index + 1}", ports[node_ports * index :][:node_ports], given)
         for index in range(count)
     ]
+    nodes = [node._replace(checkout=checkout) for node in nodes]
     state = State("", "", "", gateways, nodes, has_faults, settings=dict(given))
-    try:
-        first = create_cluster(nodes[0].directory, nodes[0].name, settings_of(nodes[0], state))
-    except KvError as error:
-        raise CannotError(str(error)) from error
+    created = perform(nodes[0], "create_cluster", settings=settings_of(nodes[0], state))
     return state._replace(
-        cluster_id=first.cluster_id.hex(),
-        account_id=first.account_id.hex(),
-        admin_token=first.admin_token,
+        cluster_id=created["cluster_id"],
+        account_id=created["account_id"],
+        admin_token=created["admin_token"],
     )
 
 
 def join(node: Node, member: Node, state: State) -> None:
     """Make the data directory of a new node, which joins through a running member."""
-    from kvp2p.core.errors import KvError
-    from kvp2p.server.offline.data_directory import create_member
-
-    try:
-        create_member(
-            node.directory, node.name, _join_token(member, state), settings_of(node, state)
-        )
-    except KvError as error:
-        raise CannotError(str(error)) from error
+    perform(node, "join", join_token=_join_token(member, state), settings=settings_of(node, state))
 
 
 def _administer(member: Node, state: State, method: str, path: str, **fields: object) -> Any:
@@ -113,15 +102,17 @@ def _join_token(member: Node, state: State, **terms: object) -> str:
 
 
 def join_edge(
-    directory: Path, namespaces: Sequence[str], site: str | None, *, is_writable: bool = False
+    directory: Path,
+    namespaces: Sequence[str],
+    site: str | None,
+    *,
+    is_writable: bool = False,
+    checkout: str | None = None,
 ) -> str:
     """Make the data directory of a new edge, add it to the state file, and return its name.
 
     The namespaces become those of its whole site. Without a site, it gets one with its own name.
     """
-    from kvp2p.core.errors import KvError
-    from kvp2p.server.offline.data_directory import create_edge
-
     ensure_proxy(directory)
     with changing(directory):
         state = read_state(directory)
@@ -133,10 +124,8 @@ def join_edge(
         token = _join_token(member, state, site=site)
         write_state(directory, state._replace(edges_max=number))
     edge = _new_node(directory, f"e{number}", _more_ports(state), state.settings or {})
-    try:
-        create_edge(edge.directory, edge.name, token, settings_of(edge, state))
-    except KvError as error:
-        raise CannotError(str(error)) from error
+    edge = edge._replace(checkout=checkout)
+    perform(edge, "join", join_token=token, settings=settings_of(edge, state))
     with changing(directory):
         state = read_state(directory)
         write_state(directory, state._replace(edges=(*state.edges, edge)))
@@ -149,7 +138,7 @@ def _more_ports(state: State) -> list[int]:
     return choose_ports(PORTS_PER_NODE + state.has_faults, taken=taken)
 
 
-def add_member(directory: Path) -> str:
+def add_member(directory: Path, checkout: str | None = None) -> str:
     """Make the data directory of one more node, and add the node to the state file.
 
     Return the name of the node.
@@ -160,6 +149,7 @@ def add_member(directory: Path) -> str:
         member = _running_node(state)
         number = 1 + max(state.removed_max, *(node.number for node in state.nodes))
         node = _new_node(directory, f"n{number}", _more_ports(state), state.settings or {})
+        node = node._replace(checkout=checkout)
         join(node, member, state)
         state.nodes.append(node)
         write_state(directory, state)
@@ -180,11 +170,9 @@ def empty_member(directory: Path, name: str) -> None:
 
 def restore_member(directory: Path, name: str, backup: Path, *, leads_alone: bool = False) -> None:
     """Replace the data directory of a stopped node by a backup. The node keeps its log file."""
-    from kvp2p.server.offline.restore_backup import restore_backup
-
     node = read_state(directory).node(name)
     with _replacing(node):
-        restore_backup(backup, node.directory, leads_alone=leads_alone)
+        perform(node, "restore", backup=str(backup), leads_alone=leads_alone)
 
 
 def _running_node(state: State) -> Node:
@@ -202,17 +190,15 @@ def _replacing(node: Node) -> Iterator[None]:
     Afterwards delete the old directory, except for the log file. If the block fails, put the old
     directory back, and raise CannotError.
     """
-    from kvp2p.core.errors import KvError
-
     if node.is_alive():
         raise CannotError(f"{node.name} runs; stop it first")
     old = node.directory.with_name(f"{node.name}.lost")
     node.directory.rename(old)
     try:
         yield
-    except (KvError, CannotError) as error:
+    except CannotError:
         old.rename(node.directory)
-        raise CannotError(str(error)) from error
+        raise
     (old / node.log.name).rename(node.log)
     shutil.rmtree(old)
 

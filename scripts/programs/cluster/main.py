@@ -10,6 +10,10 @@ process, the fault proxy. In such a cluster `partition`, `heal` and `link` can c
 links, and `clock` can make the clock of a node wrong. None of this needs root privileges. The proxy
 writes its log to `DIR/faults.log`.
 
+`start`, `add` and `restart` take `--commit`, to try an upgrade. The code of that commit then
+creates and runs the node, until `restart --commit .` returns it to the working tree. COMMIT is a
+commit, a release in scripts/releases.txt, or the folder of a checkout.
+
 Exit status: 0 done; 1 failed, with the reason on stderr; 2 wrong usage.
 """
 
@@ -31,6 +35,15 @@ from scripts.programs.cluster.state_file import CannotError, UsageError, read_st
 # and acts within milliseconds.
 
 
+def _checkout(arguments: argparse.Namespace) -> str | None:
+    """Return the folder for --commit, or None for this checkout."""
+    if arguments.commit in (None, "."):
+        return None
+    from scripts.programs.other_commits import checkout_of
+
+    return str(checkout_of(arguments.commit))
+
+
 def start(arguments: argparse.Namespace) -> None:
     from scripts.programs.cluster.node_status import describe_all, print_document
     from scripts.programs.cluster.start_nodes import start_cluster
@@ -42,6 +55,7 @@ def start(arguments: argparse.Namespace) -> None:
         base_port=arguments.base_port,
         has_faults=arguments.faults,
         settings=dict(arguments.settings),
+        checkout=_checkout(arguments),
     )
     if arguments.archive is not None:
         from scripts.programs.cluster.archive import start_archive
@@ -75,8 +89,10 @@ def kill(arguments: argparse.Namespace) -> None:
 
 def restart(arguments: argparse.Namespace) -> None:
     began = time.monotonic()
-    from scripts.programs.cluster.start_nodes import restart_node
+    from scripts.programs.cluster.start_nodes import restart_node, set_checkout
 
+    if arguments.commit is not None:
+        set_checkout(arguments.dir, arguments.name, _checkout(arguments))
     restart_node(arguments.dir, arguments.name)
     print(f"{arguments.name} is ready after {time.monotonic() - began:.2f} s")
 
@@ -94,11 +110,12 @@ def add(arguments: argparse.Namespace) -> None:
             arguments.namespace,
             site=arguments.site,
             is_writable=arguments.writable,
+            checkout=_checkout(arguments),
         )
     elif arguments.namespace or arguments.site is not None or arguments.writable:
         raise UsageError("--namespace, --site and --writable need --edge")
     else:
-        node = add_node(arguments.dir)
+        node = add_node(arguments.dir, checkout=_checkout(arguments))
     print_node(describe(read_state(arguments.dir), node, fully=False), as_json=arguments.json)
 
 
@@ -275,7 +292,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         default="KILL",
         help="KILL, TERM, STOP or CONT (default: KILL)",
     )
-    command(restart, "stop a node if it runs, and start it; returns when it is ready", name=True)
+    restarting = command(
+        restart, "stop a node if it runs, and start it; returns when it is ready", name=True
+    )
     adding = command(add, "add a member or an edge; returns when it is ready", json_form=True)
     adding.add_argument("--edge", action="store_true", help="add an edge, and not a member")
     adding.add_argument(
@@ -291,6 +310,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     adding.add_argument(
         "--writable", action="store_true", help="let clients write through the edge"
     )
+    for subparser, text in (
+        (starting, "create and run a new cluster with this code (default: the working tree)"),
+        (adding, "create and run the node with this code (default: the working tree)"),
+        (restarting, "run this code from now on; . is the working tree (default: as before)"),
+    ):
+        subparser.add_argument("--commit", metavar="COMMIT", help=text)
     command(remove, "stop a node, remove it from the cluster, and delete its data", name=True)
     cutting = command(
         partition,

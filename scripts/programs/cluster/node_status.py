@@ -146,6 +146,8 @@ def describe(state: State, node: Node, *, fully: bool) -> dict[str, Any]:
     }
     if node.is_edge:
         document |= {name: status.get(name) for name in EDGE_FIELDS}
+    if node.checkout is not None:
+        document["checkout"] = node.checkout
     if node.is_https:
         document["ca_file"] = node.ca_file
     if fully:
@@ -235,4 +237,6 @@ def print_node(node: dict[str, Any], *, as_json: bool) -> None:
         if node.get("clock_offset_ms"):
             line += f"  clock {node['clock_offset_ms']:+} ms"
     line += "".join(f"  {name} {node[name]}" for name in EDGE_FIELDS if node.get(name))
+    if "checkout" in node:
+        line += f"  runs {Path(node['checkout']).name}"
     print(line.rstrip())

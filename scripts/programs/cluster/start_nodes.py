@@ -30,6 +30,7 @@ from scripts.programs.cluster.state_file import (
     read_state,
     write_state,
 )
+from scripts.programs.other_commits import python_of
 
 POLL_SECONDS = 0.025
 READY_SECONDS = 30.0
@@ -59,6 +60,7 @@ def start_cluster(
     base_port: int | None = None,
     has_faults: bool = False,
     settings: Mapping[str, object] | None = None,
+    checkout: str | None = None,
 ) -> State:
     """Start a new cluster, or the nodes of an existing one that do not run.
 
@@ -78,6 +80,11 @@ def start_cluster(
                     f"--set is only for a new cluster, and {directory} already has one. To change "
                     "a setting of a node, edit its kvp2p.toml, then `restart` the node"
                 )
+            if checkout is not None:
+                raise UsageError(
+                    f"--commit is only for a new cluster, and {directory} already has one. Use "
+                    "`restart --commit` for each node"
+                )
             state = require_faults(directory) if has_faults else read_state(directory)
             if nodes not in {None, len(state.nodes)}:
                 print(
@@ -93,6 +100,7 @@ def start_cluster(
                 base_port,
                 has_faults=has_faults,
                 settings=settings,
+                checkout=checkout,
             )
             write_state(directory, state)
     for node in state.all_nodes[: 1 if is_new else None]:
@@ -141,9 +149,18 @@ def restart_node(directory: Path, name: str, ready_seconds: float = READY_SECOND
     wait_until_ready([started.node], {name: started}, ready_seconds)
 
 
-def add_node(directory: Path, ready_seconds: float = READY_SECONDS) -> Node:
+def set_checkout(directory: Path, name: str, checkout: str | None) -> None:
+    """Choose the code that a node runs from its next start on. None stands for this checkout."""
+    with changing(directory):
+        state = read_state(directory)
+        write_state(directory, state.updated(state.node(name)._replace(checkout=checkout)))
+
+
+def add_node(
+    directory: Path, ready_seconds: float = READY_SECONDS, *, checkout: str | None = None
+) -> Node:
     """Add an empty node to a running cluster, and return it when it is ready."""
-    name = add_member(directory)
+    name = add_member(directory, checkout)
     restart_node(directory, name, ready_seconds)
     return read_state(directory).node(name)
 
@@ -155,9 +172,13 @@ def add_edges(
     *,
     site: str | None = None,
     is_writable: bool = False,
+    checkout: str | None = None,
 ) -> list[Node]:
     """Add edges to a running cluster, and return them when they are ready."""
-    names = [join_edge(directory, namespaces, site, is_writable=is_writable) for _ in range(count)]
+    names = [
+        join_edge(directory, namespaces, site, is_writable=is_writable, checkout=checkout)
+        for _ in range(count)
+    ]
     ensure_proxy(directory)
     launches = {name: launch(directory, name) for name in names}
     edges = [launched.node for launched in launches.values()]
@@ -181,11 +202,12 @@ def launch(directory: Path, name: str) -> Launch:
     require_data(node)
     # A node whose clock was made wrong keeps the wrong clock when it starts again.
     clock = [] if node.clock_offset_ms is None else ["--clock-offset-ms", str(node.clock_offset_ms)]
+    python = python_of(node.checkout)
     with node.log.open("ab") as log:
         log_from = log.tell()
         process = subprocess.Popen(
             # -P: do not import modules from the working directory, which holds the node's data.
-            [sys.executable, "-P", "-m", "kvp2p.server.supervisor", node.data_dir, *clock],
+            [python, "-P", "-m", "kvp2p.server.supervisor", node.data_dir, *clock],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -46,6 +46,8 @@ class Node(NamedTuple):
     `clock_offset_ms`. Other nodes dial `proxy_port`, a port of the fault proxy, instead of
     `mesh_port`. `address` is the IP address that this node dials from. Its clock is wrong by
     `clock_offset_ms`.
+
+    `checkout` is the folder of the code that the node runs, or None for this checkout.
     """
 
     name: str
@@ -58,6 +60,7 @@ class Node(NamedTuple):
     address: str | None = None
     clock_offset_ms: int | None = None
     is_https: bool = False
+    checkout: str | None = None
 
     @property
     def number(self) -> int:
