@@ -14,6 +14,7 @@ from typing import Any
 
 from scripts.programs.cluster_trial import print_lines
 from tests.chaos.clients.bucket_clients import BUCKET_FIGURES
+from tests.chaos.clients.old_clients import OLD_CLIENTS
 from tests.chaos.clients.steady_load import load_lines
 from tests.chaos.faults.fault_injection import NO_EFFECT, RECOVERED
 from tests.chaos.faults.fault_plan import ALL_KINDS
@@ -22,6 +23,7 @@ from tests.chaos.faults.lost_machines import ARCHIVE_FIGURES
 from tests.chaos.final_state import EDGE_ROWS, EQUAL_AFTER
 from tests.chaos.journal import Journal
 from tests.chaos.target_cluster import LEADER_LOST
+from tests.chaos.upgrade import UPGRADE
 from tests.simulator.checkers import Violation
 from tests.simulator.checkers.acknowledged_writes import term_of
 from tests.simulator.checkers.availability import healthy_majority
@@ -90,7 +92,17 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "bucket": {
             record.what: record.value for record in measured if record.what in BUCKET_FIGURES
         },
+        "upgrade": _with_prefix(measured, UPGRADE),
+        "old_clients": _with_prefix(measured, OLD_CLIENTS),
         "violations": [str(violation) for violation in violations],
+    }
+
+
+def _with_prefix(measured: Sequence[Measured], prefix: str) -> dict[str, int]:
+    return {
+        record.what.removeprefix(prefix): record.value
+        for record in measured
+        if record.what.startswith(prefix)
     }
 
 
@@ -191,8 +203,8 @@ def print_table(document: Mapping[str, Any]) -> None:
         *([("watchers", describe_watching(document["watching"]))] if document["watching"] else []),
         *([("at edges", _show(document["edges"]))] if document["edges"] else []),
         *(
-            (name, _show(document[name]))
-            for name in ("archive", "bucket", "availability")
+            (name.replace("_", " "), _show(document[name]))
+            for name in ("archive", "bucket", "upgrade", "old_clients", "availability")
             if document[name]
         ),
         *load_lines(document.get("load")),

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,12 +17,14 @@ from scripts.programs.cluster.archive import start_archive
 from scripts.programs.cluster.seaweedfs import SeaweedFs, seaweedfs
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
+from scripts.programs.other_commits import checkout_of
 from scripts.programs.progress import Progress, elapsed, progress
 from tests.chaos.chaos_report import describe, show_counts
 from tests.chaos.clients.bucket_clients import CACHE_BYTES, BucketClients
 from tests.chaos.clients.client_sessions import CLIENT, Probes, Session
 from tests.chaos.clients.contending_sessions import ContendingSession
 from tests.chaos.clients.final_reads import read_everything
+from tests.chaos.clients.old_clients import OldClients
 from tests.chaos.clients.steady_load import (
     PREFIX,
     SteadyLoad,
@@ -45,7 +47,8 @@ from tests.chaos.final_state import compare_edges, wait_for_final_state
 from tests.chaos.health_monitor import HealthMonitor
 from tests.chaos.journal import Journal, journal_at
 from tests.chaos.presets import Preset
-from tests.chaos.target_cluster import NAMESPACE, TargetCluster
+from tests.chaos.target_cluster import NAMESPACE, TargetCluster, in_thread
+from tests.chaos.upgrade import Upgrade
 from tests.simulator.checkers import check
 from tests.simulator.history import Expected
 
@@ -105,8 +108,15 @@ async def _run(
 ) -> dict[str, Any]:
     kinds = preset.kinds
     settings = _settings_of(preset, directory)
+    old = str(await in_thread(checkout_of, preset.upgrade_from)) if preset.upgrade_from else None
     start = partial(
-        start_cluster, directory, preset.nodes, gateways=2, has_faults=True, settings=settings
+        start_cluster,
+        directory,
+        preset.nodes,
+        gateways=2,
+        has_faults=True,
+        settings=settings,
+        checkout=old,
     )
     state = await trio.to_thread.run_sync(start)
     if preset.has_archive:
@@ -127,7 +137,7 @@ async def _run(
             config = LOAD_CLIENT if preset.writes_per_s else CLIENT
             clients = await open_clients(stack, state, state.nodes, config)
             namespace = await create_namespace(NAMESPACE, list(clients.values()))
-            await target.add_edges(preset.edges)
+            await target.add_edges(preset.edges, old)
             objects = await BucketClients.start(target, stack, seed) if preset.has_bucket else None
             target.objects = objects
 
@@ -154,7 +164,10 @@ async def _run(
                     if preset.has_archive:
                         randomness = random.Random(f"{seed}/bucket")
                         nursery.start_soon(disturb_bucket, target, seconds, randomness)
-                    async with objects.working() if objects else nullcontext():
+                    async with (
+                        objects.working() if objects else nullcontext(),
+                        _upgrading(target, old, namespace, seed, seconds) if old else nullcontext(),
+                    ):
                         await inject_faults(target, strikes, probes.write_through)
 
             async def finish() -> int:
@@ -189,6 +202,16 @@ async def _run(
             await lose_all_machines(target)
         shown.begin(lambda: f"judging {show_counts(journal)}")
         return {**figures, **describe(journal.records, check(journal.records))}
+
+
+@asynccontextmanager
+async def _upgrading(
+    target: TargetCluster, old: str, namespace: str, seed: int, seconds: float
+) -> AsyncIterator[None]:
+    """Upgrade the cluster during the block, while old clients use it. Then wait for the end."""
+    async with OldClients(target, old, namespace, seed).working(), trio.open_nursery() as nursery:
+        nursery.start_soon(Upgrade(target, old, seed).run, seconds)
+        yield
 
 
 async def _run_sessions(

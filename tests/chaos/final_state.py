@@ -155,5 +155,6 @@ def _read_store(target: TargetCluster, name: str, at_ns: int) -> StoreState:
     """
     node = target.node(name)
     with Replica(node.directory) as replica, replica.store.read() as txn:
-        state = state_of(txn, name, read_leader_clock_ms(node, at_ns))
+        # The clock of an edge is not compared. An old edge may not understand the request.
+        state = state_of(txn, name, 0 if node.is_edge else read_leader_clock_ms(node, at_ns))
     return replace(state, is_purged=True)

@@ -17,6 +17,12 @@ features, faults and commands. The last round has all of them, and at least a qu
 The run ends at the first round with a violation. The report has the options that repeat each round,
 and lists the pairs that never had an effect in the same round.
 
+With --upgrade-from, each cluster is created by that commit. Amid the faults, its members are
+upgraded to the working tree one by one, go back, and are upgraded again. Edges change their release
+while they are cut off, and follow an edge of the other release. One stays old. Then the cluster is
+finalized. The client, the command and the `Replica` of that commit work all the time. The run fails
+unless the upgrade is completed.
+
 features:
     edges             a site of writable edges
     archive           in a directory, which is taken away now and then. At the end, all members are
@@ -88,6 +94,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         help="the number of honest edges (default: 3 with mixed and bucket)",
     )
     parser.add_argument(
+        "--upgrade-from",
+        metavar="COMMIT",
+        help="start with this commit, release (see scripts/releases.txt) or folder of a checkout, "
+        "and upgrade to the working tree",
+    )
+    parser.add_argument(
         "--check",
         type=Path,
         metavar="FILE",
@@ -113,8 +125,11 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         preset = preset.only(names)
     if parsed.rate is not None and not preset.writes_per_s:
         parser.error("--rate needs a preset with a steady load, such as --preset kill-leader")
+    if parsed.upgrade_from is not None and preset.writes_per_s:
+        parser.error("--upgrade-from needs the preset mixed or bucket")
     parsed.preset = replace(
         preset,
+        upgrade_from=parsed.upgrade_from,
         minutes=preset.minutes if parsed.minutes is None else parsed.minutes,
         nodes=preset.nodes if parsed.nodes is None else parsed.nodes,
         writes_per_s=preset.writes_per_s if parsed.rate is None else parsed.rate,

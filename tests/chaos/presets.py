@@ -38,6 +38,7 @@ class Preset:
     has_archive: bool = False  # then all machines are lost at the end, and restored
     has_bucket: bool = False  # then more clients use a namespace whose values are in a bucket
     is_encrypted: bool = False  # all stores, from their first row on
+    upgrade_from: str | None = None  # a commit: the cluster starts with it, and is upgraded
     # How long the nodes may take to become equal after the last fault. This is long, because a node
     # may still be copying all data then, and large values may be on their way.
     equal_seconds_max: float = 60.0

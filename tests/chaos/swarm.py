@@ -51,6 +51,8 @@ async def run_rounds(preset: Preset, seed: int, directory: Path) -> dict[str, An
             f"--seed {round_seed} --minutes {drawn.minutes:g} --nodes {drawn.nodes} "
             f"--edges {drawn.edges} --only {','.join(drawn.names)}"
         )
+        if drawn.upgrade_from is not None:
+            options += f" --upgrade-from {drawn.upgrade_from}"
         documents.append({**document, "features": drawn.features, "options": options})
         if document["violations"]:
             break

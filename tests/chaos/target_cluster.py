@@ -99,9 +99,17 @@ class TargetCluster:
         # takes several in this order: nodes, "join", "disk", "far_clock".
         self.locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 
-    async def add_edges(self, count: int) -> None:
+    async def add_edges(self, count: int, checkout: str | None = None) -> None:
         """Start a site of writable edges."""
-        add = partial(add_edges, self.directory, count, PATTERNS, site=SITE, is_writable=True)
+        add = partial(
+            add_edges,
+            self.directory,
+            count,
+            PATTERNS,
+            site=SITE,
+            is_writable=True,
+            checkout=checkout,
+        )
         self.edges = tuple(edge.name for edge in await in_thread(add))
 
     def node(self, name: str) -> Node:

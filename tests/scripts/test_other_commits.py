@@ -31,7 +31,7 @@ def commit(repository: Path, name: str, text: str) -> str:
 
 @pytest.fixture
 def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a repository with the pins of this one, in which release 1.0 is not the last commit."""
+    """Return a repository with the pins of this one, whose last commit follows release 1.0."""
     root = tmp_path.resolve() / "repository"
     for folder in ("scripts", ".venv", "kvp2p"):
         (root / folder).mkdir(parents=True)

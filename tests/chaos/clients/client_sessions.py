@@ -96,6 +96,9 @@ class Session:
     of a namespace.
     """
 
+    SEND_MS_MAX = 0  # how much later than its record a client may send a write
+    PAUSE_S_MAX = PAUSE_SECONDS_MAX
+
     def __init__(
         self,
         number: int,
@@ -125,7 +128,7 @@ class Session:
             with suppress(RequestFailed):  # a failed read gives the checkers nothing to judge
                 await operation()
                 await self._settle()
-            await trio.sleep(self._random.uniform(0, PAUSE_SECONDS_MAX))
+            await trio.sleep(self._random.uniform(0, self.PAUSE_S_MAX))
 
     def _weights(self) -> dict[Callable[[], Awaitable[None]], int]:
         """Return how often the session does each operation."""
@@ -309,6 +312,7 @@ class Session:
         # PAUSE_SECONDS_MIN later: a gateway that was paused for longer refuses the write.
         deadline_ms = (
             round(1_000 * PAUSE_SECONDS_MIN)
+            + self.SEND_MS_MAX
             + WRITE_DEADLINE_MS
             + WRITE_LARGE_MS_PER_MIB * _mib(value_bytes)
         )

@@ -35,7 +35,8 @@ async def flip(target: TargetCluster, strike: Strike) -> Effect:
 
     def is_sound_or_stopped() -> bool:
         scrub = ("scrub", "--dir", node.data_dir, "--mib-per-second", "0")
-        return not node.is_alive() or call_kvp2p(target.directory, *scrub).returncode == 0
+        command = partial(call_kvp2p, target.directory, *scrub, beside=name)
+        return not node.is_alive() or command().returncode == 0
 
     async with target.losing_a_disk(strike):
         log_from = node.log.stat().st_size

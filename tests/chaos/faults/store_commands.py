@@ -46,14 +46,15 @@ async def encrypt(target: TargetCluster, strike: Strike) -> Effect:
     """Encrypt the store of a node, or replace its keys."""
     node = target.node(*strike.nodes)
     options = ("--dir", node.data_dir, "--master-key", master_key(target.directory))
-    done = await in_thread(run_kvp2p, target.directory, "encrypt", *options)
+    command = partial(run_kvp2p, target.directory, "encrypt", *options, beside=node.name)
+    done = await in_thread(command)
     return Effect("new keys" if done["was_encrypted"] else "first keys", trio.current_time())
 
 
 async def back_up(target: TargetCluster, name: str, file: Path) -> None:
     """Make a backup, and try again while the node refuses. Raises CannotError."""
     arguments = (target.node(name).data_dir, str(file), "--overwrite")
-    await retry(partial(run_kvp2p, target.directory, "backup", *arguments))
+    await retry(partial(run_kvp2p, target.directory, "backup", *arguments, beside=name))
 
 
 async def backup(target: TargetCluster, strike: Strike) -> Effect:

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from scripts.programs import ROOT
 from scripts.programs.cluster.signals import stop_cluster
+from scripts.programs.other_commits import has_history, read_releases
 from tests.chaos.chaos_run import WATCHERS, run
 from tests.chaos.faults.fault_plan import (
     BUCKET_KINDS,
@@ -82,6 +84,23 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
     assert document["violations"] == []
     assert document["faults"] == dict.fromkeys(kinds, 1)
     assert min(document["edges"].values()) > 0
+
+
+@pytest.mark.long
+async def test_cluster_is_upgraded_from_the_newest_release_with_old_edges_and_clients(
+    directory: Path,
+) -> None:
+    # A copy without the history can only rehearse the steps, with its own code on both sides.
+    old = ["HEAD", *read_releases()][-1] if has_history() else str(ROOT)
+    kinds = {"kill_gateway": KINDS["kill_gateway"]}
+    document = await run(replace(SMALL, kinds=kinds, edges=2, upgrade_from=old), 1, directory)
+    assert document["violations"] == []
+    steps = document["upgrade"]
+    assert (steps["upgrades of members"], steps["roll-backs of members"]) == (5, 2)
+    assert (steps["new edge behind old edge"], steps["roll-backs of edges"]) == (2, 1)
+    assert steps["finalized at cluster version"] >= steps["from cluster version"]
+    done = document["old_clients"]
+    assert min(done["Client writes"], done["command writes"], done["Replica reads"]) >= 5
 
 
 @pytest.mark.long

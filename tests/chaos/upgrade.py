@@ -1,0 +1,265 @@
+"""Upgrades a cluster from an earlier commit to the working tree, while faults strike.
+
+Decides: the steps. Members are upgraded one by one. Some go back, also a leader, and are upgraded
+again. Meanwhile edges change their release while they are cut off, and then get their data only
+from an edge of the other release. The first edge stays old. `finalize` follows, and after it one
+more edge is upgraded.
+Keeps true: the journal gets an alarm unless the upgrade is completed. If the working tree has a
+newer cluster version, `finalize` must fail while a member is old. Afterwards an old member must
+refuse to start, and change nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import re
+import signal
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
+from kvp2p.core.errors import KvError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
+from kvp2p.store.file_locks import DATA_FILE
+from kvp2p.store.reads.replica import Replica
+from kvp2p.version import CLUSTER_VERSIONS
+from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.own_code import perform
+from scripts.programs.cluster.partition import change_links
+from scripts.programs.cluster.signals import signal_node, stop_node
+from scripts.programs.cluster.start_nodes import launch, set_checkout
+from scripts.programs.cluster.state_file import CannotError, Node, read_state
+from scripts.programs.cluster_trial import first_error
+from tests.chaos.faults.fault_plan import LEADER, Strike
+from tests.chaos.target_cluster import POLL_SECONDS, READY_SECONDS, TargetCluster, in_thread
+from tests.simulator.history import Measured
+
+UPGRADE: Final = "upgrade: "  # the names of `Measured` records begin with this
+_FINALIZE: Final = "/admin/v1/cluster/finalize"
+_FINALIZE_AT_SHARE: Final = 0.6  # of the run, so that faults also strike afterwards
+_FINALIZE_SECONDS_MAX: Final = 300.0  # it needs a moment in which no fault holds any member
+_RETRY_SECONDS: Final = 0.5
+_KILLED_AGAIN_MS: Final = (-2_500, 2_500)  # as in `fault_plan.py`
+
+Step = Callable[[], Awaitable[None]]
+
+
+class Upgrade:
+    """The upgrade of a cluster whose nodes all run the checkout `old`."""
+
+    def __init__(self, target: TargetCluster, old: str, seed: int) -> None:
+        self._target = target
+        self._old = old
+        self._random = random.Random(f"{seed}/upgrade")
+        self._counts: Counter[str] = Counter()
+        self._old_version = 0
+
+    async def run(self, seconds: float) -> None:
+        """Do all steps. They are spread over `seconds`, but faults may delay them."""
+        journal = self._target.journal
+        try:
+            await self._run(seconds)
+        except* (CannotError, KvError, OSError) as errors:
+            self._alarm("the cluster", f"the upgrade was not completed: {first_error(errors)}")
+        for what, count in self._counts.items():
+            journal.add(Measured(journal.now_ns(), "", UPGRADE + what, count, 0))
+
+    async def _run(self, seconds: float) -> None:
+        target = self._target
+        node = target.node(target.names[0])
+        self._old_version = await in_thread(perform, node, "newest_cluster_version")
+        self._counts["from cluster version"] = self._old_version
+        async with trio.open_nursery() as nursery:
+            for steps in (self._steps_of_members(), self._steps_of_edges()):
+                nursery.start_soon(_spread, steps, _FINALIZE_AT_SHARE * seconds)
+        await self._finalize()
+        if self._raises_version:
+            await self._check_that_old_member_refuses(self._random.choice(target.names))
+        if len(target.edges) > 1:
+            await self._switch_edge(target.edges[1], None, behind=target.edges[0])
+
+    @property
+    def _raises_version(self) -> bool:
+        return self._old_version < CLUSTER_VERSIONS.newest
+
+    def _alarm(self, who: str, text: str) -> None:
+        self._target.journal.add_alarm(who, "upgrade", text)
+
+    # --- members
+
+    def _steps_of_members(self) -> list[Step]:
+        names = self._target.names
+        first, *others = self._random.sample(names, len(names))
+        return [
+            partial(self._switch_member, first, None),
+            partial(self._switch_member, others[0], None),
+            partial(self._switch_member, first, self._old),
+            *(partial(self._switch_member, name, None) for name in [*others[1:], first]),
+            partial(self._switch_member, LEADER, self._old),
+            self._finalize_too_early,
+            self._upgrade_the_rest,
+        ]
+
+    async def _upgrade_the_rest(self) -> None:
+        for name in self._target.names:
+            if self._target.node(name).checkout is not None:
+                await self._switch_member(name, None)
+
+    async def _switch_member(self, name: str, checkout: str | None) -> None:
+        target = self._target
+        name = (await target.leader())[0] if name == LEADER else name
+        async with target.locks[name], target.outage(_strike(name)):
+            await self._stop(name)
+            await self._start(name, checkout)
+
+    async def _stop(self, name: str) -> None:
+        """Stop a node as an operator does, or kill it."""
+        stop = self._random.choice((stop_node, partial(signal_node, number=signal.SIGKILL)))
+        await in_thread(stop, self._target.node(name))
+
+    async def _start(self, name: str, checkout: str | None) -> None:
+        target = self._target
+        await in_thread(set_checkout, target.directory, name, checkout)
+        await target.start(name, self._random.randint(*_KILLED_AGAIN_MS))
+        kind = "edges" if name in target.edges else "members"
+        self._counts[f"{'upgrades' if checkout is None else 'roll-backs'} of {kind}"] += 1
+
+    # --- edges
+
+    def _steps_of_edges(self) -> list[Step]:
+        if len(self._target.edges) < 2:
+            return []
+        old, second, *others = self._target.edges
+        steps: list[Step] = [
+            partial(self._switch_edge, name, None, old) for name in (second, *others)
+        ]
+        return [*steps, partial(self._switch_edge, second, self._old, [old, *others][-1])]
+
+    async def _switch_edge(self, name: str, checkout: str | None, behind: str) -> None:
+        """Cut an edge off, and start it with another release. Then mend only its link to `behind`,
+        until it has caught up from there.
+        """
+        target = self._target
+        async with target.locks[name], target.locks["cut_site"], target.outage(_strike(name)):
+            peers = [peer for peer in target.names + target.edges if peer != name]
+            try:
+                await self._cut(name, peers, is_cut=True)
+                await self._stop(name)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._start, name, checkout)
+                    await self._wait_until(f"{name} does not start", partial(self._answers, name))
+                    await self._cut(name, [behind], is_cut=False)
+                position = (await target.leader())[1]["position"]
+                follows = partial(self._follows, name, behind, position)
+                await self._wait_until(f"{name} does not catch up behind {behind}", follows)
+            finally:
+                with trio.CancelScope(shield=True):
+                    await self._cut(name, peers, is_cut=False)
+        ages = ["new" if target.node(edge).checkout is None else "old" for edge in (name, behind)]
+        self._counts["{} edge behind {} edge".format(*ages)] += 1
+
+    async def _cut(self, name: str, peers: Sequence[str], *, is_cut: bool) -> None:
+        pairs = [pair for peer in peers for pair in ((name, peer), (peer, name))]
+        change = partial(change_links, self._target.directory, pairs, {"cut": is_cut}, reset=False)
+        await in_thread(change)
+
+    async def _answers(self, name: str) -> bool:
+        return bool(await self._target.status(name))
+
+    async def _follows(self, name: str, upstream: str, position: str) -> bool:
+        status = await self._target.status(name)
+        return status.get("upstream") == upstream and status["position"] >= position
+
+    async def _wait_until(self, failure: str, condition: Callable[[], Awaitable[bool]]) -> None:
+        with trio.move_on_after(2 * READY_SECONDS):
+            while not await condition():  # noqa: ASYNC110  there is no event to wait for
+                await trio.sleep(POLL_SECONDS)
+            return
+        raise CannotError(f"{failure} within {2 * READY_SECONDS:.0f} s")
+
+    # --- finalize
+
+    async def _ask_to_finalize(self) -> tuple[int, bytes]:
+        """Send the request to an upgraded member. The status is 0 without an answer."""
+        state = read_state(self._target.directory)
+        node = self._random.choice([node for node in state.nodes if node.checkout is None])
+        answer = await in_thread(http_request, node, _FINALIZE, state.admin_token, "POST", b"{}")
+        return answer or (0, b"no answer")
+
+    async def _finalize_too_early(self) -> None:
+        if self._raises_version:
+            # A lost machine is no member for a while, so `finalize` would be right to succeed.
+            async with self._target.locks["disk"]:
+                status, body = await self._ask_to_finalize()
+            if status == 200:
+                raise CannotError(f"`finalize` has succeeded while a member is old: {body!r}")
+            self._counts["early finalize refused"] += 1
+
+    async def _finalize(self) -> None:
+        deadline = trio.current_time() + _FINALIZE_SECONDS_MAX
+        while (answer := await self._ask_to_finalize())[0] != 200:
+            if trio.current_time() > deadline:
+                raise CannotError(f"`finalize` fails for {_FINALIZE_SECONDS_MAX:.0f} s: {answer}")
+            await trio.sleep(_RETRY_SECONDS)
+        for name in self._target.names:
+            await self._wait_for_version(name)
+        self._counts["finalized at cluster version"] = CLUSTER_VERSIONS.newest
+
+    async def _wait_for_version(self, name: str) -> None:
+        has_version = partial(in_thread, _has_newest_version, self._target.node(name))
+        await self._wait_until(f"{name} does not get the new cluster version", has_version)
+
+    async def _check_that_old_member_refuses(self, name: str) -> None:
+        target = self._target
+        async with target.locks[name], target.outage(_strike(name)):
+            await self._wait_for_version(name)  # its disk may have been replaced since
+            await self._stop(name)
+            before = await in_thread(_hash_of_data, target.node(name))
+            await in_thread(set_checkout, target.directory, name, self._old)
+            node, process, log_from = await in_thread(launch, target.directory, name)
+            has_ended = await target.until(lambda: process.poll() is not None, READY_SECONDS)
+            await in_thread(signal_node, node, signal.SIGKILL)
+            text = node.log.read_bytes()[log_from:].decode(errors="replace")
+            versions = f"(?=.*\\b{self._old_version}\\b).*version {CLUSTER_VERSIONS.newest}\\b"
+            if not has_ended or process.returncode == 0:
+                self._alarm(name, "the old release has started after `finalize`")
+            elif not re.search(versions, text):
+                self._alarm(name, f"the old release does not name both versions: {text[-500:]}")
+            elif await in_thread(_hash_of_data, node) != before:
+                self._alarm(name, "the old release has changed the data before it refused to start")
+            else:
+                self._counts["old member refused to start"] += 1
+            await in_thread(set_checkout, target.directory, name, None)
+            await target.start(name)
+
+
+async def _spread(steps: Sequence[Step], seconds: float) -> None:
+    """Do the steps one after the other, at even distances if they are quick enough."""
+    began = trio.current_time()
+    for number, step in enumerate(steps, start=1):
+        await trio.sleep_until(began + seconds * number / (len(steps) + 1))
+        await step()
+
+
+def _strike(name: str) -> Strike:
+    return Strike(0, "upgrade", (name,), 0, 0)
+
+
+def _has_newest_version(node: Node) -> bool:
+    try:
+        with Replica(node.directory) as replica, replica.store.read() as txn:
+            row = txn.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY)
+    except KvError:
+        return False  # a fault has damaged or removed the store
+    return decode_cluster_version(row) == CLUSTER_VERSIONS.newest
+
+
+def _hash_of_data(node: Node) -> bytes:
+    files = (CONFIG_FILE, CA_FILE, f"{STORE_DIRECTORY}/{DATA_FILE}")
+    return hashlib.sha256(b"".join((node.directory / file).read_bytes() for file in files)).digest()
