@@ -34,6 +34,7 @@ from kvp2p.core.edges.slices import refusal_of, serve_slice
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp, Version, moved_version
 from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, STAMP_MAX
+from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import current_ms_of
 from kvp2p.core.state.batches import ApplyBatch, PurgeLimits
 from kvp2p.core.state.judge import WriteGroup, judge
@@ -219,6 +220,19 @@ def test_edge_trims_its_log() -> None:
     world.run(601)
     with edge.store.read() as txn:
         assert txn.log_positions == 0
+
+
+def test_edge_with_a_short_log_age_trims_its_log_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = ReplicaSettings(log_age_ms=30_000)
+    monkeypatch.setattr("tests.core.edges.world.ReplicaSettings", lambda: settings)
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    for seconds, positions in ((1, 1), (62, 0)):
+        world.put(b"k")
+        world.run(seconds)
+        with edge.store.read() as txn:
+            assert txn.log_positions == positions
 
 
 def test_long_log_of_other_namespaces_is_passed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:

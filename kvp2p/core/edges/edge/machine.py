@@ -58,7 +58,9 @@ from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 _FULL_RETRY_NS: Final = 2_000 * MS  # guess
 _NOT_COMPARED: Final = "it has not finished comparing its rows with those of a member"
-_TRIM_NS: Final = 600_000 * MS  # guess
+# Between two trims of the log and the history: `log_age_ms`, but within these bounds. Guesses.
+_TRIM_MS_MIN: Final = 30_000
+_TRIM_MS_MAX: Final = 600_000
 
 
 class EdgeMachine:
@@ -98,7 +100,8 @@ class EdgeMachine:
         self._signer = (state.enrolment.key, state.stream, state.epoch.id)
         self._report_times = ReportTimes(state)
         self._passed_reports = Allowance(now.mono_ns)
-        self._trim_at_ns = now.mono_ns + state.jitter(_TRIM_NS)
+        self._trim_ns = min(max(settings.log_age_ms, _TRIM_MS_MIN), _TRIM_MS_MAX) * MS
+        self._trim_at_ns = now.mono_ns + state.jitter(self._trim_ns)
         self.links.on_signed_rows(0, summary.revocations)
 
     @property
@@ -183,7 +186,7 @@ class EdgeMachine:
         if state.clock.is_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_rewinding:
             state.store_enrolment()  # the wall clock was set, and readers of the file rely on it
         if state.is_due(self._trim_at_ns):
-            self._trim_at_ns = state.now_ns + _TRIM_NS
+            self._trim_at_ns = state.now_ns + self._trim_ns
             settings = self._settings
             older_than = self._log_ages.old_below(state.store.position, state.now, state.current_ms)
             state.persist(
