@@ -87,6 +87,7 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
 
 
 @pytest.mark.long
+@pytest.mark.deadline_s(600)
 async def test_cluster_is_upgraded_from_the_newest_release_with_old_edges_and_clients(
     directory: Path,
 ) -> None:
