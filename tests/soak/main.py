@@ -35,7 +35,7 @@ from typing import Any, Final
 import trio
 
 from kvp2p.cli.standard_streams import run_program
-from scripts.programs.cluster.archive import run_kvp2p, wait_until_archived
+from scripts.programs.cluster.archive import KEY_FILE, run_kvp2p, wait_until_archived
 from scripts.programs.cluster.node_status import wait_until_equal
 from scripts.programs.cluster.state_file import read_state
 from scripts.programs.cluster_trial import make_parser, run_trial
@@ -129,7 +129,7 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
 def _verify_archive(directory: Path) -> None:
     """Raise CannotError if retention has removed an object that a restore needs."""
     wait_until_archived(directory)
-    run_kvp2p(directory, "archive", "verify")
+    run_kvp2p(directory, "archive", "verify", "--key", f"file:{directory / KEY_FILE}")
 
 
 async def take_samples(samples: Samples, directory: Path, began: float, seconds: float) -> None:

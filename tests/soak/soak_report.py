@@ -39,10 +39,10 @@ def describe(
         )
     if equal_after_s is None:
         violations.append("C1: the nodes are not equal at the end")
-    ended = sum(use.counts[word] for word in ("acked", "refused", "unknown"))
-    if not ended or use.counts["acked"] < ACKED_SHARE_MIN * ended:
+    offered = round(use.rate * seconds)
+    if use.counts["acked"] < ACKED_SHARE_MIN * offered:
         violations.append(
-            f"too little load: only {use.counts['acked']} of {ended} writes were acknowledged"
+            f"too little load: only {use.counts['acked']} of {offered} writes were acknowledged"
         )
     return {
         "rate": use.rate,

@@ -13,6 +13,7 @@ import signal
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -44,7 +45,9 @@ NAMESPACE_EVERY: Final = 400  # writes for each namespace that is created and de
 PAGE_KEYS: Final = 100
 WATCH_SECONDS: Final = 5.0
 ROTATE_SECONDS: Final = 10.0
-CLIENT: Final = ClientConfig(reconnects=True, read_attempts_max=3)
+# A write of an object, or a read that misses the cache, holds up its connection.
+CLIENT: Final = ClientConfig(connections=4, reconnects=True, read_attempts_max=3)
+_VISITOR: Final = replace(CLIENT, connections=1)
 STAYS_SECONDS = (5.0, 15.0)
 # How long the guest is stopped. After the longer times, the other nodes have already trimmed the
 # log positions that the guest lacks, so it must copy all rows.
@@ -156,7 +159,7 @@ class SteadyUse:
             self.counts["visits cut short"] += 1  # a guest has just stopped or started
 
     def _open(self, node: Node) -> AbstractAsyncContextManager[OutcomeClient]:
-        return open_client(node.data_url, self._token, config=config_for(node, CLIENT))
+        return open_client(node.data_url, self._token, config=config_for(node, _VISITOR))
 
     async def _create_and_delete_namespace(self, client: OutcomeClient, title: str) -> None:
         made = await client.create_namespace(title)
