@@ -2,7 +2,7 @@
 
     python -m tests.store.successor finalize DIRECTORY VERSION   store the row `_version`
     python -m tests.store.successor upgrade DIRECTORY            finish the upgrade
-    python -m tests.store.successor serve DIRECTORY              run the node
+    python -m tests.store.successor serve DIRECTORY              run the node, with the first step
     python -m tests.store.successor kvp2p ARGUMENTS              run the command line
 
 The first step adds the table `lengths`, and fills it. The second one appends "+" to each value of a
@@ -29,12 +29,10 @@ LENGTHS = "lengths"
 ROWS_PER_SLICE = 10
 
 
-def become_successor() -> None:
+def become_successor(newest: int) -> None:
     """Change the release. Call this before any other module of kvp2p is imported."""
     before = version.CLUSTER_VERSIONS
-    vars(version).update(
-        __version__=RELEASE, CLUSTER_VERSIONS=before._replace(newest=REWRITES_ROWS)
-    )
+    vars(version).update(__version__=RELEASE, CLUSTER_VERSIONS=before._replace(newest=newest))
     from kvp2p.core.data.row import PLAIN_HEAD, PLAIN_VALUE, encode_plain_row, row_version
     from kvp2p.core.ids import SYSTEM_NAMESPACE
     from kvp2p.store.tables.layout import ROWS, WritableTables
@@ -103,8 +101,9 @@ def upgrade(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    become_successor()
     command = sys.argv.pop(1)
+    # The second step changes the state hash, so a node would repair it.
+    become_successor(ADDS_TABLE if command == "serve" else REWRITES_ROWS)
     if command == "finalize":
         finalize(Path(sys.argv[1]), int(sys.argv[2]))
     elif command == "upgrade":

@@ -29,11 +29,12 @@ class Served:
         self.config = with_address(load_config(directory / CONFIG_FILE))
         self.url = self.config.data_url
         self._installation = installation  # the node imports from this folder first
+        self.program: tuple[str, ...] = ("kvp2p.server.supervisor",)  # a module, with arguments
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, clock_offset_ms: int | None = None, *, by_command: bool = False) -> None:
         """Start the node, and wait until its gateway has heard from its node process."""
-        command = [sys.executable, "-m", "kvp2p.server.supervisor", str(self.directory)]
+        command = [sys.executable, "-m", *self.program, str(self.directory)]
         if by_command:
             command[2:3] = ["kvp2p", "serve", "--dir"]
         if clock_offset_ms is not None:

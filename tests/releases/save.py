@@ -1,0 +1,295 @@
+"""Saves what this release writes, so that the tests of every later release read it.
+
+It runs two members and two edges, fills them through the public interface, and stops them. What
+must be read back comes from what it has sent, and not from what the nodes return.
+"""
+
+import argparse
+import json
+import lzma
+import shutil
+import socket
+import sys
+import tarfile
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from io import BytesIO
+from pathlib import Path
+from typing import Any, Final
+
+from kvp2p import Client, Replica
+from kvp2p.client import KeyInfo
+from kvp2p.core.limits import CHUNK_BYTES, INLINE_VALUE_BYTES_MAX
+from kvp2p.server.offline.backup import make_backup
+from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
+from kvp2p.version import __version__
+from tests.releases import saved_files
+from tests.releases.saved_files import CHECKSUMS, EDGES, HOST, MEMBERS, OBJECT_URLS, described
+from tests.system.disks.nodes import ROOT
+from tests.system.edges.rig import Served
+from tests.waiting import wait_until
+
+YEAR_2200: Final = 7_258_118_400
+BYTES_MAX: Final = 700_000  # each release adds this much to the repository
+MASTER_KEY: Final = "file:../master.key"
+ARCHIVE_KEY: Final = "a1" * 32
+COPIED: Final = ("tests/core/wire/saved_messages.txt", "tests/store/saved_records.txt")
+NODE_FILES: Final = ("kvp2p.toml", "ca.pem", "addresses.json", "store/data.mdb", "cache/*")
+FLAG: Final = {
+    "state": "ENABLED",
+    "variants": {"on": True, "off": False},
+    "defaultVariant": "off",
+    "targeting": {"if": [{"==": [{"var": "city"}, "Berlin"]}, "on"]},
+}
+
+
+def filled(size: int) -> bytes:
+    """Return a value that compresses well, and whose chunks differ."""
+    return (bytes(range(251)) * (size // 251 + 1))[:size]
+
+
+class SavedCluster:
+    """A cluster in `folder`. `expected` grows with each write."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self.folder = folder
+        self._stack = stack
+        for name, digits in (("master.key", "b2" * 32), ("archive.key", ARCHIVE_KEY)):
+            (folder / name).touch(0o600)
+            (folder / name).write_text(digits + "\n")
+        created = create_cluster(folder / MEMBERS[0], MEMBERS[0], _settings(MEMBERS[0]))
+        self.token = created.admin_token
+        self.nodes: dict[str, Served] = {}
+        self.first = self._start(MEMBERS[0])
+        self.admin = stack.enter_context(self.first.client())
+        self.keys: dict[str, dict[str, Any]] = {}
+        self.expected: dict[str, Any] = {
+            "admin_token": self.token,
+            "cluster_version": self.admin.status().cluster_version,
+            "keys": self.keys,
+            "held_by_edges": ["menu", "pictures", "features"],
+            "requests": [],
+        }
+
+    def _start(self, name: str) -> Served:
+        saved_files.link_object_stores(self.folder / name)
+        node = self.nodes[name] = Served(self.folder / name, self.token)
+        self._stack.callback(node.stop)
+        node.start()
+        node.wait_until_ready()
+        return node
+
+    def add_nodes(self) -> None:
+        self.admin.set_site("shop", read=["features", "pictures"], write=["menu"])
+        self.admin.set_site("sensors", write_only=["readings-*"])
+        self.expected["sites"] = {
+            "sensors": [[], [], ["readings-*"]],
+            "shop": [["features", "pictures"], ["menu"], []],
+        }
+        for name in (MEMBERS[1], *EDGES):
+            site, create = ({"site": "shop"}, create_edge) if name in EDGES else ({}, create_member)
+            token = self.admin.admin("POST", "/join-tokens", site)["join_token"]
+            create(self.folder / name, name, token, _settings(name))
+            self._start(name)
+
+    def put(self, namespace: str, key: str, value: bytes, **options: Any) -> str:
+        version = str(self.admin.put(namespace, key, value, **options))
+        written = KeyInfo(name=key, version=version, value=value, **options)
+        self.keys.setdefault(namespace, {})[key] = described(written)
+        return version
+
+    def expect(self, status: int, token: str, method: str, path: str, **more: str) -> None:
+        """Note a request. `body` is sent, and the answer must contain the text `has`."""
+        asked = {"status": status, "token": token, "method": method, "path": path}
+        self.expected["requests"].append(asked | more)
+
+    def new_token(self, *permissions: str, **fields: object) -> str:
+        wanted = {"name": "test data", "permissions": permissions, **fields}
+        return str(self.admin.admin("POST", "/tokens", wanted)["token"])
+
+    def write_before_the_archive(self) -> None:
+        """These writes are in the snapshot of the archive. The later ones are in its log."""
+        admin = self.admin
+        ids = {
+            title: admin.create_namespace(title).id
+            for title in ("menu", "pictures", "features", "office")
+        }
+        admin.admin("PUT", "/bucket", {"url": OBJECT_URLS["bucket"]})
+        for title in ("pictures", "office"):
+            storage = {"storage": "bucket", "threshold_bytes": 1_024}
+            admin.admin("PUT", f"/namespaces/{ids[title]}/storage", storage)
+        admin.admin("PUT", f"/namespaces/{ids['features']}/flags", {"has_flags": True})
+        self.put("menu", "plain", b"tea")
+        self.put("menu", "empty", b"")
+        self.put("menu", "größe/✓", b"\x00\xff", metadata={"name": "Größe", "list": [1, None]})
+        self.put("menu", "page", b"<p>", headers={"content-type": "text/html"}, metadata=1)
+        self.put("menu", "lasting", b"until 2200", expires_at=YEAR_2200)
+        for ending in ("", "a" * 17, "b" * 17):  # the shortest long key, and the longest ones
+            self.put("menu", "k" * 495 + ending, b"long key " + ending.encode())
+        self.put("menu", "large", filled(INLINE_VALUE_BYTES_MAX + 1), metadata={"large": True})
+        self.put("pictures", "icon", filled(2_000), headers={"content-type": "image/png"})
+        self.put("office", "two chunks", filled(CHUNK_BYTES + 1))
+
+    def write_after_the_archive(self) -> None:
+        admin = self.admin
+        for change in admin.watch("menu", "price", skip_existing=True):
+            if change.event == "ready":
+                position = change.position
+                break
+        versions = [self.put("menu", "price", b"%d" % cents) for cents in (400, 420)]
+        self.expected["history"] = {versions[1]: "420", versions[0]: "400"}
+        self.expected["watch"] = {"position": position, "last_version": versions[1]}
+        admin.put("menu", "deleted", b"gone")
+        admin.delete("menu", "deleted")
+        admin.put("menu", "expired", b"gone", expires_in_s=1)
+        self.keys["menu"] |= {"deleted": None, "expired": None}
+        self.put("pictures", "logo", filled(3_000))
+        self.put("features", "checkout", json.dumps(FLAG).encode())
+        path = "/flags/features/ofrep/v1/evaluate/flags/checkout"
+        context = json.dumps({"context": {"city": "Berlin"}})
+        self.expect(200, self.token, "POST", path, body=context, has='"on"')
+        self.expect(400, self.token, "PUT", "/v1/features/other", body="no JSON", has="bad_flag")
+
+        hidden = admin.create_namespace("hidden").id
+        admin.put("hidden", "kept", b"until it is deleted for ever")
+        admin.delete_namespace("hidden")
+        self.expected["hidden_namespace"] = hidden
+        self.expect(404, self.token, "GET", "/v1/hidden/kept", has="namespace_not_found")
+
+    def add_tokens(self) -> None:
+        limited = self.new_token(
+            "read",
+            "write",
+            namespaces=["menu", "office"],
+            only_in={"write": ["office"]},
+            prefixes=["p"],
+            addresses=["127.0.0.0/8"],
+            expires_at=YEAR_2200,
+            requests_per_second=1_000,
+            bytes_per_second=1_000_000,
+        )
+        self.expect(200, limited, "GET", "/v1/menu/plain", has="tea")
+        self.expect(403, limited, "GET", "/v1/menu/empty")
+        self.expect(403, limited, "PUT", "/v1/menu/plain", body="coffee")
+        self.expect(403, limited, "GET", "/admin/v1/tokens")
+        self.expect(403, self.new_token("read", addresses=["192.0.2.1"]), "GET", "/v1/menu/plain")
+        revoked = self.admin.admin("POST", "/tokens", {"name": "gone", "permissions": ["read"]})
+        self.admin.admin("DELETE", f"/tokens/{revoked['id']}")
+        self.expect(401, revoked["token"], "GET", "/v1/menu/plain")
+
+        account = self.admin.admin("POST", "/accounts", {"name": "second"})["id"]
+        self.admin.admin("PUT", f"/accounts/{account}/quota", {"keys": 1})
+        other = self.new_token("read", "write", "admin", account=account)
+        with Client(self.first.url, other) as client:
+            client.create_namespace("menu")
+            client.put("menu", "plain", b"of the second account")
+        self.expect(200, other, "GET", "/v1/menu/plain", has="of the second account")
+        self.expect(403, other, "PUT", "/v1/menu/second", body="", has="quota_exceeded")
+        self.expected["url_token"] = self.admin.url_token("menu", "p").token
+
+    def start_archive(self) -> None:
+        self.admin.admin("PUT", "/archive", {"url": OBJECT_URLS["archive"], "key": ARCHIVE_KEY})
+        wait_until(lambda: (self.first.status()["archive"] or {}).get("latest_ms"))
+
+    def make_copies(self) -> None:
+        """Wait until each node has everything, and then make the files that a user would keep."""
+        expired_at = time.monotonic() + 3  # a reader may see a value for a second after its expiry
+        wait_until(lambda: time.monotonic() > expired_at)
+        last = self.put("menu", "last", b"write")
+        for node in self.nodes.values():
+            with node.client() as client:
+                assert client.find("menu", "last", min_version=last) is not None
+                assert client.get("pictures", "icon")  # so that each cache has a file
+        wait_until(lambda: not self.first.status()["archive"]["age_ms"])
+        with self.admin.mirror("menu", "p", file=self.folder / "mirror.json"):
+            pass
+        done = self.first.command("export", "menu", "--output", str(self.folder / "export.json"))
+        assert done.returncode == 0, done.stderr
+        for name in MEMBERS:
+            make_backup(self.folder / name, self.folder / f"{name}.backup")
+
+
+def _settings(name: str) -> dict[str, object]:
+    settings = {"host": HOST, **saved_files.new_ports(), "gateways": 1}
+    if name.startswith("encrypted"):
+        settings["master_key"] = MASTER_KEY
+    if name == EDGES[1]:
+        settings["store.cached_namespaces"] = ["pictures"]
+    return settings
+
+
+def _files_in(folder: Path) -> Iterator[Path]:
+    yield from folder.glob("*.*")
+    for name in OBJECT_URLS:
+        yield from (path for path in (folder / name).rglob("*") if path.is_file())
+    for name in (*MEMBERS, *EDGES):
+        for pattern in NODE_FILES:
+            yield from (folder / name).glob(pattern)
+
+
+def _packed(folder: Path) -> bytes:
+    plain = BytesIO()
+    with tarfile.open(None, "w", plain) as tar:
+        for path in sorted(_files_in(folder)):
+            member = tarfile.TarInfo(str(path.relative_to(folder)))
+            member.size = path.stat().st_size
+            tar.addfile(member, BytesIO(path.read_bytes()))
+    # A short name would occur by chance.
+    for private in (str(folder), str(ROOT), str(Path.home()), socket.gethostname()):
+        is_telling = len(private) > 4 and private != "localhost"
+        assert not (is_telling and private.encode() in plain.getvalue()), f"a file has {private}"
+    packed = lzma.compress(plain.getvalue())
+    assert len(packed) <= BYTES_MAX, f"the files have {len(packed)} bytes; the limit is {BYTES_MAX}"
+    return packed
+
+
+def _run_cluster() -> tuple[bytes, dict[str, Any]]:
+    with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
+        with ExitStack() as stack:
+            cluster = SavedCluster(Path(name), stack)
+            cluster.write_before_the_archive()
+            cluster.add_nodes()
+            cluster.start_archive()
+            cluster.write_after_the_archive()
+            cluster.add_tokens()
+            cluster.make_copies()
+        for node in cluster.nodes.values():
+            with Replica(node.directory) as replica:
+                assert replica.get("menu", "last") == b"write"
+        return _packed(Path(name)), cluster.expected
+
+
+def refusal(release: str, *, replaces: bool) -> str:
+    """Return why the bytes of a release must not be saved now, or ""."""
+    lines = (ROOT / "scripts" / "releases.txt").read_text().splitlines()
+    is_saved = saved_files.saved_folder(release).exists() or f" {release}/" in CHECKSUMS.read_text()
+    if is_saved and any(line.startswith(f"{release} ") for line in lines):
+        return f"{release} is released, so its bytes are never saved again; raise the version first"
+    if is_saved and not replaces:
+        return f"the bytes of {release} are saved already. Before its release, add --replace"
+    return ""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.releases.save", description=__doc__)
+    parser.add_argument("--replace", action="store_true", help="if it is not released yet")
+    if reason := refusal(__version__, replaces=parser.parse_args().replace):
+        sys.stderr.write(reason + "\n")
+        return 1
+    packed, expected = _run_cluster()
+    target = saved_files.saved_folder(__version__)
+    target.mkdir(parents=True, exist_ok=True)
+    (target / saved_files.FILES).write_bytes(packed)
+    (target / saved_files.EXPECTED).write_text(json.dumps(expected, indent=1) + "\n")
+    for copied in COPIED:
+        shutil.copy(ROOT / copied, target)
+    kept = [line for line in CHECKSUMS.read_text().splitlines() if f" {__version__}/" not in line]
+    CHECKSUMS.write_text("\n".join([*kept, *saved_files.checksum_lines(__version__), ""]))
+    sys.stdout.write(f"Saved {len(packed)} bytes in {target.relative_to(ROOT)}\n")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
