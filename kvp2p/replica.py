@@ -29,7 +29,8 @@ class PublicReplica:
 
     Calls raise RequestError with the codes of the HTTP API, such as `namespace_not_found`. On an
     edge, that code is `namespace_not_held`, or `not_ready` while the namespace arrives. They raise
-    StoreError if the store cannot be read, and its subclass StoreCorrupt for damage.
+    StoreError if the store cannot be read, and its subclass StoreCorrupt for damage. Its subclass
+    StoreVersionError means that the store needs another release of this library.
     """
 
     def __init__(self, directory: str | os.PathLike[str], *, account: str | None = None) -> None:

@@ -39,6 +39,7 @@ from kvp2p.core.errors import (
     RequestError,
     StoreCorrupt,
     StoreError,
+    StoreVersionError,
     ValueUnavailable,
 )
 
@@ -68,6 +69,7 @@ __all__ = [
     "RequestFailed",
     "StoreCorrupt",
     "StoreError",
+    "StoreVersionError",
     "Unavailable",
     "UrlToken",
     "ValueInfo",

@@ -134,10 +134,7 @@ class SavedCluster:
 
     def write_after_the_archive(self) -> None:
         admin = self.admin
-        for change in admin.watch("menu", "price", skip_existing=True):
-            if change.event == "ready":
-                position = change.position
-                break
+        position = next(iter(admin.watch("menu", "price"))).position  # that of `ready`
         versions = [self.put("menu", "price", b"%d" % cents) for cents in (400, 420)]
         self.expected["history"] = {versions[1]: "420", versions[0]: "400"}
         self.expected["watch"] = {"position": position, "last_version": versions[1]}
@@ -273,7 +270,7 @@ def refusal(release: str, *, replaces: bool) -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.releases.save", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/save_bytes", description=__doc__)
     parser.add_argument("--replace", action="store_true", help="if it is not released yet")
     if reason := refusal(__version__, replaces=parser.parse_args().replace):
         sys.stderr.write(reason + "\n")

@@ -7,7 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
-from kvp2p.client import KeyInfo
+from kvp2p.client import Found, KeyInfo
 from kvp2p.runtime.config import CONFIG_FILE, edit_settings
 from scripts.programs.cluster.ports import choose_ports
 
@@ -70,7 +70,7 @@ def move_in(node: Path, **settings: object) -> dict[str, object]:
     return ports
 
 
-def described(found: KeyInfo | None) -> dict[str, Any] | None:
+def described(found: Found | KeyInfo | None) -> dict[str, Any] | None:
     """Return a key in the form that `expected.json` has."""
     if found is None:
         return None
