@@ -36,7 +36,14 @@ DEADLINE_S = 60  # the slowest test without its own deadline takes a tenth of th
 # The path of a unix socket has at most 107 bytes (unix(7)). So the path of a test directory must
 # leave room for the names of a node's sockets.
 SHORT_PATH_BYTES_MAX = 60
-RUN_FIRST = ("tests/test_static_checks.py", "tests/system/conformance/")
+# The longest groups. They mostly wait, so they should run while other processes compute.
+RUN_FIRST = (
+    "tests/test_static_checks.py",
+    "tests/client/",
+    "tests/system/bad_input/",
+    "tests/system/cluster/",
+    "tests/system/conformance/",
+)
 MEASURED = "tests/core/"
 # These tests run servers and their clients in one event loop, with short timeouts.
 STALL_FREE = (
