@@ -15,6 +15,7 @@ import shutil
 import signal
 import sys
 import tempfile
+import threading
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -109,22 +110,25 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=place)
 
 
-@pytest.hookimpl(wrapper=True, trylast=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    """Measure coverage only where 100 % is required. Measuring takes three times as long.
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Measure coverage only where 100 % is required. Measuring takes three times as long, also in
+    the fixtures and the threads of a test.
 
     Tests with random examples are not measured, because the branches that they reach may depend on
     chance. The marker `no_cover` of pytest-cov does not help: in a test process of xdist two
     tracers are active, and the marker stops only one of them.
     """
-    tracer = sys.gettrace()
+    tracer, tracer_of_threads = sys.gettrace(), threading.gettrace()
     is_random = is_hypothesis_test(getattr(item, "obj", None)) or item.nodeid.startswith(RANDOM)
     if is_random or not item.nodeid.startswith(MEASURED):
         sys.settrace(None)
+        threading.settrace(None)
     try:
         return (yield)
     finally:
         sys.settrace(tracer)
+        threading.settrace(tracer_of_threads)
 
 
 def pytest_collection_finish() -> None:
