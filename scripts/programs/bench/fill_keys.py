@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from scripts.programs.bench.results import CannotMeasure, run_async
 from scripts.programs.cluster_clients import create_namespace
+from scripts.programs.cluster_trial import first_error
 from scripts.programs.load_generator import run_closed_loop
 from scripts.programs.outcome_client import Acked, OutcomeClient, open_client
 
@@ -40,8 +41,10 @@ async def write_keys(
         summary = await run_closed_loop(
             [write], depth=depth, count_max=len(numbers), duration_s=FILL_SECONDS_MAX
         )
-    except* CannotMeasure as group:
-        raise CannotMeasure(str(group.exceptions[0])) from group
+    except ExceptionGroup as group:  # before CPython 3.11.4, `except*` would wrap the new error
+        if isinstance(first := first_error(group), CannotMeasure):
+            raise first from None
+        raise
     if summary.outcomes != {"acked": len(numbers)}:
         raise CannotMeasure(f"of {len(numbers)} writes, {summary.outcomes} were counted")
     return newest
