@@ -36,8 +36,8 @@ def release(revision: str, pythons: list[Path] | None, work: Path) -> None:
     require_own_version(build.version, commit, (ROOT / "scripts/releases.txt").read_text())
     print(f"kvp2p {build.version}, commit {commit}: two builds have the same bytes.", flush=True)
     for number, python in enumerate(find_pythons(work) if pythons is None else pythons):
-        name = run(python, "-VV", cwd=work).partition("(")[0].strip(" |")
-        print(f"{name}: ", end="", flush=True)
+        origin = "conda-forge" if python.is_relative_to(work) else python
+        print(f"{run(python, '--version', cwd=work).strip()} ({origin}): ", end="", flush=True)
         folder = work / f"user-{number}"
         folder.mkdir()
         try_release(build, python, folder)

@@ -67,6 +67,7 @@ def test_nodes_keep_their_release_and_refuse_replaced_libraries(
         kill_and_await(member, role)
     wait_until(member.answers)
     member.wait_until_ready()
+    member.status()  # the api process now compiles its modules, and a command would wait less long
     archive = ("archive", "start", (short_tmp_path / "archive").as_uri())
     started = member.command(*archive, "--key", f"file:{short_tmp_path}/key")
     assert started.returncode == 0, started.stderr
@@ -90,6 +91,7 @@ def test_nodes_keep_their_release_and_refuse_replaced_libraries(
     wait_until(lambda: re.search(f"child_failed.*obstore {advice}", member.log()))
     for node in (member, edge):
         kill_and_await(node, "api")
+        assert node.ask("GET", "/admin/v1/status").status == 503
         status = node.command("status")
         assert status.returncode != 0
         assert re.search(f"starlette {advice}", status.stdout + status.stderr)
