@@ -127,15 +127,15 @@ def spoil(directory: Path, key: bytes) -> None:
 def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: Path) -> None:
     result = kvp2p("scrub", "--dir", str(directory))
     assert (result.status, result.out) == (0, b"")
-    assert result.err == "6 rows and 6 log entries: no damage found.\n"
+    assert result.err == "7 rows and 7 log entries: no damage found.\n"
     document = kvp2p(
         "scrub", "--dir", str(directory), "--consistent", "--mib-per-second", "0", "--json"
     ).document
     assert document == {
         "damage": [],
         "damaged": 0,
-        "rows": 6,
-        "positions": 6,
+        "rows": 7,
+        "positions": 7,
         "not_compared": [],
         "repair": None,
     }

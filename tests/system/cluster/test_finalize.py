@@ -31,7 +31,7 @@ Upgrade = Callable[[str], None]
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    settings = {"mesh.backoff_ms_max": 500, "replica.first_contact_ms": 500}
+    settings = {"mesh.backoff_ms_max": 500, "replication.first_contact_ms": 500}
     with running_cluster(settings=dict(settings)) as cluster:
         yield cluster
 
