@@ -70,11 +70,13 @@ _CORS_ALLOWED: Final = (
     b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After, "
     b"CF-Cache-Status, KV-Headers, Accept-Ranges, Content-Range, Content-Encoding\r\n"
 )
+# `*` is for the headers of later clients. A browser would not send their requests at all, and the
+# page could not tell that from a lost answer.
 _PREFLIGHT: Final = (
     b"Access-Control-Allow-Methods: GET, HEAD, PUT, POST, DELETE\r\n"
     b"Access-Control-Allow-Headers: Authorization, Cache-Control, Content-Type, If-Match, "
     b"If-None-Match, Last-Event-ID, KV-Acknowledge, KV-Consistency, KV-Expires-At, KV-Expires-In, "
-    b"KV-Metadata, KV-Min-Version, KV-Wait, Content-Encoding, Range, If-Range\r\n"
+    b"KV-Metadata, KV-Min-Version, KV-Wait, Content-Encoding, Range, If-Range, *\r\n"
     b"Access-Control-Max-Age: 600\r\n\r\n"
 )
 

@@ -203,7 +203,9 @@ async def test_read_asks_again_while_one_of_its_rows_is_pending(
 async def test_browser_may_send_the_header(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path, HttpSettings(cors_origins=("https://app.example",))) as r:
         reply = await r.ask("OPTIONS", "/v1/words/k", headers={"Origin": "https://app.example"})
-        assert "KV-Consistency" in reply.headers["access-control-allow-headers"]
+        allowed = set(reply.headers["access-control-allow-headers"].split(", "))
+        # `*` covers the headers of later clients, such as Prefer. It never covers Authorization.
+        assert {"KV-Consistency", "Authorization", "*"} <= allowed
 
 
 @pytest.mark.parametrize("value_bytes", [1, 1 << 16])
