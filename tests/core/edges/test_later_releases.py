@@ -15,7 +15,8 @@ from kvp2p.core.data.cluster_version import (
 from kvp2p.core.data.edges import edge_key
 from kvp2p.core.data.operations import Delete, Ending, Put
 from kvp2p.core.data.row import Kind, encode_row, row_body
-from kvp2p.core.data.sites import site_key
+from kvp2p.core.data.sites import Rights, site_key
+from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import dialler_context, listener_context, protocol_mismatch
 from kvp2p.core.edges.edge.links import Links
@@ -41,7 +42,7 @@ from kvp2p.core.edges.messages import (
     encode_body,
 )
 from kvp2p.core.edges.publisher.machine import PublisherMachine
-from kvp2p.core.edges.publisher.streams import state_digest
+from kvp2p.core.edges.publisher.streams import holding_of, state_digest
 from kvp2p.core.edges.signatures import (
     SIGNATURE_BYTES,
     PrivateKey,
@@ -51,7 +52,7 @@ from kvp2p.core.edges.signatures import (
     next_signing_row,
 )
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Version
 from kvp2p.core.limits import (
     EDGE_FIRST_BYTES_MAX,
     EDGE_MESSAGE_BYTES_MAX,
@@ -476,3 +477,16 @@ def test_signed_bytes_and_hashes_stay_those_of_protocol_1() -> None:
         rows.join(MENU, b"k", row)
         rows.finish()
         assert state_digest(txn, [MENU]) == 660_885_114_927_836_908
+
+
+def test_members_of_all_releases_give_a_site_the_same_stream_and_holding() -> None:
+    """Otherwise its edges would part, or take a snapshot at each change of their member."""
+    account = AccountId(b"a" * 16)
+    named = [
+        StoredNamespace(NamespaceId(title.encode().ljust(16)), account, title, 1)
+        for title in ("menu", "shop", "sales")
+    ]
+    rights = Rights(read=("menu*",), write=("shop",), write_only=("sales",))
+    holding = holding_of(rights, named, account)
+    assert holding.stream.hex() == "fb44d51c20253c8f4eb58cbcb0f7ac57"
+    assert holding.digest.hex() == "c0d16417ad31aa16"
