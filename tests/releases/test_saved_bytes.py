@@ -22,7 +22,6 @@ from kvp2p.store.reads.key_history import versions_of
 from kvp2p.store.upgrade import upgrade_store
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 from tests.cli.conftest import Result, run_command
-from tests.core.wire.test_saved_messages import FORMATS
 from tests.releases import save, saved_files
 from tests.releases.saved_files import EDGES, HOST, MEMBERS, RELEASES, described, saved_folder
 from tests.store.test_saved_records import EXAMPLES
@@ -97,13 +96,6 @@ def test_program_replaces_no_bytes_of_a_release(
     (tmp_path / "scripts" / "releases.txt").write_text(f"0.1.0 {'a' * 40}\n")
     assert "never saved again" in save.refusal("0.1.0", replaces=True)
     assert not save.refusal(f"{__version__}.1", replaces=False)
-
-
-def test_each_message_is_decoded_and_encoded_to_the_same_bytes(release: str) -> None:
-    for line in (saved_folder(release) / "saved_messages.txt").read_text().splitlines():
-        protocol, digits, meaning = line.split(" ", 2)
-        codec = FORMATS[protocol]
-        assert codec.encode(codec.decode(bytes.fromhex(digits))).hex() == digits, meaning
 
 
 def test_each_record_is_decoded_and_encoded_to_the_same_bytes(release: str) -> None:
