@@ -37,7 +37,9 @@ def require_runnable(store: LmdbStore) -> None:
     with store.read() as reader:
         version = cluster_version_of(reader.ignoring_losses())
         what = f"the store in {store.directory}"
-        if version > CLUSTER_VERSIONS.newest and reader.enrolment is None:
+        # Reading these records raises the error if they have a critical field.
+        _, enrolment, _ = reader.identity, reader.enrolment, reader.edge_progress
+        if version > CLUSTER_VERSIONS.newest and enrolment is None:
             raise StoreVersionError(too_new(what, version))
         if version < CLUSTER_VERSIONS.oldest and reader.bootstrapped:
             raise StoreVersionError(too_old(what, version))

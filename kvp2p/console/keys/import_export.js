@@ -155,7 +155,8 @@ function putOf(entry, index) {
     if (typeof found === "number" && found >= least) return Math.floor(found);
     reject(`${name} must be a number of seconds, at least ${least}`);
   };
-  const unknown = Object.keys(entry).find((name) => !FIELDS.includes(name));
+  const isAccepted = (name) => FIELDS.includes(name) || name.endsWith("?"); // ignorable
+  const unknown = Object.keys(entry).find((name) => !isAccepted(name));
   if (unknown !== undefined) {
     const advice = "For deletes, and for dumps of Consul and etcd, use `kvp2p import`";
     reject(`unknown field ${shown(unknown.slice(0, 80).toWellFormed())}. ${advice}`);

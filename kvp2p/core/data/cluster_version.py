@@ -17,7 +17,7 @@ from typing import Final
 
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.row import is_value, row_body, row_version
-from kvp2p.core.errors import StoreFormatError
+from kvp2p.core.errors import StoreVersionError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 
@@ -49,10 +49,10 @@ def cluster_version_put(version: int, replaced: bytes | None) -> Put:
     )
 
 
-def require_supported(version: int) -> None:
-    """Raise StoreFormatError if a member of this release must not apply rows of this version."""
+def require_applicable(version: int) -> None:
+    """Raise StoreVersionError if a member of this release must not apply rows of this version."""
     if version > CLUSTER_VERSIONS.newest:
-        raise StoreFormatError(
+        raise StoreVersionError(
             f"the cluster was finalized at version {version}, and kvp2p {__version__} supports "
             f"only cluster version {CLUSTER_VERSIONS}. Nothing was changed. Install the release "
             "that the other members run, and start this node again"

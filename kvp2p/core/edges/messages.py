@@ -32,7 +32,6 @@ from kvp2p.core.data.edges import (
     Url,
 )
 from kvp2p.core.data.log_entry import Purge
-from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.sites import NO_RIGHTS, Rights
 from kvp2p.core.data.system_rows import decode_value
 from kvp2p.core.data.unknown_fields import Record, document_of
@@ -386,13 +385,16 @@ class WriteRequest(_Growing, frozen=True, tag=17):
     """A write with the text of its caller's token. Without operations, it is a linearizable read.
 
     `operations` is CBOR (`wire/operation_codec.py`). `deadline_ns` is on the member's clock.
+    `critical` is for what a later release adds, if a member must not ignore it. This release
+    refuses such a write, and one with an unknown `acknowledge` [E12].
     """
 
     request: Count
     deadline_ns: Count
     operations: bytes
-    acknowledge: Acknowledge
+    acknowledge: Count  # an `Acknowledge`
     token: _Token
+    critical: bytes = b""
 
 
 class UploadChunk(_Growing, frozen=True, tag=18):

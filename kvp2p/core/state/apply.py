@@ -15,7 +15,7 @@ Keeps true
   The position rises only at its end.
 * Whenever the store skips states of the log, or leaves them, it notes a gap in its history.
 * I9: a part of a snapshot is compared with a limited number of stored rows in one transaction.
-* I13: a batch that brings a cluster version beyond this release raises StoreFormatError.
+* I13: a batch that brings a cluster version beyond this release raises StoreVersionError.
 In and out: a `Batch` in, a `BatchResult` out.
 """
 
@@ -29,7 +29,7 @@ from typing import assert_never
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX
 from kvp2p.core.data.bucket_row import BUCKET_KEY
-from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, require_supported
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, require_applicable
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail, entry_of
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import Operation, Outcome
@@ -282,7 +282,7 @@ class _BatchApplier:
         rows.finish()
         changed = rows.changed_settings
         if CLUSTER_VERSION_KEY in changed:
-            require_supported(cluster_version_of(txn))
+            require_applicable(cluster_version_of(txn))
         if VERSION_ZERO < txn.uncovered <= txn.position:
             txn.set_uncovered(VERSION_ZERO)
         return batches.BatchResult(

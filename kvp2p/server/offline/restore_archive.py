@@ -32,6 +32,7 @@ from kvp2p.core.errors import (
     ArchiveError,
     BucketError,
     ConfigError,
+    ObjectTooNew,
     StoreError,
     StoreFull,
     StoreVersionError,
@@ -157,7 +158,7 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
                 raise BucketError(f"{error}. {advice}") from error
             except StoreFull as error:
                 raise StoreFull(f"the disk of {place} is full. Make room. {advice}") from error
-            except StoreVersionError:
+            except (StoreVersionError, ObjectTooNew):
                 raise  # a newer release can continue its restore
             except (ArchiveError, StoreError):
                 # A wrong key or time fails before a store is opened, and keeps the earlier work.

@@ -20,7 +20,7 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.unknown_fields import Record, needs_upgrade, record_of
-from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
+from kvp2p.core.errors import RemoteProtocolError, StoreFormatError, StoreVersionError
 from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, Version
 from kvp2p.core.state.store_port import Identity, LostRange, Purged, Recount, TermVote
 from kvp2p.store.tables.history import HistoryTotals
@@ -89,7 +89,7 @@ def _object_field(name: bytes, kind: type[_R], absent: T) -> Field[_R | T]:
     def decode(raw: bytes) -> _R:
         record = record_of(msgspec.json.decode(raw, type=dict), kind)
         if record.critical_fields:
-            raise StoreFormatError(needs_upgrade(f"the store's {name.decode()}", record))
+            raise StoreVersionError(needs_upgrade(f"the store's {name.decode()}", record))
         return record
 
     return Field(name, encode, decode, absent)

@@ -10,7 +10,7 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.system_rows import Permission, Quota, Token, decode_value, encode_value
 from kvp2p.core.data.unknown_fields import Record, require_supported, with_values
-from kvp2p.core.errors import RequestError, StoreFormatError
+from kvp2p.core.errors import RequestError, StoreVersionError
 from kvp2p.store.tables import meta
 from kvp2p.version import __version__
 from tests.core.data.test_system_rows import token
@@ -56,7 +56,7 @@ def test_record_of_a_store_keeps_ignorable_fields_and_rejects_critical_ones(name
     record, encode, decode = META_VALUES[name]
     stored = extended(record, json.loads(encode(record)), {"note?": 1})
     assert json.loads(encode(decode(json.dumps(stored).encode()))) == stored
-    with pytest.raises(StoreFormatError, match=r"\('hours'\).*upgrade kvp2p"):
+    with pytest.raises(StoreVersionError, match=r"\('hours'\).*upgrade kvp2p"):
         meta.decode_field(meta.FIELDS[name], json.dumps(stored | {"hours": 1}).encode())
 
 

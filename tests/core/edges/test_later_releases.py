@@ -335,12 +335,18 @@ def test_member_grants_no_write_by_a_row_with_a_critical_field(
     world.run_until(edge.has_same_rows)
 
 
-def test_member_refuses_a_write_that_it_cannot_read_and_keeps_the_link() -> None:
+@pytest.mark.parametrize("unknown", ["operations", "acknowledge", "critical"])
+def test_member_refuses_a_write_that_it_cannot_read_and_keeps_the_link(unknown: str) -> None:
     def with_option(_: Node, message: EdgeMessage) -> EdgeMessage:
         if not isinstance(message, WriteRequest):
             return message
         operations: Any = cbor.decode(message.operations, EDGE_MESSAGE_BYTES_MAX)
-        return structs.replace(message, operations=cbor.encode([[*operations[0], True]]))
+        later: dict[str, Any] = {
+            "operations": cbor.encode([[*operations[0], True]]),
+            "acknowledge": 99,
+            "critical": b"session 7",
+        }
+        return structs.replace(message, **{unknown: later[unknown]})
 
     world = World()
     (edge,) = world.add_site(1, is_writable=True)

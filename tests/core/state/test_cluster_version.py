@@ -12,7 +12,7 @@ from kvp2p.core.data.cluster_version import (
 from kvp2p.core.data.log_entry import entry_of
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.row import Kind, encode_row
-from kvp2p.core.errors import StoreFormatError
+from kvp2p.core.errors import StoreVersionError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp, version_stamp, with_stamp
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.batches import ApplyBatch, SnapshotBatch
@@ -52,7 +52,7 @@ def test_entry_with_a_newer_version_changes_nothing() -> None:
     position = with_stamp(log.position, stamp)
     row = encode_row(Kind.VALUE, b"%d" % TOO_NEW, None, 0, position)
     entry = entry_of(log.position, position, {stamp: (SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, row)})
-    with pytest.raises(StoreFormatError, match=REFUSAL):
+    with pytest.raises(StoreVersionError, match=REFUSAL):
         apply(store, ApplyBatch((entry,), may_use_reserve=False))
     with store.read() as txn:
         assert (txn.position, cluster_version_of(txn)) == (log.position, 1)
@@ -66,5 +66,5 @@ def test_first_row_of_a_snapshot_is_the_version_and_a_newer_one_is_refused() -> 
         txn.put_row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, row)
     first = snapshot(log.store)[0]
     assert first.rows[0][1] == CLUSTER_VERSION_KEY
-    with pytest.raises(StoreFormatError, match=REFUSAL):
+    with pytest.raises(StoreVersionError, match=REFUSAL):
         apply(new_store(bootstrapped=False), SnapshotBatch(first, None))

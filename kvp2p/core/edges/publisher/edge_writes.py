@@ -22,6 +22,7 @@ from itertools import count
 from typing import Final
 
 from kvp2p.core.data.operations import (
+    Acknowledge,
     Delete,
     Operation,
     Outcome,
@@ -147,7 +148,7 @@ class EdgeWrites:
                     request=next(self._numbers),
                     operations=operations,
                     deadline_ns=deadline_ns,
-                    acknowledge=message.acknowledge,
+                    acknowledge=Acknowledge(message.acknowledge),
                     token=token,
                     edge=writer.name,
                     address=writer.address,
@@ -209,6 +210,8 @@ class EdgeWrites:
 def _operations_in(request: WriteRequest) -> tuple[Operation, ...]:
     """Decode a write. An unknown operation or option may restrict it, so refuse the write [E12]."""
     try:
+        if request.critical or request.acknowledge not in tuple(Acknowledge):
+            raise RemoteProtocolError("it has an unknown option")
         return decode_operations(cbor.decode(request.operations, EDGE_MESSAGE_BYTES_MAX))
     except RemoteProtocolError as error:
         raise RequestError(
