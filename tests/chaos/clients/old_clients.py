@@ -341,7 +341,7 @@ class OldClients:
         try:
             await self._read_store(replica, name, LASTING[0])
         except RequestFailed as error:
-            if "upgrade" not in error.message.lower():
+            if self._target.node(name).checkout or "upgrade" not in error.message.lower():
                 raise
             self._counts["stores too new for the Replica"] += 1
         return ""
