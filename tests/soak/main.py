@@ -3,7 +3,7 @@
 The cluster has a site of edges, an archive and a bucket, and all its retentions are short. Clients
 write, delete, read and watch at a steady rate, at members and edges. Some values are large, some
 are in the bucket, and most expire after a minute. One member and one edge stop and start again and
-again. Everything that is added is removed at the same pace. So after five minutes, nothing may
+again. Everything that is added is removed at the same pace. So after a warm-up, nothing may
 grow: not the memory, open files and threads of any process, not the tasks of nodes and gateways,
 not values, tombstones, log and history, and no disk (stores, caches, other files, archive, bucket).
 For each of these the report shows the growth per hour, its confidence interval (Theil and Sen), and

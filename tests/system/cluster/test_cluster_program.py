@@ -413,7 +413,7 @@ def test_start_names_a_taken_port_and_leaves_nothing_behind(
     ("setting", "status", "message"),
     [
         (
-            "replica.purge_after=500",
+            "replication.purge_after=500",
             1,
             "unknown setting 'purge_after'; did you mean 'purge_after_ms'?",
         ),
