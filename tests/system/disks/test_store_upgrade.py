@@ -1,20 +1,28 @@
-"""A running member and an edge upgrade their stores. `tests/store/successor.py` is the release."""
+"""A member with an archive, and an edge, are upgraded to `tests/store/successor.py`."""
 
 from pathlib import Path
 
 import pytest
 
 from kvp2p import Replica
+from kvp2p.core.archive.replay import NEWEST_MS
+from kvp2p.core.errors import ObjectTooNew
+from kvp2p.runtime.objects.archive_reader import ArchiveReader
+from kvp2p.runtime.objects.object_store import ObjectStoreBucket
+from kvp2p.server.offline.restore_archive import open_archive
 from kvp2p.version import CLUSTER_VERSIONS
 from tests.store.successor import ADDS_TABLE, RELEASE
 from tests.store.test_upgrade import stored_format
 from tests.system.edges.rig import Served, edge_cluster
 from tests.waiting import wait_until
 
+SUCCESSOR = ("tests.store.successor", "serve")
+ARCHIVE_KEY = bytes(32)
 
-def restart_as_successor(node: Served) -> None:
+
+def restart_as(program: tuple[str, ...], node: Served) -> None:
     node.stop()
-    node.program = ("tests.store.successor", "serve")
+    node.program = program
     node.start()
     node.wait_until_ready()
 
@@ -25,6 +33,15 @@ def wait_until_upgraded(node: Served) -> None:
     assert (found.version, found.rewritten, found.made_by) == (ADDS_TABLE, ADDS_TABLE, RELEASE)
 
 
+def archived_value(member: Served, url: str) -> bytes | None:
+    """Wait until the archive has all writes, and read a key from it with this release."""
+    wait_until(lambda: not member.status()["archive"]["age_ms"])
+    reader = ArchiveReader(ObjectStoreBucket(url), ARCHIVE_KEY)
+    replica, _ = open_archive(reader, reader.choose_epoch(None, NEWEST_MS), NEWEST_MS)
+    with replica:
+        return replica.get("menu", "key 0")
+
+
 @pytest.mark.long
 def test_member_upgrades_at_finalize_and_an_old_edge_at_its_next_release(
     short_tmp_path: Path,
@@ -33,16 +50,26 @@ def test_member_upgrades_at_finalize_and_an_old_edge_at_its_next_release(
         member = cluster.member
         edge = cluster.add_edge("till")
         cluster.admin.put_many("menu", {f"key {number}": b"before" for number in range(35)})
-        restart_as_successor(member)
+        old_release = member.program
+        restart_as(SUCCESSOR, member)
+        url = (short_tmp_path / "archive").as_uri()
+        cluster.admin.admin("PUT", "/archive", {"url": url, "key": ARCHIVE_KEY.hex()})
+        wait_until(lambda: member.status()["archive"]["latest_ms"])
+        restart_as(old_release, member)
+        cluster.admin.put("menu", "key 0", b"went back")
+        assert archived_value(member, url) == b"went back"
+
+        restart_as(SUCCESSOR, member)
         assert stored_format(member.directory).version == CLUSTER_VERSIONS.newest
-        with member.client() as admin:
-            admin.admin("POST", "/cluster/finalize", {})
-            admin.put("menu", "key 0", b"after")
+        cluster.admin.admin("POST", "/cluster/finalize", {})
+        cluster.admin.put("menu", "key 0", b"after")
         wait_until_upgraded(member)
+        with pytest.raises(ObjectTooNew, match=f"has cluster version {ADDS_TABLE}, but"):
+            archived_value(member, url)
         wait_until(lambda: edge.ask("GET", "/v1/menu/key%200").body == b"after")
         assert stored_format(edge.directory).version == CLUSTER_VERSIONS.newest
 
-        restart_as_successor(edge)
+        restart_as(SUCCESSOR, edge)
         wait_until_upgraded(edge)
         for node in (member, edge):
             assert node.ask("GET", "/v1/menu/key%2034").body == b"before"
