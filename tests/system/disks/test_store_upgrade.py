@@ -7,6 +7,7 @@ import pytest
 from kvp2p import Replica
 from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.errors import ObjectTooNew
+from kvp2p.core.ids import Version, version_ms
 from kvp2p.runtime.objects.archive_reader import ArchiveReader
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from kvp2p.server.offline.restore_archive import open_archive
@@ -33,9 +34,10 @@ def wait_until_upgraded(node: Served) -> None:
     assert (found.version, found.rewritten, found.made_by) == (ADDS_TABLE, ADDS_TABLE, RELEASE)
 
 
-def archived_value(member: Served, url: str) -> bytes | None:
-    """Wait until the archive has all writes, and read a key from it with this release."""
-    wait_until(lambda: not member.status()["archive"]["age_ms"])
+def archived_value(member: Served, url: str, version: str) -> bytes | None:
+    """Wait until the archive has a write, and read its key with this release."""
+    written_ms = version_ms(Version(bytes.fromhex(version)))
+    wait_until(lambda: member.status()["archive"]["latest_ms"] >= written_ms)
     reader = ArchiveReader(ObjectStoreBucket(url), ARCHIVE_KEY)
     replica, _ = open_archive(reader, reader.choose_epoch(None, NEWEST_MS), NEWEST_MS)
     with replica:
@@ -56,16 +58,16 @@ def test_member_upgrades_at_finalize_and_an_old_edge_at_its_next_release(
         cluster.admin.admin("PUT", "/archive", {"url": url, "key": ARCHIVE_KEY.hex()})
         wait_until(lambda: member.status()["archive"]["latest_ms"])
         restart_as(old_release, member)
-        cluster.admin.put("menu", "key 0", b"went back")
-        assert archived_value(member, url) == b"went back"
+        version = cluster.admin.put("menu", "key 0", b"went back")
+        assert archived_value(member, url, version) == b"went back"
 
         restart_as(SUCCESSOR, member)
         assert stored_format(member.directory).version == CLUSTER_VERSIONS.newest
         cluster.admin.admin("POST", "/cluster/finalize", {})
-        cluster.admin.put("menu", "key 0", b"after")
+        version = cluster.admin.put("menu", "key 0", b"after")
         wait_until_upgraded(member)
         with pytest.raises(ObjectTooNew, match=f"has cluster version {ADDS_TABLE}, but"):
-            archived_value(member, url)
+            archived_value(member, url, version)
         wait_until(lambda: edge.ask("GET", "/v1/menu/key%200").body == b"after")
         assert stored_format(edge.directory).version == CLUSTER_VERSIONS.newest
 
