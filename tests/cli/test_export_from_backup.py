@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvp2p import Replica
 from kvp2p.cli.standard_streams import Stderr
 from kvp2p.server.offline.backup import make_backup
+from kvp2p.store.reads.replica import Replica
 from tests.system.cluster.rig import running_cluster
 
 pytestmark = pytest.mark.slow
