@@ -576,7 +576,7 @@ class CheckedView:
             found = self.tables.get(layout.LOG, position)
             if found == full_key:
                 return False
-            if found is None:
+            if found is None and not self._is_edge:  # an edge may log only a part of the write
                 break
         return True
 

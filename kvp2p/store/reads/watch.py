@@ -544,7 +544,9 @@ def _write_at(
         return position, row, [row_key]
     version = row_version(row)
     following = dict(takewhile(lambda indexed: indexed[0] <= version, txn.positions(position)))
-    if version not in following or row_key in following.values():
+    # The log of an edge lacks the positions of system rows and of other namespaces.
+    has_end = version in following or (txn.enrolment is not None and version <= txn.position)
+    if not has_end or row_key in following.values():
         return position, None, [row_key]  # the row is from a later write of the same key
     return version, row, [row_key, *following.values()]
 

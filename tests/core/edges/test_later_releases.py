@@ -62,8 +62,10 @@ from kvp2p.core.limits import (
 from kvp2p.core.state.key_range_hashes import run_digest
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.wire import cbor
+from kvp2p.store.checks.consistency import StoreCheck
+from kvp2p.store.reads.watch import EventKind, Watch
 from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS, VersionRange, __version__
-from tests.core.edges.world import CLUSTER, MENU, EdgeNode, Node, World
+from tests.core.edges.world import CLUSTER, MENU, SECRETS, EdgeNode, Node, World
 from tests.simulator.features.edges.later_release import (
     LATER_MESSAGE,
     LATER_PROTOCOLS,
@@ -149,6 +151,30 @@ def test_unknown_system_row_is_stored_compared_and_removed(monkeypatch: pytest.M
     world.write(Delete(SYSTEM_NAMESPACE, key))
     world.run(0.2)
     assert system_row_at(behind, key) is None
+
+
+@pytest.mark.parametrize("foreign", [SYSTEM_NAMESPACE, SECRETS], ids=["system", "other"])
+@pytest.mark.parametrize("index", range(3))
+def test_edge_shows_an_atomic_write_of_which_it_logs_only_a_part(
+    foreign: NamespaceId, index: int
+) -> None:
+    """A later release may commit its own rows with those of a client, in any order."""
+    world = World()
+    _, edge = world.add_site(2)
+    watch = Watch(MENU, b"", skips_existing=True)
+    with edge.store.read() as txn:
+        watch.read(txn, 0)
+    puts = [Put(MENU, key, b"v", is_atomic=True) for key in (b"a", b"b")]
+    puts.insert(index, Put(foreign, b"progress", b"1", is_atomic=True))
+    version = world.write(*puts)
+    world.run(0.2)
+    with edge.store.read() as txn:
+        groups = [
+            [(event.kind, event.key, event.version) for event in group.events]
+            for group in watch.read(txn, 0)
+        ]
+        assert groups == [[(EventKind.PUT, b"a", version), (EventKind.PUT, b"b", version)]]
+        assert StoreCheck().go_on(txn).damage == []
 
 
 # --- signed documents and messages
