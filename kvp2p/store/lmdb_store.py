@@ -24,7 +24,7 @@ from typing import Any, Self, cast
 
 import lmdb
 
-from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreError
+from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreError, StoreFormatError
 from kvp2p.core.limits import (
     BACKLOG_BYTES_DEFAULT,
     BACKLOG_BYTES_MIN,
@@ -161,7 +161,12 @@ class LmdbStore:
         stored = transaction.get(FORMAT_KEY, None, environment.tables[META])
         if stored == self._usable_format:
             return []
-        found = environment.stored_format(transaction)
+        try:
+            found = environment.stored_format(transaction)
+        except StoreFormatError as error:
+            if not self._usable_format:
+                raise
+            raise StoreBeyondRepair("the record of its format") from error  # it was intact before
         readonly = environment.is_readonly
         check_format(found, self.directory, readonly=readonly, is_replica=self._is_replica)
         missing = [name for name in known_tables(found.version) if name not in environment.tables]

@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt
+from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreFormatError
 from kvp2p.core.ids import DiskId
 from kvp2p.core.state.system_state import is_namespace_deleted
 from kvp2p.store.checks.damage_flag import clear_damage_flag, damaged_transaction
@@ -74,7 +74,7 @@ class DamagedFile:
     def scrub(self) -> None:
         """Run `kvp2p scrub`, unless the file is gone. The node salvages it soon in any case."""
         if self.remove.alive:
-            with suppress(StoreBeyondRepair):
+            with suppress(StoreBeyondRepair, StoreFormatError):  # both name the damage
                 found = scrub(self.store.directory, on_found=lambda _: None).damaged
                 assert found or not any(self.store.damaged_records()), "a scrub finds all damage"
             self._is_scrubbed = True  # writes may have replaced all damaged records
