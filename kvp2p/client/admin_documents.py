@@ -197,6 +197,7 @@ class NodeStatus(Struct, kw_only=True):
     release: str = ""
     cluster_version: int = 0  # the one that the node has applied
     newest_cluster_version: int = 0  # that its release supports
+    store_format: int = 0  # the cluster version to which its store was upgraded
     # Leadership
     leader: bool = False
     role: str = ""

@@ -82,7 +82,9 @@ def describe_releases(reports: Sequence[MemberReport]) -> tuple[str, bool]:
     text = f"{releases}, and the cluster version is {state.in_force}."
     if state.target == state.in_force:
         return (f"{text} {state.obstacle}.", True) if state.too_old else (text, False)
-    text += " Each member can still go back to the release before."
+    # A new epoch can take back `finalize`, but not the upgrade of a store.
+    if all(answer.status.store_format <= state.in_force for answer in answers_in(reports)):
+        text += " Each member can still go back to the release before."
     if state.obstacle:
         return f"{text} The upgrade is not complete: {state.obstacle}.", False
     return f"{text} To complete the upgrade, run `kvp2p cluster finalize`.", False

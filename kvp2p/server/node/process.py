@@ -35,7 +35,7 @@ from kvp2p.server.node.store_upgrade import finish_upgrades
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.upgrade import begin_due_upgrade, require_runnable
+from kvp2p.store.upgrade import begin_due_upgrade, format_of, require_runnable
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 CHECK_SECONDS: Final = 1.0  # how often `StoreEncryption` checks the master key
@@ -135,6 +135,7 @@ class ProcessFacts:
         status.release = __version__
         status.cluster_version = self._cluster_version()
         status.newest_cluster_version = CLUSTER_VERSIONS.newest
+        status.store_format = format_of(self.store).version
         status.certificate_expires_at = credentials.expires_at
         status.plain_http = config.answers_plain_http_to_others
         status.audit_log = audit_log_problem(sums)

@@ -43,6 +43,15 @@ def test_finalize_is_the_next_step_when_all_members_are_upgraded() -> None:
     assert not is_problem
 
 
+def test_no_way_back_is_promised_if_a_new_epoch_has_dropped_a_finalize() -> None:
+    reports = members(1, a=2, b=2)
+    assert reports[1].status is not None
+    reports[1].status.store_format = 2
+    assert describe_releases(reports)[0].endswith(
+        "is 1. To complete the upgrade, run `kvp2p cluster finalize`."
+    )
+
+
 def test_member_that_is_too_old_for_the_version_in_force_is_a_problem() -> None:
     text, is_problem = describe_releases(members(2, a=2, b=2) + members(1, c=1))
     assert "the cluster version is 2. c does not support cluster version 2. Install" in text
