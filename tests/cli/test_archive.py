@@ -311,6 +311,18 @@ def test_verify_finds_that_the_last_object_is_missing(kvp2p: Run, archived: Arch
     assert "For a new snapshot, run `kvp2p archive stop`" in done.err
 
 
+def test_verify_does_not_call_a_newer_archive_damaged(kvp2p: Run, archived: Archived) -> None:
+    bucket = archived.folder / "bucket"
+    last = max(bucket.glob("*/log/*/*"))
+    content, key = last.read_bytes(), bytes.fromhex((archived.folder / "archive.key").read_text())
+    last.write_bytes(seal(key, last.relative_to(bucket).as_posix(), "of a later release", 99))
+    try:
+        done = kvp2p("archive", "verify")
+    finally:
+        last.write_bytes(content)
+    assert (done.status, "Upgrade to" in done.err, "stop" in done.err) == (REFUSED, True, False)
+
+
 def test_verify_fails_if_the_last_step_of_a_restore_does(
     kvp2p: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

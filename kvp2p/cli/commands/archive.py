@@ -31,7 +31,14 @@ from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.admin_requests import ArchiveRequest
 from kvp2p.client.status.archive import archive_problem, describe_archive
 from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
-from kvp2p.core.errors import ArchiveError, BucketError, ConfigError, MasterKeyError, StoreCorrupt
+from kvp2p.core.errors import (
+    ArchiveError,
+    BucketError,
+    ConfigError,
+    MasterKeyError,
+    ObjectTooNew,
+    StoreCorrupt,
+)
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX, ARCHIVE_RETENTION_SECONDS_MIN
 
@@ -176,7 +183,7 @@ def verify(
     By default, the key is read from the place that `archive start` was given.
 
     Exit codes: 0 equal; 1 objects are missing or damaged, the hashes differ, or uploads fail;
-    3 the bucket or the cluster cannot be reached.
+    3 the bucket or the cluster cannot be reached, or the archive needs a newer kvp2p.
 
     Example:
       kvp2p archive verify
@@ -201,7 +208,7 @@ def verify(
             reader.check_times(folder, spans, reads_all=reads_all, advance=advance)
         with exiting_on_signals(), byte_progress("restoring") as on_progress:
             state = rehearse_restore(reader, folder, upto, on_progress)
-    except BucketError:
+    except (BucketError, ObjectTooNew):
         raise
     except (ArchiveError, StoreCorrupt) as error:
         raise Failure(DAMAGED, "damaged", str(error), archive_problem(found) or _RENEW) from error

@@ -53,7 +53,7 @@ def require_applicable(version: int) -> None:
     """Raise StoreVersionError if a member of this release must not apply rows of this version."""
     if version > CLUSTER_VERSIONS.newest:
         raise StoreVersionError(
-            f"the cluster was finalized at version {version}, and kvp2p {__version__} supports "
-            f"only cluster version {CLUSTER_VERSIONS}. Nothing was changed. Install the release "
-            "that the other members run, and start this node again"
+            f"the cluster was finalized at version {version}, but kvp2p {__version__} supports "
+            f"only cluster version {CLUSTER_VERSIONS}, and has not applied that write. Install "
+            f"a release that supports version {version}, and try again"
         )

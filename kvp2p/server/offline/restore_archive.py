@@ -148,6 +148,7 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
     """Yield the locked directory of a restore. Remove it unless the restore can be continued."""
     advice = f"The same command continues the restore; or remove {place}"
     workplace = _Workplace(place, at_ms, master)
+    has_earlier_work = place.exists()
     try:
         place.mkdir(mode=0o700, parents=True, exist_ok=True)
         with (place / "lock").open("w") as lock:
@@ -159,7 +160,9 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
             except StoreFull as error:
                 raise StoreFull(f"the disk of {place} is full. Make room. {advice}") from error
             except (StoreVersionError, ObjectTooNew):
-                raise  # a newer release can continue its restore
+                if not has_earlier_work:  # a newer release can continue that
+                    shutil.rmtree(place)
+                raise
             except (ArchiveError, StoreError):
                 # A wrong key or time fails before a store is opened, and keeps the earlier work.
                 if workplace.store_path != place or not any(map(Path.is_dir, place.iterdir())):

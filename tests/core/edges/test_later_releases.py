@@ -327,6 +327,7 @@ def test_critical_field_of_a_certificate_disables_only_writes(
     (problem,) = edge.machine.version_problems()
     assert named in problem
     assert (outcome.ending, outcome.message) == (Ending.REFUSED, f"{problem}; nothing was applied")
+    assert outcome.code == "upgrade_required"
     assert not world.member.got(WriteRequest)
     assert edge.outcome(edge.write()).ending is Ending.ACKED  # a linearizable read
     world.put(b"key")

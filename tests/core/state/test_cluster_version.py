@@ -22,7 +22,7 @@ from tests.core.harness import apply, new_store, value_row
 from tests.core.logs import Log, receive, snapshot
 
 TOO_NEW = CLUSTER_VERSIONS.newest + 1
-REFUSAL = f"finalized at version {TOO_NEW}, and kvp2p .* only cluster version {CLUSTER_VERSIONS}"
+REFUSAL = f"finalized at version {TOO_NEW}, but kvp2p .* only cluster version {CLUSTER_VERSIONS}"
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,8 @@ class CallerRequests:
         state = self.state
         is_read = isinstance(event, CallerWrite) and not event.operations
         if refusal := (state.enrolment.refusal if is_read else self.write_refusal()):
-            self._reply(event.request, not_applied("member_required", refusal))
+            code = "upgrade_required" if refusal == state.unsupported else "member_required"
+            self._reply(event.request, not_applied(code, refusal))
         elif isinstance(event, CallerWrite) and not (is_read or event.token):
             reason = "a write through an edge needs a token, also on a port that reads without one"
             self._reply(event.request, not_applied("unauthorized", reason))

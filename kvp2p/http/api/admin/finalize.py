@@ -64,10 +64,7 @@ class AdminFinalize:
             raise RequestError("upgrade_incomplete", message)
         guarded(request).subject = f"version {target}{' (dry run)' if asked.dry_run else ''}"
         if target > present and not asked.dry_run:
-            put = cluster_version_put(target, row)
-            require_acked(
-                await submit_write(request, self._node, [put], acknowledge=Acknowledge.MAJORITY)
-            )
+            await self._write(request, target, row)
         newest = {edge.name: edge.newest_cluster_version for edge in edges}
         return json_response(
             Finalization(
@@ -77,3 +74,11 @@ class AdminFinalize:
                 unknown_edges=[name for name, known in newest.items() if not known],
             )
         )
+
+    async def _write(self, request: Request, version: int, replaced: bytes | None) -> None:
+        put = cluster_version_put(version, replaced)
+        outcome = await submit_write(request, self._node, [put], acknowledge=Acknowledge.MAJORITY)
+        if outcome.code == "precondition_failed":
+            message = "another `finalize` has changed the cluster version meanwhile; try again"
+            raise RequestError("upgrade_incomplete", message)
+        require_acked(outcome)
