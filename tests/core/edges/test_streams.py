@@ -208,7 +208,7 @@ def test_edge_that_has_missed_a_purged_delete_loses_the_key() -> None:
     world.run_until(lambda: edge.value(b"k") is None)
 
 
-def test_edge_trims_its_log() -> None:
+def test_edge_trims_its_log_soon_after_its_start() -> None:
     world = World()
     edge = world.add_edge("till")
     world.run(1)
@@ -217,7 +217,7 @@ def test_edge_trims_its_log() -> None:
     edge.stop()
     world.run(2 * 86_400)
     edge.start()
-    world.run(601)
+    world.run(5)
     with edge.store.read() as txn:
         assert txn.log_positions == 0
 

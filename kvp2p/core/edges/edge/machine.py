@@ -61,6 +61,7 @@ _NOT_COMPARED: Final = "it has not finished comparing its rows with those of a m
 # Between two trims of the log and the history: `log_age_ms`, but within these bounds. Guesses.
 _TRIM_MS_MIN: Final = 30_000
 _TRIM_MS_MAX: Final = 600_000
+_FIRST_TRIM_NS: Final = 4_000 * MS  # an edge may run only briefly, for example on a battery
 
 
 class EdgeMachine:
@@ -101,7 +102,7 @@ class EdgeMachine:
         self._report_times = ReportTimes(state)
         self._passed_reports = Allowance(now.mono_ns)
         self._trim_ns = min(max(settings.log_age_ms, _TRIM_MS_MIN), _TRIM_MS_MAX) * MS
-        self._trim_at_ns = now.mono_ns + state.jitter(self._trim_ns)
+        self._trim_at_ns = now.mono_ns + state.jitter(_FIRST_TRIM_NS)
         self.links.on_signed_rows(0, summary.revocations)
 
     @property
