@@ -93,6 +93,7 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
     startup_checks.check_certificate(config)
     open_files = startup_checks.raise_open_files_limit()
     startup_checks.prevent_core_dumps()
+    startup_checks.use_one_malloc_arena()
     log_output.get_logger("kvp2p.supervisor").info(
         "starting",
         pid=os.getpid(),

@@ -41,6 +41,7 @@ ORPHANS_WAIT_SECONDS = 3.0
 # The limit of open files that a node sets, unless the system allows less. It is enough for 4 096
 # connections per gateway.
 OPEN_FILES_MAX = 65_536
+_M_ARENA_MAX = -8  # mallopt(3)
 
 
 def lock_directory(path: Path) -> int:
@@ -256,6 +257,19 @@ def prevent_core_dumps() -> None:
     # With a limit of 0, Linux still passes the memory to a program such as systemd-coredump. With a
     # limit of one byte, it does nothing (`fs/coredump.c`).
     resource.setrlimit(resource.RLIMIT_CORE, (0 if hard == 0 else 1, hard))
+
+
+def use_one_malloc_arena() -> None:
+    """Let all threads of this process, and of its forks, allocate from one arena of glibc.
+
+    Each arena keeps the most that its threads have ever used. With one for each thread, the
+    archiver grew from 40 to 66 MB within half an hour of `scripts/soak`. Threads of Python hardly
+    compete for an arena, because they hold the interpreter's lock.
+    """
+    with contextlib.suppress(ImportError, AttributeError):  # a build may lack ctypes, or glibc
+        import ctypes
+
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def lead_process_group() -> None:

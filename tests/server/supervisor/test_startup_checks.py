@@ -175,3 +175,28 @@ def test_limit_of_open_files_is_raised() -> None:
         assert raise_open_files_limit() == resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 256
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+ALLOCATING_THREADS = """
+import ctypes, sys, threading
+from kvp2p.server.supervisor.startup_checks import use_one_malloc_arena
+
+if sys.argv[1] == "one":
+    use_one_malloc_arena()
+together = threading.Barrier(4)
+threads = [threading.Thread(target=lambda: (bytes(9_000), together.wait())) for _ in range(4)]
+for step in (threading.Thread.start, threading.Thread.join):
+    for thread in threads:
+        step(thread)
+ctypes.CDLL(None).malloc_stats()
+"""
+
+
+@pytest.mark.slow
+def test_threads_share_one_malloc_arena() -> None:
+    def arenas(how_many: str) -> int:
+        command = [sys.executable, "-c", ALLOCATING_THREADS, how_many]
+        done = subprocess.run(command, capture_output=True, text=True, check=True)
+        return done.stderr.count("Arena")
+
+    assert arenas("one") == 1 < arenas("default")
