@@ -132,7 +132,9 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         told = await in_thread(cluster.kvp2p, "status", status=1)
         risk = "the leader has no link to n3, and writes stop if another one is lost"
         # The reason for a missing link appears only after a dial has timed out.
-        assert [line for line in told.splitlines() if "cannot open a link" not in line][:4] == [
+        lines = [line for line in told.splitlines() if "cannot open a link" not in line]
+        assert lines.pop(2).startswith("The release is")
+        assert lines[:4] == [
             "All 3 members answer, but some links are missing.",
             "n3 has no link to n1 and n2.",
             f"n1 leads. The voters are n1, n2 and n3: {risk}.",
