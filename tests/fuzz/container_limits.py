@@ -17,6 +17,7 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX, Operation, Outcome
+from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.limits import (
     ADMISSIONS_MAX,
     CACHE_FETCHES_MAX,
@@ -386,4 +387,6 @@ def _fields(place: str, held: object) -> list[tuple[str, object]]:
         return []  # immutable, so only the queue that holds it can grow
     names = [name for kind in type(held).__mro__ for name in getattr(kind, "__slots__", ())]
     names += list(getattr(held, "__dict__", ()))
+    if isinstance(held, Record):  # its unknown fields are immutable, and came in one stored value
+        names.remove("unknown")
     return [(f"{owner}.{name}", getattr(held, name)) for name in names if hasattr(held, name)]
