@@ -103,6 +103,7 @@ def test_document_has_the_headers_that_a_gateway_reads_and_exposes() -> None:
     known = {*", ".join(lists).lower().split(", "), *map(bytes.decode, headers._OPTIONS)}
     returned = {header for form in FORMS.values() for header in form.headers.split()}
     described = {name.lower() for name in names_in(*FORMS) | returned}
+    known.remove("*")  # for the headers of later clients
     assert known - described <= {"authorization", "content-type", "retry-after", "cf-cache-status"}
 
 

@@ -318,7 +318,7 @@ def test_row_from_a_clock_that_a_later_leader_has_ignored_has_no_known_time() ->
 
 def test_value_that_has_only_moved_to_the_bucket_or_back_is_not_changed() -> None:
     def in_object(value: bytes, metadata: bytes | None = None) -> bytes:
-        body = chunk_list(value) + os.urandom(52)
+        body = chunk_list(value) + b"\x01" + os.urandom(52)
         return encode_row(Kind.OBJECT, body, metadata, 0, version(9))
 
     for value, row in (
