@@ -92,7 +92,10 @@ def _split_forms(paths: Any) -> None:
             form = merged | {"parameters": own, "operationId": merged["operationId"] + selector}
             if selector and selector != "batch":
                 form.pop("requestBody", None)
-            elif path.endswith(("/join-tokens", "/undelete", "/rotate")) and method == "post":
+            elif (
+                path.endswith(("/join-tokens", "/undelete", "/rotate", "/finalize"))
+                and method == "post"
+            ):
                 form["requestBody"]["required"] = False  # only generated clients need a body
             paths.setdefault(f"{path}#{selector}".removesuffix("#"), {})[method] = form
 
