@@ -7,7 +7,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from itertools import islice
-from mmap import ACCESS_READ, mmap
 from pathlib import Path
 
 import trio
@@ -232,10 +231,8 @@ class Demo:
 
 def contains_any(path: Path, texts: Iterable[bytes]) -> bool:
     """Return whether a file contains one of the texts."""
-    if not path.stat().st_size:
-        return False
-    with path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as content:
-        return any(content.find(text) >= 0 for text in texts)
+    content = path.read_bytes()
+    return any(text in content for text in texts)
 
 
 async def in_parallel(works: Iterable[Callable[[], Awaitable[None]]]) -> None:
