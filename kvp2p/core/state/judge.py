@@ -637,10 +637,11 @@ class _Judge:
                 row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
             case DeleteNamespace():
                 key = system_rows.namespace_key(operation.namespace)
-                row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
                 if until_s := self._hidden_until_s(operation):
                     text = row_body(self._row(namespace, key) or b"")
                     row = encode_row(Kind.VALUE, text, None, until_s, version)
+                else:
+                    row = encode_row(Kind.TOMBSTONE, b"", None, 0, version)
             case CreateNamespace():
                 made = system_rows.StoredNamespace(
                     operation.namespace,

@@ -9,7 +9,7 @@ from msgspec import field, structs
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.system_rows import Permission, Quota, Token, decode_value, encode_value
-from kvp2p.core.data.unknown_fields import Record, require_supported, with_values
+from kvp2p.core.data.unknown_fields import Record, later_format, require_supported, with_values
 from kvp2p.core.errors import RequestError, StoreVersionError
 from kvp2p.store.tables import meta
 from kvp2p.version import __version__
@@ -119,3 +119,9 @@ def test_unreadable_value_stays_until_its_own_field_is_set() -> None:
 def test_account_with_an_unknown_limit_cannot_grow(quota: bytes, enforced: int) -> None:
     found: Quota = system_rows.decode_quota(b'{"name":"shop","quota":%b}' % quota)
     assert found.keys == enforced
+
+
+def test_text_of_a_later_release_is_refused_with_both_formats() -> None:
+    message = later_format("the cursor", 7, 1)
+    assert message.startswith("the cursor has format 7, but kvp2p")
+    assert message.endswith("only up to format 1; upgrade kvp2p on this node")

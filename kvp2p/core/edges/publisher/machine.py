@@ -135,8 +135,7 @@ class PublisherMachine:
             case Wake() | MemberClock() | Awaited():
                 self._serve_next()
             case Progress():
-                if (session := self.sessions.get(event.link)) and session.edge:
-                    session.heard_ns = self._now_ns
+                self._on_progress(event)
             case LinkOpened():
                 self._on_opened(event)
             case LinkEnded():
@@ -320,6 +319,10 @@ class PublisherMachine:
             self._sessions_by_name[session.name].remove(session)
             if not self._sessions_by_name[session.name]:
                 del self._sessions_by_name[session.name]
+
+    def _on_progress(self, event: Progress) -> None:
+        if (session := self.sessions.get(event.link)) and session.edge:
+            session.heard_ns = self._now_ns
 
     def _on_message(self, event: Arrived) -> None:
         session = self.sessions.get(event.link)
