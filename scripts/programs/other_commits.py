@@ -39,7 +39,7 @@ def has_history() -> bool:
 
 
 def python_of(checkout: Path | str | None) -> str:
-    """Return the Python that runs a checkout. None stands for this one."""
+    """Return the path of the Python of a checkout, or of this process if `checkout` is None."""
     return sys.executable if checkout is None else str(Path(checkout, ".venv", "bin", "python"))
 
 

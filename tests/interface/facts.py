@@ -33,7 +33,7 @@ class Facts(dict[str, Properties]):
     """The properties of each subject."""
 
     def add(self, *path: str, **properties: Any) -> str:
-        """Add a subject, and return it. Properties that are None or False are left out.
+        """Add a subject, and return its name. Skip each property that is None or False.
 
         If the subject exists, the sets are joined, and it is required only if it is both times.
         """
@@ -74,7 +74,10 @@ def breaks(saved: dict[str, Properties], present: dict[str, Properties]) -> Iter
 
 
 def _fault(name: str, before: Any, now: Any) -> str | None:
-    """Return how the change of one property breaks users. None stands for a missing property."""
+    """Return why the change of a property breaks users, or None if it does not.
+
+    `before` or `now` is None if the property is missing there.
+    """
     if before == now:
         return None
     if name in ("accepts", "choices", *_DEMANDS) or name.startswith(("min", "max")):

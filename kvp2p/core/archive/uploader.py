@@ -214,7 +214,8 @@ class ArchiveUploader:
     ) -> list[UploaderRequest | Notice]:
         """Handle an event. `txn` is a new read transaction of the member's store."""
         archive = archive_of(txn) if txn.bootstrapped else None
-        if archive is None or archive.critical_fields:  # such a field may forbid a removal
+        # Pause if the row has an unknown critical field: it might forbid removing objects.
+        if archive is None or archive.critical_fields:
             self._tasks = {}
             self._tasks_are_for = None
             self.is_uploader = False

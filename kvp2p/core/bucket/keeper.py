@@ -81,7 +81,8 @@ class BucketKeeper:
         """Handle an event. `txn` is a new read transaction of the member's store."""
         state = self._state
         bucket = bucket_of(txn) if txn.bootstrapped else None
-        if bucket is None or bucket.critical_fields:  # such a field may forbid a removal
+        # Pause if the row has an unknown critical field: it might forbid removing objects.
+        if bucket is None or bucket.critical_fields:
             self._serve(None)
             return []
         state.begin_step(txn, now, bucket)

@@ -201,7 +201,7 @@ DISK_FULL: Final = "the disk is too full for new writes"  # likewise
 
 
 class UnknownMessage(_Growing, frozen=True, tag=0):
-    """Stands for each message of a later release whose tag this one does not know."""
+    """The decoder returns this for a message with an unknown tag."""
 
 
 class Challenge(_Growing, frozen=True, tag=1):

@@ -576,7 +576,8 @@ class CheckedView:
             found = self.tables.get(layout.LOG, position)
             if found == full_key:
                 return False
-            if found is None and not self._is_edge:  # an edge may log only a part of the write
+            # An edge's log has gaps where a write had rows outside its stream, so keep looking.
+            if found is None and not self._is_edge:
                 break
         return True
 

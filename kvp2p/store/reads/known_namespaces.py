@@ -66,6 +66,7 @@ class KnownNamespaces:
                 raise RemoteProtocolError(f"the system row {key[:80]!r} is not a namespace")
             raise missing_namespace(shown, is_edge=self.is_edge)
         require_supported(self.table.shown[found], f"the namespace {shown[:80]!r}")
-        if record is None or shown == shown.lower():  # cache only one spelling of an id
+        # Cache an id only in lower case, so that its other spellings cannot fill the cache.
+        if record is None or shown == shown.lower():
             self.ids[namespace] = found
         return found

@@ -150,7 +150,7 @@ def restart_node(directory: Path, name: str, ready_seconds: float = READY_SECOND
 
 
 def set_checkout(directory: Path, name: str, checkout: str | None) -> None:
-    """Choose the code that a node runs from its next start on. None stands for this checkout."""
+    """Set the checkout for the next starts of a node. With None, it uses the working tree."""
     with changing(directory):
         state = read_state(directory)
         write_state(directory, state.updated(state.node(name)._replace(checkout=checkout)))

@@ -496,7 +496,7 @@ class Links:
         covered = dialler_context(state.cluster, link.tls_key, link.nonce, self.protocols)
         proof = state.private_key.sign(covered)
         certificate = b"" if link.is_member else state.enrolment.certificate
-        # Also without a common protocol, so that the other end can log whom that concerns.
+        # Send the proof even without a common protocol, so that the peer can log this edge's name.
         state.send(link, EdgeProof(self.protocols, state.name, proof, self._url, certificate))
         peer = "" if link.is_member else link.name
         self.mismatches.pop(peer, None)

@@ -252,7 +252,8 @@ class OpenStreams:
             if changes is None:
                 work = TURN_DELTAS
                 changes = read_changes(txn, stream.holding, stream.scanned)
-            if changes is None:  # the edges see a gap, and take a snapshot
+            if changes is None:
+                # The log cannot continue this stream. Skip ahead: the edges then fetch a snapshot.
                 changes = StreamChanges(txn.position)
                 stream.published = stream.quiet_since = txn.position
                 stream.is_due = True

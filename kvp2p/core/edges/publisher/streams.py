@@ -160,7 +160,10 @@ class StreamChanges(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """A position of the log. `row` is None for a Purge, a lost row, or a row not yet read."""
+    """A position of the log, with its key and row.
+
+    `row` is None if the position is a Purge, or if the row is lost or was not read.
+    """
 
     position: Version
     row_key: RowKey

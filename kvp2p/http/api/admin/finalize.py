@@ -1,6 +1,6 @@
 """`POST /admin/v1/cluster/finalize`: raises the cluster version at the end of an upgrade.
 
-Decides: nothing by itself. `client/status/releases.py` has the rule.
+Decides: which edges the answer names. `client/status/releases.py` says when the version may rise.
 Keeps true
 * I13. The version never falls: the write has a condition on the row that was read.
 * A member may go back between its answer and the write. It then stops before it applies the write
