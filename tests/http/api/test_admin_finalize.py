@@ -1,0 +1,52 @@
+"""What `finalize` says about edges, and what it writes. The reports of nodes are made up."""
+
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+
+from kvp2p.client.status.edges import describe_edges
+from kvp2p.core.data.operations import not_applied
+from kvp2p.http.api.admin import finalize
+from kvp2p.http.api.admin.other_nodes import AdminNodes
+from tests.client.status.test_releases import members
+from tests.http.api.test_admin_edges import N2, two_members
+
+FINALIZE = "/admin/v1/cluster/finalize"
+
+
+@pytest.fixture(autouse=True)
+def _upgraded_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AdminNodes, "reports", AsyncMock(return_value=members(1, a=2, b=2)))
+
+
+async def test_finalize_names_the_edges_that_are_older_or_have_not_reported(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        for name in ("old", "new", "silent"):
+            mesh.add(name)
+        mesh.report(N2, "old", version="0.1.0", newest_cluster_version=1)
+        mesh.report(N2, "new", version="0.2.0", newest_cluster_version=2)
+        answer = await mesh.rest.client.post(FINALIZE, json={"dry_run": True})
+        assert answer.json() == {
+            "previous_cluster_version": 1,
+            "cluster_version": 2,
+            "older_edges": ["old"],
+            "unknown_edges": ["silent"],
+        }
+        _, summary = await mesh.rest.api.edges.survey(waits=False)
+        releases = "Their releases are 0.1.0 on 1 edge, 0.2.0 on 1 edge."
+        assert (releases, False) in describe_edges(summary)
+
+
+async def test_finalize_that_loses_a_race_says_to_try_again(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost = not_applied("precondition_failed", "the key has another version")
+    monkeypatch.setattr(finalize, "submit_write", AsyncMock(return_value=lost))
+    async with two_members(short_tmp_path) as mesh:
+        answer = await mesh.rest.client.post(FINALIZE, json={})
+    error = answer.json()["error"]
+    assert (answer.status_code, error["code"]) == (409, "upgrade_incomplete")
+    assert error["message"].endswith("meanwhile; try again")
