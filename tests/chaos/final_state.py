@@ -15,6 +15,7 @@ from typing import Any
 
 import trio
 
+from kvp2p.core.ids import Version, version_epoch
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node_socket import read_leader_clock_ms
 from scripts.programs.cluster.node_status import are_equal
@@ -81,10 +82,13 @@ async def wait_for_final_state(
 async def compare_edges(target: TargetCluster) -> None:
     """Check that each edge becomes ready, with the rows of its namespace and no others."""
     journal = target.journal
+    with Replica(target.node(target.names[0]).directory) as replica:
+        namespace = replica.resolve(NAMESPACE).hex()
     for name in target.edges:
         edge = member = None
+        status: Mapping[str, Any] = {}
         with trio.move_on_after(WAIT_SECONDS_MAX) as scope:
-            while edge is None or member is None or edge.position != member.position:
+            while edge is None or member is None or not has_caught_up(member, edge, namespace):
                 await trio.sleep(POLL_SECONDS)
                 status = await target.status(name)
                 if status.get("ready") and not status["pending_values"]:
@@ -93,14 +97,22 @@ async def compare_edges(target: TargetCluster) -> None:
                     member = await in_thread(_read_store, target, target.names[0], at_ns)
         if scope.cancelled_caught or edge is None or member is None:
             text = f"it lacks writes or is not ready {WAIT_SECONDS_MAX:.0f} s after the last repair"
-            journal.add_alarm(name, "L", text)
+            journal.add_alarm(name, "L", f"{text}: {status}")
             continue
-        with Replica(target.node(member.node).directory) as replica:
-            namespace = replica.resolve(NAMESPACE).hex()
         for text in differences(member, edge, namespace):
             journal.add_alarm(name, "C1", text)
         count = sum(row.namespace == namespace for row in edge.rows)
         journal.add(Measured(journal.now_ns(), name, EDGE_ROWS, count, 0))
+
+
+def has_caught_up(member: StoreState, edge: StoreState, namespace: str) -> bool:
+    """Return whether an edge has the position of a member, or its rows in the same epoch.
+
+    An edge stores the position of a write that is not in its stream only once a minute.
+    """
+    epochs = {version_epoch(Version(bytes.fromhex(state.position))) for state in (member, edge)}
+    has_rows = len(epochs) == 1 and not differences(member, edge, namespace)
+    return has_rows or edge.position == member.position
 
 
 def differences(member: StoreState, edge: StoreState, namespace: str) -> list[str]:
