@@ -11,9 +11,11 @@ and calls `watch_parent`. The child then does its work inside `supervised()`, an
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import threading
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -43,6 +45,9 @@ EXIT_FAILED = 70  # EX_SOFTWARE: the supervisor restarts the child
 EXIT_STORE_FAILED = 74  # EX_IOERR: the same, and without a limit, because the store may work again
 EXIT_MOVED = 68  # EX_NOHOST: the machine has a new address, so all children must start again
 EXIT_UNNEEDED = 69  # EX_UNAVAILABLE: the supervisor starts the child when it is needed again
+
+_COLLECT_SECONDS_MIN = 60.0  # guess
+_COLLECT_SHARE_MAX = 0.001  # of the time; a publisher may have a million objects
 
 _SELF = Path("/proc/self")
 
@@ -110,7 +115,7 @@ class ChildProcess:
     @asynccontextmanager
     async def supervised(self) -> AsyncIterator[Drain]:
         """Set `Drain.requested` when SIGTERM arrives while the body of the `async with` runs. Log
-        signals that have no effect. Look up names in threads of their own.
+        signals that have no effect. Look up names in threads of their own. Collect garbage.
 
         This works only in the main thread.
         """
@@ -119,6 +124,7 @@ class ChildProcess:
         with trio.open_signal_receiver(signal.SIGTERM, *IGNORED_SIGNALS) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_handle_signals, signals, drain)
+                nursery.start_soon(_collect_garbage)
                 yield drain
                 nursery.cancel_scope.cancel()
 
@@ -139,6 +145,20 @@ async def _handle_signals(signals: AsyncIterator[int], drain: Drain) -> None:
             drain.requested.set()
         else:
             log_ignored_signal(number)
+
+
+async def _collect_garbage() -> None:
+    """Free cycles regularly. Python waits for a number of new objects, whatever their size.
+
+    A closed link is a cycle of about 50 objects, but holds 100 kB of buffers. So without this, a
+    process would grow for hours (`scripts/soak`).
+    """
+    took_s = 0.0
+    while True:
+        await trio.sleep(max(_COLLECT_SECONDS_MIN, took_s / _COLLECT_SHARE_MAX))
+        began = time.thread_time()
+        gc.collect()
+        took_s = time.thread_time() - began
 
 
 def _exit_at_end_of_file(descriptor: int) -> None:
