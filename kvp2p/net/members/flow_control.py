@@ -202,7 +202,8 @@ class SendLanes:
             left -= spent + 2 * _FRAGMENT_HEAD_BYTES  # a message may end, and another one begin
             more = self._take(lane, left, now_ns)
             if self._must_cut(lane, payload_bytes_max, now_ns):
-                more += self._cut(lane, left - sum(map(len, more)))
+                # One byte always fits, because the head of so short a fragment is short, too.
+                more += self._cut(lane, max(left - sum(map(len, more)), int(bool(more))))
             if more:
                 elements += more
                 return lane

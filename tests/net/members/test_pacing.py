@@ -137,13 +137,14 @@ def test_part_of_a_repair_keeps_its_place_among_the_entries() -> None:
 
 
 def test_payload_ends_inside_a_message_while_more_is_waiting() -> None:
-    sender = Sender()
-    sender.send(*[write(300)] * 200)
-    for _ in range(4):
-        last = sender.received[-1]
-        assert isinstance(last, LaneFragment)
-        assert not last.is_last
-        sender.round_trip(2_000)
+    for size in range(200, 400):  # with some of these, a message ends where a payload is full
+        sender = Sender()
+        sender.send(*[write(size)] * 200)
+        for _ in range(4):
+            last = sender.received[-1]
+            assert isinstance(last, LaneFragment), size
+            assert not last.is_last
+            sender.round_trip(2_000)
 
 
 def test_forward_that_expires_after_its_first_fragments_is_cancelled() -> None:
