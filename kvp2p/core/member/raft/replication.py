@@ -158,7 +158,12 @@ class Replication:
         """Send an empty Append to each voter that is behind, so that it notices a lost one."""
         shared, last = self.shared, self.shared.store.tail.last
         for node in shared.other_voters:
-            if node in shared.peers and self.commit.position_of(node) < last:
+            peer = shared.peers.get(node)
+            if peer is None or self.commit.position_of(node) >= last:
+                continue
+            # A voter that has the entries may still wait for chunks. Probes would delay those.
+            has_all = peer.digest is not None and peer.digest.last == last
+            if not (has_all and node in self.commit.progress):
                 self._send_to(node, LogEntry(last, last))
 
     def on_ack(self, peer: NodeId, ack: Ack) -> None:

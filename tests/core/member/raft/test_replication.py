@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.messages import Ack, Append, ChunkPart, Heartbeat, Pull, SnapshotPart
+from kvp2p.core.data.messages import Ack, Append, ChunkPart, Digest, Heartbeat, Pull, SnapshotPart
 from kvp2p.core.data.operations import Condition, Delete, Ending
 from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, DiskId, Version
 from kvp2p.core.member.events import Received
@@ -142,6 +142,18 @@ def test_lost_append_is_sent_again(is_last: bool) -> None:
         a.commit(stored(b"l"))
     assert a.replies[request].ending is Ending.ACKED
     assert shown(cluster, b"k") == {b"value"}
+
+
+@pytest.mark.parametrize("has_entry", [True, False])
+def test_voter_that_does_not_ack_is_probed_only_if_it_may_lack_an_entry(has_entry: bool) -> None:
+    b = played_leader()
+    b.write(put(b"k"))
+    b.ack("a")
+    digest = b.sent_to("c", Digest)[-1]
+    b.receive("c", structs.replace(digest, last=b.position) if has_entry else digest)
+    b.sent.clear()
+    b.cluster.pass_ms(500)
+    assert bool(b.sent_to("c", Append)) != has_entry
 
 
 def test_unacked_part_of_the_tail_is_sent_again_once_for_the_acks_of_one_gap() -> None:
