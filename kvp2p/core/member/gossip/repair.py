@@ -48,6 +48,7 @@ from kvp2p.core.state.batches import (
 ROUND_MS: Final = 500  # guess: time for a digest of each peer, and to reach its position
 # A round that changes nothing doubles the time of the next, up to four minutes. Guess.
 _IDLE_ROUNDS_MAX: Final = 9
+_UPSTREAM_ROUNDS: Final = 2  # after so many, another peer is asked for rows; guess
 _PATIENT_ROUNDS: Final = 4  # after so many, or 7.5 s, the repair is reported as waiting
 
 
@@ -195,7 +196,7 @@ class Repair:
         wants_rows = sources and (is_outvoted or has_lost_rows)
         if self._needs_recount and not (wants_rows and self._after is not None):
             self._recount()
-        elif wants_rows:
+        elif wants_rows and not self._awaits_upstream():
             # The last source may have a damaged row that it does not know of.
             source = self.shared.choose_source(sources, avoid=self._last_source)
             self._begin_copy(source, has_majority=is_outvoted)
@@ -206,10 +207,19 @@ class Repair:
             # Only a recount shows that a damaged value was overwritten meanwhile.
             self._needs_recount = self.state is RepairState.WAITING and bool(self.chunks.damaged)
 
+    def _awaits_upstream(self) -> bool:
+        """Return whether the hash of the upstream may still come. Only its part arrives in order
+        with the entries. On a thin line, a Purge could pass the part of any other peer.
+        """
+        shared = self.shared
+        is_compared = shared.store.has_lost_rows or shared.upstream in self.hashes.offsets
+        is_patient = self._idle_rounds < _UPSTREAM_ROUNDS
+        return shared.upstream in shared.peers and not is_compared and is_patient
+
     def _end(self, *, is_diverged: bool) -> None:
         self._is_suspect = False
         self._idle_rounds = 0
-        self._after = None
+        self._after = self._last_source = None
         rows = self.replaced_rows - self._rows_before
         if rows or self._corrections:
             self.repairs += 1

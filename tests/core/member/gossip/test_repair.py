@@ -18,7 +18,7 @@ from kvp2p.core.data.messages import (
 from kvp2p.core.data.operations import Delete, Ending, Put
 from kvp2p.core.data.row import Kind, chunk_id, encode_row, row_version
 from kvp2p.core.data.system_rows import namespace_key
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
 from kvp2p.core.limits import STATE_HASHES_MAX
 from kvp2p.core.member.gossip.repair import ROUND_MS, RepairState
 from kvp2p.core.state import key_range_hashes, repair_rows
@@ -478,6 +478,26 @@ def asked() -> tuple[Node, SnapshotPart]:
             a.receive(name, digest_of(1, state_hash=5))
         a.cluster.pass_ms(100)
     return a, SnapshotPart(a.sent_to("z", SnapshotRequest)[0].snapshot, None, None, (), version(1))
+
+
+@pytest.mark.parametrize("lost_ms", [3 * ROUND_MS, 100 * ROUND_MS])
+def test_repair_waits_a_while_for_the_hash_of_its_upstream(
+    lost_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, *_ = filled("abcde")
+    on_digest, cluster = b.machine.repair.hashes.on_digest, a.cluster
+    ends_ns = cluster.mono_ns + lost_ms * 1_000_000
+
+    def late_from_leader(peer: NodeId, digest: Digest) -> None:
+        if peer != b.machine.shared.upstream or cluster.mono_ns >= ends_ns:
+            on_digest(peer, digest)
+
+    monkeypatch.setattr(b.machine.repair.hashes, "on_digest", late_from_leader)
+    damage(b, b"plain", CHANGES["missing"])
+    b.repair()
+    cluster.pass_ms(2 * REPAIR_MS)
+    assert_repaired(b)
+    assert bool(b.sent_to("a", SnapshotRequest)) == (lost_ms < REPAIR_MS)
 
 
 def test_part_that_is_ahead_waits_for_the_log() -> None:
