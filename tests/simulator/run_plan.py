@@ -150,6 +150,8 @@ def plan_with(seeds: Seeds, names: Collection[str], nodes: int = 3) -> RunPlan:
         plan = _lengthen(plan)
     if "thin_line" in names:
         plan = fit_to_thin_line(plan)
+    if "thin_uplink" in names:
+        plan = _with_log_for_thin_lines(plan)
     for name in NAMES:
         if name in names and name in SCENARIOS:
             plan = _add_scenario(plan, name)
@@ -199,15 +201,27 @@ def _lengthen(plan: RunPlan) -> RunPlan:
     return replace(plan, cluster=cluster, workload=clients, faults=faults, safety_s=LONG_SAFETY_S)
 
 
+def _with_log_for_thin_lines(plan: RunPlan) -> RunPlan:
+    """Keep the log for longer than one message takes on the line, as the documents require."""
+    drawn = plan.cluster.settings
+    settings = replace(
+        drawn,
+        purge_after_ms=max(drawn.purge_after_ms, THIN_LOG_MS_MIN),
+        log_age_ms=max(drawn.log_age_ms, THIN_LOG_MS_MIN),
+        log_positions_max=ReplicaSettings().log_positions_max,
+    )
+    return replace(plan, cluster=replace(plan.cluster, settings=settings))
+
+
 def fit_to_thin_line(plan: RunPlan) -> RunPlan:
     """Use the settings for which the documents promise that a thin line works: the default
     timeouts, and a log that outlasts a snapshot.
     """
-    drawn = plan.cluster.settings
+    drawn = _with_log_for_thin_lines(plan).cluster.settings
     settings = ReplicaSettings(
         purge_interval_ms=drawn.purge_interval_ms,
-        purge_after_ms=max(drawn.purge_after_ms, THIN_LOG_MS_MIN),
-        log_age_ms=max(drawn.log_age_ms, THIN_LOG_MS_MIN),
+        purge_after_ms=drawn.purge_after_ms,
+        log_age_ms=drawn.log_age_ms,
         leader_skew_ms_max=drawn.leader_skew_ms_max,
     )
     network = replace(plan.cluster.network, timeout_ms=NetworkProfile().timeout_ms)
