@@ -67,6 +67,9 @@ SCENARIO_CHANCE: Final = 0.35  # that a run has one of the scenarios
 LONG_SAFETY_S: Final = 30.0
 LONG_NODES_MAX: Final = 5
 THIN_LOG_MS_MIN: Final = 30_000  # a snapshot of the system rows takes about 8 s at 32 kbit/s
+# The line alone has the longest round trip that is promised. And a lost packet takes 20 times the
+# delay: with more, the other voters would lose their leader while the cluster counts as calm.
+_BESIDE_THIN_LINE_MS_MAX: Final = 5.0
 KIND_CHANCES: Final = (0.1, 0.25, 0.5)  # that a feature has a certain one of its own faults
 _OF_FEATURES: Final = (
     *FEATURES,
@@ -228,7 +231,12 @@ def fit_to_thin_line(plan: RunPlan) -> RunPlan:
         log_age_ms=drawn.log_age_ms,
         leader_skew_ms_max=drawn.leader_skew_ms_max,
     )
-    network = replace(plan.cluster.network, timeout_ms=NetworkProfile().timeout_ms)
+    network = replace(
+        plan.cluster.network,
+        delay_ms=min(plan.cluster.network.delay_ms, _BESIDE_THIN_LINE_MS_MAX),
+        jitter_ms=min(plan.cluster.network.jitter_ms, _BESIDE_THIN_LINE_MS_MAX),
+        timeout_ms=NetworkProfile().timeout_ms,
+    )
     cluster = replace(
         plan.cluster, settings=settings, network=network, chunk_part_bytes=CHUNK_PART_BYTES
     )
