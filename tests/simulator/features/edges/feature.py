@@ -159,6 +159,8 @@ class Edges(Feature):
         self._read_values()
         self.edge_nemesis.stop_lies()
         self.reach_current("without lies")
+        if {"stall", "thin_uplink"} <= set(self.kinds):
+            self._renew_links()
         self._wait_for_a_write()
         self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
         if "thin_uplink" in self.kinds:
@@ -180,6 +182,13 @@ class Edges(Feature):
         """A relay that claims a slow line is believed for a time, as the documents say."""
         is_stalled = "stall" in self.kinds and any(edge.lie for edge in self.mesh.edges)
         return CURRENT_S_MAX + is_stalled * SLOW_RELAY_NS / SECOND
+
+    def _renew_links(self) -> None:
+        """An edge no longer waits for a relay that has stalled it once, until their link ends."""
+        for edge in self.mesh.edges:
+            for end in list(edge.ends.values()):
+                self.mesh.network.reset(end)
+        self.reach_current("on new links")
 
     def _read_values(self) -> None:
         self.cluster.run_for(CACHE_WAIT_SECONDS)  # the fetches that began during the faults end
