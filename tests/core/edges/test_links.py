@@ -465,6 +465,21 @@ def test_reports_still_count_after_the_clock_of_the_cluster_was_set_back() -> No
     assert world.now().mono_ns - world.member.machine.contacts["till"].heard_ns < 31 * 10**9
 
 
+@pytest.mark.parametrize("back_ms", [20_000, 50_000])
+def test_report_with_the_clock_from_before_it_was_set_back_hides_no_later_one(back_ms: int) -> None:
+    world = World()
+    world.member.handle(MemberClock(START_MS + back_ms))
+    edge = world.add_edge("till")
+    world.run(10)
+    world.member.handle(MemberClock(START_MS))
+    for seconds in (0.1, 10):  # the edge learns the new clock in between
+        world.run(seconds)
+        edge.machine._report_times.forget()
+        edge.handle(events.Wake())
+    world.run(0.1)
+    assert world.now().mono_ns - world.member.machine.contacts["till"].heard_ns < 10**9
+
+
 def test_relay_that_drops_reports_cannot_have_its_neighbour_forgotten() -> None:
     world = World()
     relay, edge = world.add_site(2)

@@ -51,7 +51,7 @@ from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges, Kn
 from kvp2p.core.edges.publisher.edge_writes import EdgeWrites, LinkWrites
 from kvp2p.core.edges.publisher.open_streams import OpenStreams, Stream
 from kvp2p.core.edges.publisher.report_calls import ReportCalls
-from kvp2p.core.edges.publisher.reports import EdgeContacts
+from kvp2p.core.edges.publisher.reports import TRUSTED_AHEAD_MS_MAX, EdgeContacts
 from kvp2p.core.edges.publisher.streams import StreamChanges, read_changes, read_range
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
 from kvp2p.core.edges.slices import serve_slice
@@ -166,7 +166,7 @@ class PublisherMachine:
     def _set_clock(self, clock: MemberClock) -> None:
         back_ms = self._clock.clock_ahead_ms - clock.clock_ahead_ms
         self._clock = clock
-        if clock.clock_ahead_ms and back_ms > REPORT_NS // MS:
+        if clock.clock_ahead_ms and back_ms > TRUSTED_AHEAD_MS_MAX:
             self._reports.set_clock_back(back_ms)
 
     def _clock_ms(self) -> int:

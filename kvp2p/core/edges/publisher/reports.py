@@ -22,6 +22,7 @@ from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import ClusterId
 
 _CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
+TRUSTED_AHEAD_MS_MAX: Final = 5_000  # an edge overestimates the clock by its round trip; guess
 _SIGNER_BYTES: Final = 8  # an edge cannot choose the key of its successor
 
 
@@ -75,6 +76,10 @@ class EdgeContacts:
         if earliest_ms <= report.clock_ms <= latest_ms and is_signed(
             known.row.public_key, context(Purpose.REPORT, cluster), signed
         ):
+            if report.clock_ms > clock_ms + TRUSTED_AHEAD_MS_MAX:
+                # The clock was set back, and the edge did not know it yet. With this time, the
+                # report would hide all later ones.
+                report = structs.replace(report, clock_ms=clock_ms)
             contact = Contact(report, now_ns, report.clock_ms, signer=signer)
             self._keep(contact if last is None else _following(last, contact))
 
