@@ -33,6 +33,7 @@ from typing import Final
 
 from kvp2p.core.data.messages import (
     DROPPABLE,
+    Append,
     Digest,
     Forward,
     Heartbeat,
@@ -108,6 +109,7 @@ class SendLanes:
         "_latest",
         "_link_messages",
         "_pace",
+        "_probe",
         "_queues",
         "_repeated_ns",
         "_waiting",
@@ -120,6 +122,7 @@ class SendLanes:
         self._link_messages: list[bytes] = []  # they do not wait for the window: they open it
         self._latest: dict[type, bytes] = {}  # repeated messages that a slow link holds back
         self._repeated_ns: dict[type, int] = {}  # when it has let the last of each kind go
+        self._probe: bytes | None = None  # the latest empty Append
         self._waiting = dict.fromkeys(Lane, 0)
         self._cut_at = dict.fromkeys(Lane, 0)  # the bytes of the first message that are sent
         # sent, but not yet processed by the peer
@@ -145,6 +148,8 @@ class SendLanes:
                 return True
             self._latest.pop(kind, None)
         lane = lane_of(message)
+        if type(message) is Append and message.entry.after == message.entry.position:
+            self._replace_probe(lane, element)
         more = len(element) + MESSAGE_OVERHEAD_BYTES
         reserve = QUEUE_RESERVE_BYTES if may_fail(message) else 0
         if self._waiting[lane] + more > QUEUE_BYTES_MAX[lane] - reserve:
@@ -156,6 +161,16 @@ class SendLanes:
             expires_ns = message.deadline_ns if type(message) is Forward else None
             self._queues[lane].append((element, expires_ns))
         return True
+
+    def _replace_probe(self, lane: Lane, probe: bytes) -> None:
+        """Drop an empty Append that is last in the queue, because another one follows.
+
+        Behind a long entry, a thin line would otherwise collect four of them a second.
+        """
+        queue = self._queues[lane]
+        if len(queue) > 1 and queue[-1][0] is self._probe:  # the first message may have begun
+            self._waiting[lane] -= len(queue.pop()[0]) + MESSAGE_OVERHEAD_BYTES
+        self._probe = probe
 
     def next_payload(self) -> tuple[Lane, int, bytes] | None:
         """Take messages from the queues and pack them into one payload. Return its lane, the number

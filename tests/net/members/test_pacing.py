@@ -2,8 +2,10 @@
 
 import pytest
 
+from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import (
     FIRST_REPAIR,
+    Append,
     ChunkPart,
     Digest,
     Forward,
@@ -154,6 +156,18 @@ def test_forward_that_expires_after_its_first_fragments_is_cancelled() -> None:
     assert sender.round_trip(2_000) < 100
     assert sender.received[-2:] == [LaneFragment(Lane.DATA, True, b""), ReleaseChunks(1)]
     assert sender.whole() == [ReleaseChunks(1)]
+
+
+def test_probes_that_wait_one_behind_the_other_become_one() -> None:
+    sender = Sender()
+    probes = [
+        Append(1, number, VERSION_ZERO, LogEntry(VERSION_ZERO, VERSION_ZERO)) for number in range(6)
+    ]
+    first = write(20_000)
+    sender.send(first, *probes[:3], ReleaseChunks(1), *probes[3:])
+    while not sender.lanes.is_empty:
+        sender.round_trip(2_000)
+    assert sender.whole() == [first, probes[2], ReleaseChunks(1), probes[5]]
 
 
 def test_ping_passes_a_full_window() -> None:
