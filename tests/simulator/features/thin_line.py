@@ -23,6 +23,7 @@ from kvp2p.core.ids import DISK_BYTES, SYSTEM_NAMESPACE, DiskId, NamespaceId
 from kvp2p.core.member.events import RepairStore
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, ChunkBatch
 from kvp2p.core.state.serving.pulls import sent_bytes
+from kvp2p.core.state.serving.snapshots import rows_of_snapshot, runs_after
 from kvp2p.store.tables.layout import ROWS
 from tests.simulator.features.feature import Feature, Stage
 from tests.simulator.seeds import Seeds
@@ -56,6 +57,9 @@ class ThinLine(Feature):
         self._random = seeds.random("line")
         self.rate = self._random.choice(RATES)
         self.transfer = self._random.choice(list(TRANSFERS))
+        if self.transfer == "repair" and "archive" in stage.drawn:
+            # Its wrong rows have valid checksums. See "rows_are_damaged" in `run_plan.py`.
+            self.transfer = "snapshot"
         self.place = self._random.randrange(len(self.cluster.hosts))
         self._down, self._up = Line(self.rate), Line(self.rate)
         self._entry_bytes = Counter[Host]()
@@ -245,10 +249,18 @@ class ThinLine(Feature):
         self._rest()
         cluster.recorder.damaged = member
         with member.disk.store.write() as txn:
+            intact_runs = runs_after(txn, None)
             rows = {key: txn.row(SYSTEM_NAMESPACE, key) or b"" for key in keys}
             for key, row in rows.items():
                 damaged = encode_row(Kind.VALUE, bytes(_ROW_BYTES), None, 0, row_version(row))
                 txn.tables.put(ROWS, SYSTEM_NAMESPACE + key, damaged)
+            # A repair sends each run that differs, also its intact rows.
+            runs = runs_after(txn, None)
+            size = sum(
+                sent_bytes(keyed_row)
+                for row_key, keyed_row in rows_of_snapshot(txn, None)
+                if next((run for run in runs if row_key <= run.upto), None) not in intact_runs
+            )
 
         def is_repaired() -> bool:
             with member.disk.store.read() as txn:
@@ -256,7 +268,7 @@ class ThinLine(Feature):
             return is_equal and self._has_all()
 
         member.request(RepairStore, lambda _: None)
-        self._watch("a repair", self._down, _ROWS * _ROW_BYTES, is_repaired)
+        self._watch("a repair", self._down, size, is_repaired)
         cluster.recorder.damaged = None
 
 
