@@ -67,6 +67,9 @@ SCENARIO_CHANCE: Final = 0.35  # that a run has one of the scenarios
 LONG_SAFETY_S: Final = 30.0
 LONG_NODES_MAX: Final = 5
 THIN_LOG_MS_MIN: Final = 30_000  # a snapshot of the system rows takes about 8 s at 32 kbit/s
+# Archive and bucket write all the time. So each snapshot has a run that differs, of up to 94 kB,
+# and their entries take a third of the line.
+BUSY_THIN_LOG_MS_MIN: Final = 90_000
 # The line alone has the longest round trip that is promised. And a lost packet takes 20 times the
 # delay: with more, the other voters would lose their leader while the cluster counts as calm.
 _BESIDE_THIN_LINE_MS_MAX: Final = 5.0
@@ -211,10 +214,12 @@ def _lengthen(plan: RunPlan) -> RunPlan:
 def _with_log_for_thin_lines(plan: RunPlan) -> RunPlan:
     """Keep the log for longer than one message takes on the line, as the documents require."""
     drawn = plan.cluster.settings
+    is_busy = "thin_line" in plan.features and not {"archive", "bucket"}.isdisjoint(plan.features)
+    least_ms = BUSY_THIN_LOG_MS_MIN if is_busy else THIN_LOG_MS_MIN
     settings = replace(
         drawn,
-        purge_after_ms=max(drawn.purge_after_ms, THIN_LOG_MS_MIN),
-        log_age_ms=max(drawn.log_age_ms, THIN_LOG_MS_MIN),
+        purge_after_ms=max(drawn.purge_after_ms, least_ms),
+        log_age_ms=max(drawn.log_age_ms, least_ms),
         log_positions_max=ReplicaSettings().log_positions_max,
     )
     return replace(plan, cluster=replace(plan.cluster, settings=settings))
