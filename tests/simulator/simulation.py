@@ -294,6 +294,7 @@ class Simulation:
         self._purge()
         for feature in self.features.values():
             feature.finish()
+        self._purge()  # the start of an archive leaves a tombstone
 
     def _purge(self) -> None:
         """Wait until all garbage is purged [I8], unless that would take hours."""
