@@ -150,8 +150,9 @@ def plan_with(seeds: Seeds, names: Collection[str], nodes: int = 3) -> RunPlan:
     assert set(names) <= set(NAMES), f"unknown names: {set(names) - set(NAMES)}"
     kinds = [name for name in FAULTS if name in names]
     nodes = max([nodes, 1 + ("thin_line" in names), *(FAULTS[name].nodes_min for name in kinds)])
-    # An only voter may lose its disk only if another has all writes. Over a thin line, none has.
-    voters_min = 3 if {"thin_line", "lose_leader_disk"} <= set(names) else 1
+    # These need a member with all writes of the leader. An only voter outruns a thin line.
+    needs_copy = not {"lose_leader_disk", "move_leader"}.isdisjoint(names)
+    voters_min = 3 if needs_copy and "thin_line" in names else 1
     nodes = max(nodes, voters_min)
     plan = _draw_swarm(seeds, nodes, tuple(_draw_rhythm(seeds, name, len(kinds)) for name in kinds))
     plan = replace(plan, cluster=replace(plan.cluster, voters=max(plan.cluster.voters, voters_min)))
