@@ -7,6 +7,7 @@ the epoch's folder has just the objects that rows name. `promises.py` judges all
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from kvp2p.core.bucket.keeper_state import KeeperSettings
@@ -70,6 +71,8 @@ class Bucket(Feature):
             batch_values_max=random.choice((2, 16)),
             retried_keys_max=random.choice((1, 100)),
         )
+        if "thin_line" in stage.drawn:  # writes must take less than half of such a line
+            self._settings = replace(self._settings, sweep_ms_min=4_000)
         self.weather = BucketWeather(self.cluster, seeds.random("weather"))
         self.promises = BucketPromises(stage, self._settings.history_ms)
         self.counts = self.promises.counts
