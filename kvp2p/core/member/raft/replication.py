@@ -161,9 +161,11 @@ class Replication:
             peer = shared.peers.get(node)
             if peer is None or self.commit.position_of(node) >= last:
                 continue
-            # A voter that has the entries may still wait for chunks. Probes would delay those.
-            has_all = peer.digest is not None and peer.digest.last == last
-            if not (has_all and node in self.commit.progress):
+            # A voter may wait for a snapshot, or have the entries and wait for their chunks. On a
+            # thin line, probes would only delay those.
+            digest = peer.digest
+            is_waiting = digest is not None and (digest.last == last or not digest.bootstrapped)
+            if not (is_waiting and node in self.commit.progress):
                 self._send_to(node, LogEntry(last, last))
 
     def on_ack(self, peer: NodeId, ack: Ack) -> None:

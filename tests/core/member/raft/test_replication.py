@@ -144,16 +144,17 @@ def test_lost_append_is_sent_again(is_last: bool) -> None:
     assert shown(cluster, b"k") == {b"value"}
 
 
-@pytest.mark.parametrize("has_entry", [True, False])
-def test_voter_that_does_not_ack_is_probed_only_if_it_may_lack_an_entry(has_entry: bool) -> None:
+@pytest.mark.parametrize("lacks", ["the entry", "chunks", "a snapshot"])
+def test_voter_that_does_not_ack_is_probed_only_if_it_may_lack_an_entry(lacks: str) -> None:
     b = played_leader()
     b.write(put(b"k"))
     b.ack("a")
     digest = b.sent_to("c", Digest)[-1]
-    b.receive("c", structs.replace(digest, last=b.position) if has_entry else digest)
+    last = b.position if lacks == "chunks" else digest.last
+    b.receive("c", structs.replace(digest, last=last, bootstrapped=lacks != "a snapshot"))
     b.sent.clear()
     b.cluster.pass_ms(500)
-    assert bool(b.sent_to("c", Append)) != has_entry
+    assert bool(b.sent_to("c", Append)) == (lacks == "the entry")
 
 
 def test_unacked_part_of_the_tail_is_sent_again_once_for_the_acks_of_one_gap() -> None:
