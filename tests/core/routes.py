@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvp2p.core.data.messages import Digest
-from tests.core.harness import Cluster, Node, digest_of, node_id
+from tests.core.harness import SETTINGS, Cluster, Node, digest_of, node_id
 
 
 def routed_cluster(*links: str) -> tuple[Cluster, dict[str, Node]]:
@@ -16,7 +16,7 @@ def routed_cluster(*links: str) -> tuple[Cluster, dict[str, Node]]:
         if other not in nodes:
             nodes[other] = cluster.add(other, bootstrapped=False)
         cluster.link(first, other)
-        cluster.pass_ms(2_000)
+        cluster.pass_ms(SETTINGS.first_contact_ms + 2_000)
     return cluster, nodes
 
 

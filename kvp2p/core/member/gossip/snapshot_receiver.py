@@ -65,13 +65,14 @@ class SnapshotTransfer:
         self._timeout_factor = 1
         self._parts_in_flight = 0
         self._failed_peer: NodeId | None = None  # the last one that has not answered
+        self._awaits_until_ns = shared.now.mono_ns + shared.settings.first_contact_ms * MS
 
     def start(self) -> None:
         """Start a snapshot if a peer is far enough ahead, and nothing is on its way to the log."""
         shared = self.shared
         least = max(shared.position, shared.store.uncovered)
         sources = self._sources(least)
-        if not sources or not self.log.is_idle:
+        if not sources or not self.log.is_idle or self._awaits_leader():
             return
         # If a peer has a lost range, every snapshot from that peer fails.
         peer = shared.choose_source(sources, avoid=self._failed_peer)
@@ -87,6 +88,18 @@ class SnapshotTransfer:
         shared.notice("snapshot_started", peer=self.members.name_of(peer), reason=reason)
         self._set_timer(self._current)
         self._continue()
+
+    def _awaits_leader(self) -> bool:
+        """Return whether this node has just started, and its link to the leader may still open.
+
+        The leader sends entries meanwhile. Two busy links would double the queue of a thin line.
+        """
+        shared = self.shared
+        if shared.now.mono_ns >= self._awaits_until_ns:
+            return False
+        digests = dict(shared.digests())
+        leaders = {digest.leader for digest in digests.values()} - {None, shared.me.node}
+        return bool(leaders) and leaders.isdisjoint(digests)
 
     def _sources(self, least: Version) -> list[NodeId]:
         shared = self.shared

@@ -240,6 +240,7 @@ def test_replica_fetches_a_snapshot_when_every_peer_has_trimmed_its_log() -> Non
     cluster.cut("a", "b")
     c = cluster.add("c")
     cluster.link("b", "c")
+    cluster.pass_ms(2 * SETTINGS.first_contact_ms)  # c waits for a link to the leader
     assert c.sent_to("b", SnapshotRequest)
     assert not c.sent_to("b", Pull)
     assert all_rows(c.store) == all_rows(a.store)

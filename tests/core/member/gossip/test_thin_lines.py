@@ -158,6 +158,17 @@ def test_snapshot_goes_on_while_bytes_arrive(lane: Lane) -> None:
     assert "snapshot_abandoned" not in a.notices
 
 
+@pytest.mark.parametrize("has_link", [True, False])
+def test_new_member_waits_a_moment_for_its_link_to_the_leader(has_link: bool) -> None:
+    a = Cluster().add("a", bootstrapped=False)
+    a.connect_peer("y", digest_of(9, leader="z", serves=False))
+    a.cluster.pass_ms(SETTINGS.first_contact_ms // 2)
+    if has_link:
+        a.connect_peer("z", digest_of(9, leader="z"))
+    a.cluster.pass_ms(SETTINGS.first_contact_ms)
+    assert requests(a, SnapshotRequest) == ((1, 0) if has_link else (0, 1))
+
+
 def test_snapshot_stays_with_a_fast_peer() -> None:
     a = joining()
     send_parts(a, "y")
