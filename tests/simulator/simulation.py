@@ -22,6 +22,7 @@ from tests.simulator.checkers import Figures, Violation, check, figures
 from tests.simulator.checkers.watch_streams import count_watching
 from tests.simulator.checkers.write_outcomes import check_no_alarm
 from tests.simulator.clients.administrator import Administrator
+from tests.simulator.clients.chunked_uploads import UPLOAD_MS_MAX
 from tests.simulator.clients.client_habits import count_habits
 from tests.simulator.clients.watchers import Watchers
 from tests.simulator.clients.workload import Act, Workload
@@ -234,7 +235,7 @@ class Simulation:
             feature.stop()
         began_ns = cluster.schedule.now_ns
         backlog_s = sum(feature.backlog_s() for feature in self.features.values())
-        cluster.reach("every write ends", 15.0 + backlog_s, self.workload.is_idle)
+        self._end_writes(15.0 + backlog_s)
         cluster.reach("all nodes are equal", CONVERGE_S_MAX + backlog_s, self._are_equal)
         self._recovery_s = (cluster.schedule.now_ns - began_ns) / SECOND
         self._probe()
@@ -252,6 +253,25 @@ class Simulation:
 
     def _are_equal(self) -> bool:
         return self.cluster.are_equal(self.cluster.hosts)
+
+    def _end_writes(self, seconds: float) -> None:
+        """Wait until no client waits for an outcome. Raises NotReached.
+
+        A client sends chunks at the pace of its link, and then its write. So `seconds` count from
+        the last chunk that a client has sent, if that is later than now.
+        """
+        cluster = self.cluster
+        began_ns = cluster.schedule.now_ns
+
+        def is_late() -> bool:
+            return (
+                cluster.schedule.now_ns >= max(began_ns, cluster.last_chunk_ns) + seconds * SECOND
+            )
+
+        longest_s = UPLOAD_MS_MAX / 1000 + seconds
+        cluster.wait("every write ends", longest_s, lambda: self.workload.is_idle() or is_late())
+        if not self.workload.is_idle():
+            raise NotReached(f"a write has not ended {seconds:.0f} s after all faults and chunks")
 
     def _are_features_idle(self) -> bool:
         return all(feature.is_idle() for feature in self.features.values())

@@ -112,6 +112,7 @@ class Cluster:
         self.has_unknown_handover = False
         self._writes = 0
         self.open_writes = 0
+        self.last_chunk_ns = 0  # when a client last sent a chunk
         self._on_new_host: list[Callable[[Host], None]] = []
         self._seeds = seeds
         self._host_type = host_type
@@ -265,8 +266,11 @@ class Cluster:
             deadline_ns = host.now().mono_ns + deadline_ms * MS
             host.request(lambda request: Write(request, sent, deadline_ns), reply)
 
+        def on_chunk() -> None:
+            self.last_chunk_ns = self.schedule.now_ns
+
         if has_chunks:
-            Upload(host, number, operations, write, ended, gives_up_after, upload_ms_max)
+            Upload(host, number, operations, on_chunk, write, ended, gives_up_after, upload_ms_max)
         else:
             write(operations, ended)
         return number
