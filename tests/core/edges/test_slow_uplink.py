@@ -10,6 +10,7 @@ from kvp2p.core.edges import events
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
 from kvp2p.core.edges.messages import (
     Busy,
+    Challenge,
     EdgeMessage,
     EdgeProof,
     Graft,
@@ -133,6 +134,18 @@ def test_edge_that_may_write_keeps_a_link_to_a_member_while_the_uplink_is_slow()
     assert len(world.member.got(Renew)) == 2
     world.run(70)
     assert len(world.member.machine.sessions) == 1
+
+
+def test_edge_begins_one_handshake_at_a_time_while_the_uplink_is_slow() -> None:
+    world = World()
+    root, edge = world.add_site(2, is_writable=True)
+    world.member.filter = without(Challenge)
+    most = 0
+    for _ in range(30):
+        root.handle(events.Progress(root.link_to(world.member), 1_000))
+        world.run(1)
+        most = max(most, sum(link.is_member for link in edge.machine.state.links.values()))
+    assert most == 1
 
 
 def test_edge_behind_a_full_line_asks_for_a_precise_clock_until_it_has_one() -> None:

@@ -232,7 +232,9 @@ class Links:
         opened = [link for link in links if link.is_open]
         if opened and not self._is_other_member_due(opened):
             return
-        if len(links) >= _DIALS_MAX or not state.is_due(self._dial_at_ns):
+        # On a full line, the handshakes of a whole site would keep each other from ending.
+        dials_max = 1 if state.is_slow(state.upstream) else _DIALS_MAX
+        if len(links) >= dials_max or not state.is_due(self._dial_at_ns):
             return
         busy = {Way(link.url, link.is_tunnel) for link in links}
         way = next((way for way in self.ways if way not in busy), self.ways[0])
