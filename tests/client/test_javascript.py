@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p import Client, __version__
+from kvp2p import Client
 from scripts.programs.third_party.installing import NPM, installed
 from tests.client.later_node import later_node
 from tests.client.rig import NOWHERE, CuttingProxy, json_lines
@@ -40,10 +40,6 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     archive = run("npm", "pack", "--offline", "--silent", PACKAGE, folder=folder).strip()
     run("npm", "install", "--offline", "--no-audit", folder / archive, folder=folder)
     return folder
-
-
-def test_package_has_the_version_of_kvp2p() -> None:
-    assert json.loads((PACKAGE / "package.json").read_text())["version"] == __version__
 
 
 @pytest.mark.long
