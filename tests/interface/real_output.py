@@ -192,8 +192,8 @@ def _use_namespaces_and_tokens(recorder: Recorder) -> None:
     run("join-token list")
     run("join-token revoke", join_token["id"])
     run("cluster ca")
-    run("cluster rotate-ca")
     run("cluster finalize", "--yes")
+    run("cluster rotate-ca")
 
 
 def _use_object_stores(recorder: Recorder, folder: Path) -> None:

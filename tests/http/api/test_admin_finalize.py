@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from kvp2p.client.admin_documents import MemberReport
 from kvp2p.client.status.edges import describe_edges
 from kvp2p.core.data.operations import not_applied
 from kvp2p.http.api.admin import finalize
@@ -50,3 +51,18 @@ async def test_finalize_that_loses_a_race_says_to_try_again(
     error = answer.json()["error"]
     assert (answer.status_code, error["code"]) == (409, "upgrade_incomplete")
     assert error["message"].endswith("meanwhile; try again")
+
+
+@pytest.mark.parametrize("answers", [0, 1])
+async def test_finalize_is_refused_if_only_silent_members_have_the_new_release(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: int
+) -> None:
+    reports = members(1, a=1, b=2)
+    reports[answers:] = [
+        MemberReport(node_id=name, name=name, error="no answer") for name in "ab"[answers:]
+    ]
+    monkeypatch.setattr(AdminNodes, "reports", AsyncMock(return_value=reports))
+    async with two_members(short_tmp_path) as mesh:
+        answer = await mesh.rest.client.post(FINALIZE, json={})
+    assert answer.status_code == 409
+    assert "stays at version 1: there is no answer from" in answer.json()["error"]["message"]

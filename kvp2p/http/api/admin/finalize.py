@@ -59,7 +59,8 @@ class AdminFinalize:
         edges, _ = await self._edges.survey(waits=False)
         state = upgrade_state(await self._members.reports(request))
         target = max(state.target, present)
-        if target > present and state.obstacle:
+        # Also refuse if there seems to be nothing to raise: a silent member may have a new release.
+        if state.obstacle:
             message = f"the cluster stays at version {present}: {state.obstacle}"
             raise RequestError("upgrade_incomplete", message)
         guarded(request).subject = f"version {target}{' (dry run)' if asked.dry_run else ''}"
