@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
+from kvp2p.version import CLUSTER_VERSIONS, __version__
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import Node
 from tests.console.person import accessibility_faults, confirm, dialog, row_with
@@ -43,6 +44,14 @@ def test_plots_add_up_the_intervals_of_all_nodes(page: Page, node: Node) -> None
     expect(reads).to_have_attribute("aria-valuetext", re.compile(r": 10$"))
     reads.press("ArrowLeft")
     expect(reads).to_have_attribute("aria-valuetext", re.compile(r"nothing measured$"))
+
+
+def test_cluster_page_shows_the_release_and_the_cluster_version(page: Page, node: Node) -> None:
+    """The same remark has the next step of an upgrade: see tests/client/status/test_releases.py."""
+    sign_in(page, node.data_url, node.token, "cluster")
+    expect(page.get_by_label("Remarks")).to_contain_text(
+        f"The release is {__version__}, and the cluster version is {CLUSTER_VERSIONS.newest}."
+    )
 
 
 def test_operator_moves_the_leadership_and_changes_settings(
