@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
+from kvp2p.core.edges.events import Dial
+from kvp2p.core.edges.messages import Push
 from tests.simulator.command.edge_figures import show_figures
 from tests.simulator.features.edges import feature, figures
 from tests.simulator.features.edges.faults import EDGE_FAULTS
 from tests.simulator.features.edges.lies import LIES
-from tests.simulator.features.edges.network import framed_bytes
+from tests.simulator.features.edges.network import EdgeNetwork, Endpoint, framed_bytes
 from tests.simulator.tests.edge_runs import short_run
+from tests.simulator.world.virtual_time import SECOND, Schedule
 
 
 @pytest.mark.slow
@@ -48,3 +53,22 @@ def test_missed_goal_ends_with_status_1(
 def test_traffic_includes_the_frames_of_websockets_and_the_records_of_tls() -> None:
     assert framed_bytes(100, is_masked=False) == 100 + 2 + 22
     assert framed_bytes(20_000, is_masked=True) == 20_000 + 4 + 4 + 2 * 22
+
+
+def test_dead_link_stops_using_the_uplink_as_tcp_does() -> None:
+    schedule = Schedule()
+    network = EdgeNetwork(schedule, Random(0))
+    member, edge = Endpoint("n1", "ws://n1", "", (0, 0)), Endpoint("e1", "ws://e1", "shop", (0, 0))
+    member.is_alive = True
+    network.listeners[member.url] = member
+    network.dial(edge, Dial(-1, member.url, is_tunnel=False, is_neighbour=False))
+    schedule.run_until(SECOND)
+    uplink = network.uplink("shop")
+    uplink.throttle(4_000, 600)
+    network.take_down(edge, [], is_silent=True)
+    carried_bytes = []
+    for second in (2, 3, 10):
+        schedule.run_until(second * SECOND)
+        network.transmit(member, member.ends, Push(bytes(100)))
+        carried_bytes.append(uplink.down.carried_bytes)
+    assert 0 < carried_bytes[0] < carried_bytes[1] == carried_bytes[2]

@@ -34,6 +34,8 @@ _TLS_OVERHEAD_BYTES: Final = 22  # of a record: head, type of content, and tag (
 _PACKET_BYTES: Final = 1_448  # of a stream, in one packet of 1 500 bytes
 _PACKET_HEAD_BYTES: Final = 52  # of IP and TCP
 _HANDSHAKE_BYTES: Final = 1_500  # of TLS and the upgrade, towards the dialler
+# After this time without an ack, TCP sends no new data (RFC 6298; RFC 5681, section 3.1).
+_RETRANSMISSION_NS: Final = 3 * SECOND
 
 Place = tuple[float, float]  # on a map whose unit is a millisecond
 LinkEvent = LinkOpened | Arrived | Progress | LinkEnded
@@ -119,6 +121,7 @@ class End:
     link: Link | None = None
     peer: End | None = None
     arrival_ns: int = 0  # of the last event that is on its way to this end
+    lost_since_ns: int | None = None  # when the first bytes for this end entered a dead link
     flow: LinkFlow = field(init=False)
 
     def __post_init__(self) -> None:
@@ -242,6 +245,10 @@ class EdgeNetwork:
             link.held.append((end, item))
             self._holding[link] = None
             return
+        if link.is_dead:
+            end.lost_since_ns = end.lost_since_ns or now_ns
+            if now_ns > end.lost_since_ns + _RETRANSMISSION_NS:
+                return
         delay_ns = int(link.delay_ns * (1 + JITTER * self._random.random()))
         times = [now_ns]
         if link.uplink is not None:
