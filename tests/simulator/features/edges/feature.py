@@ -63,6 +63,7 @@ CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag coun
 ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
 CONFIRMED_S_MAX: Final = 20.0  # less than the time between two regular reports
 CUT_OFF_S_MAX: Final = 60.0
+DEAD_LINK_S_MAX: Final = 90.0  # an unused link to a member is closed or tested after a minute
 _LATER_RELEASE_CHANCE: Final = 0.3
 _KEPT: Final = NamespaceId(b"never is deleted")
 _GRANTS: Final = [
@@ -162,6 +163,8 @@ class Edges(Feature):
         if {"stall", "thin_uplink"} <= set(self.kinds):
             self._renew_links()
         self._wait_for_a_write()
+        if "thin_uplink" in self.kinds:  # a write on such a link would end as unknown
+            self._reach_none("no edge has a dead uplink", DEAD_LINK_S_MAX, self._dead_uplinks)
         self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
         if "thin_uplink" in self.kinds:
             self._transfer_over_thin_line()
@@ -273,6 +276,12 @@ class Edges(Feature):
             roots = [name for name, link in upstreams if link is None or link.is_member]
             if len(roots) != 1:
                 yield f"the roots of {group[0].lan} are {roots}"
+
+    def _dead_uplinks(self) -> Iterator[str]:
+        for edge in self._served():
+            for end in edge.ends.values():
+                if end.link and end.link.uplink and end.link.is_dead:
+                    yield f"{edge.name} still has its link {end.number}"
 
     def _transfer_over_thin_line(self) -> None:
         """Choose a site whose running edges all have the same stream."""
