@@ -66,10 +66,9 @@ SCENARIO_CHANCE: Final = 0.35  # that a run has one of the scenarios
 # that, it has fewer nodes and slower clients.
 LONG_SAFETY_S: Final = 30.0
 LONG_NODES_MAX: Final = 5
-THIN_LOG_MS_MIN: Final = 30_000  # a snapshot of the system rows takes about 8 s at 32 kbit/s
-# Archive and bucket write all the time. So each snapshot has a run that differs, of up to 94 kB,
-# and their entries take a third of the line.
-BUSY_THIN_LOG_MS_MIN: Final = 90_000
+THIN_UPLINK_LOG_MS_MIN: Final = 30_000  # one delta takes up to 9 s at 32 kbit/s
+# The timed snapshot of a member takes 80 s at 32 kbit/s, and longer while archive and bucket write.
+THIN_LINE_LOG_MS_MIN: Final = 150_000
 # The line alone has the longest round trip that is promised. And a lost packet takes 20 times the
 # delay: with more, the other voters would lose their leader while the cluster counts as calm.
 _BESIDE_THIN_LINE_MS_MAX: Final = 5.0
@@ -213,10 +212,9 @@ def _lengthen(plan: RunPlan) -> RunPlan:
 
 
 def _with_log_for_thin_lines(plan: RunPlan) -> RunPlan:
-    """Keep the log for longer than one message takes on the line, as the documents require."""
+    """Keep the log for longer than a transfer takes on the line, as the documents require."""
     drawn = plan.cluster.settings
-    is_busy = "thin_line" in plan.features and not {"archive", "bucket"}.isdisjoint(plan.features)
-    least_ms = BUSY_THIN_LOG_MS_MIN if is_busy else THIN_LOG_MS_MIN
+    least_ms = THIN_LINE_LOG_MS_MIN if "thin_line" in plan.features else THIN_UPLINK_LOG_MS_MIN
     settings = replace(
         drawn,
         purge_after_ms=max(drawn.purge_after_ms, least_ms),
