@@ -321,7 +321,9 @@ class Simulation:
         cluster = self.cluster
         if cluster.plan.settings.purge_after_ms > PURGE_S_MAX * 1_000:
             return
-        cluster.wait("all garbage is purged", PURGE_S_MAX, cluster.is_purged)
+        # A value may expire during this wait, and then stays for `purge_after_ms`.
+        seconds = self.plan.workload.expires_in_s_max + PURGE_S_MAX
+        cluster.wait("all garbage is purged", seconds, cluster.is_purged)
         self._is_purged = True
 
     def _settle(self) -> None:
