@@ -28,6 +28,7 @@ from kvp2p.core.edges.messages import (
     encode,
     encode_body,
 )
+from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
 from kvp2p.core.state.store_port import system_rows_under
@@ -73,6 +74,18 @@ def test_right_to_write_reaches_each_edge_without_a_snapshot_and_ends_at_once() 
     world.run(30)
     assert [edge.machine.state.counters.snapshots for edge in edges] == [1] * 4
     assert len(world.roots(edges)) == 1
+
+
+def test_edges_of_a_changed_site_have_an_order_that_no_hash_seed_changes() -> None:
+    world, directory = World(), Directory()
+    names = [world.add_edge(f"e{number}", "shop").name for number in range(8)]
+    with world.member.store.read() as txn:
+        directory.update(txn)
+    world.set_site("shop", Rights(("secrets",)))
+    with world.member.store.read() as txn:
+        changes = directory.update(txn)
+    assert changes is not None
+    assert changes.edges == names
 
 
 def test_no_edge_gets_a_write_after_its_site_has_lost_the_namespace() -> None:

@@ -160,7 +160,7 @@ class Directory:
             self.sites[name] = KnownSite(site, row_version(row))
         if (rights := self._rights_of(name)) != before:
             stream = rights.stream
-            for edge in self.edges_of(name):
+            for edge in sorted(self.edges_of(name)):
                 self.edges[edge] = self.edges[edge]._replace(stream=stream, rights=rights)
                 self._changed_edges.append(edge)
 
