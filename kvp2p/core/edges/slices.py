@@ -50,6 +50,8 @@ def serve_slice(
         is_on_its_way = txn.pending(row_version(row)) is not None
         if is_object(row) or (holding is None and not is_on_its_way):
             return ServeFromCache(link, request, row, ids.index(request.chunk))
+        if row is stored and not is_on_its_way:  # a salvage has removed the chunk
+            return Transmit((link,), refusal_of(request, "its value is damaged"))
     if is_on_its_way:
         return Transmit((link,), slice_of(request, b""))
     replaced_at = row_version(stored) if stored else max(txn.position, txn.uncovered)

@@ -414,6 +414,18 @@ def test_slice_of_a_lost_row_is_refused_and_not_reported_as_replaced() -> None:
     assert answer == Transmit((1,), refusal_of(request, "its row is damaged"))
 
 
+def test_value_with_a_lost_chunk_is_reported_as_damaged_and_not_as_replaced() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.put_large(b"large", bytes(100_000))
+    world.run(3)
+    with world.store.write() as txn:
+        txn.set_chunk_state(chunk_id(bytes(100_000)), None)
+    fetch = edge.fetch(b"large")
+    world.run(1)
+    assert fetch.failure == "a member cannot serve it: its value is damaged"
+
+
 def test_row_that_a_snapshot_has_removed_counts_as_replaced_at_its_end() -> None:
     world = World()
     version = world.put(b"other")
