@@ -35,7 +35,8 @@ from tests.simulator.world.virtual_time import SECOND
 RATES: Final = (4_000, 4_000, 16_000, 64_000)  # bytes a second: from 32 kbit/s up
 SMALL_WRITE_S_MAX: Final = 5.0
 _RATIO_MAX: Final = 1.25  # of the bytes on the line to those of the data: heads of all layers
-_CHATTER_BYTES_PER_S: Final = 700  # heartbeats, pings and digests of an idle cluster
+_HEARTBEAT_BYTES_PER_S: Final = 440  # four heartbeats or acks
+_DIGEST_BYTES_PER_S: Final = 130  # for each peer of an idle cluster: a digest every 2 s
 # More of them while other features write: digests of each peer, and the probes of the leader.
 _BUSY_BYTES_PER_S: Final = 350
 _SLACK_S: Final = 15.0  # for handshakes, the first round trips, and the rounds of a repair
@@ -141,7 +142,8 @@ class ThinLine(Feature):
             """Return what the line may carry for the transfer, and for the writes meanwhile."""
             written = self._entry_bytes[leader] - stored_bytes
             busy = len(cluster.hosts) * _BUSY_BYTES_PER_S if written > _FEW_BYTES else 0
-            return _RATIO_MAX * (size + written) + (_CHATTER_BYTES_PER_S + busy) * took_s
+            idle = _HEARTBEAT_BYTES_PER_S + (len(cluster.hosts) - 1) * _DIGEST_BYTES_PER_S
+            return _RATIO_MAX * (size + written) + (idle + busy) * took_s
 
         def look() -> bool:
             took_s = (schedule.now_ns - began_ns) / SECOND
