@@ -72,7 +72,7 @@ class Bucket(Feature):
             retried_keys_max=random.choice((1, 100)),
         )
         if "thin_line" in stage.drawn:  # writes must take less than half of such a line
-            self._settings = replace(self._settings, sweep_ms_min=4_000)
+            self._settings = replace(self._settings, sweep_ms_min=10_000, count_ms=10_000)
         self.weather = BucketWeather(self.cluster, seeds.random("weather"))
         self.promises = BucketPromises(stage, self._settings.history_ms)
         self.counts = self.promises.counts
