@@ -41,6 +41,8 @@ _DIGEST_BYTES_PER_S: Final = 130  # for each peer of an idle cluster: a digest e
 _BUSY_BYTES_PER_S: Final = 350
 _SLACK_S: Final = 15.0  # for handshakes, the first round trips, and the rounds of a repair
 _QUEUE_S_MAX: Final = 4.0  # a quiet link ends if its ping takes longer
+_THIN_FAULTS_S_MAX: Final = 120.0  # by then, almost all runs have ended their faults
+_FAST_RATE: Final = 1_000_000
 _FEW_BYTES: Final = 2_000  # the small writes of this feature
 _ROW_BYTES: Final = 30_000
 _ROWS: Final = 8  # more than one part of a snapshot
@@ -63,6 +65,7 @@ class ThinLine(Feature):
             self.transfer = "snapshot"
         self.place = self._random.randrange(len(self.cluster.hosts))
         self._down, self._up = Line(self.rate), Line(self.rate)
+        self._has_faults = True
         self._entry_bytes = Counter[Host]()
         self._chunk_bytes = Counter[Host]()
         self._namespace = NamespaceId(self._random.randbytes(16))
@@ -75,7 +78,7 @@ class ThinLine(Feature):
     def _attach(self, host: Host) -> None:
         host.after_each_batch(partial(self._count_stored, host))
         if host is self._member and self.cluster.network.lines:  # it replaces a lost node
-            self.start()
+            self.cluster.network.lines[host.node] = (self._up, self._down)
 
     def _count_stored(self, host: Host, batch: Batch) -> None:
         if isinstance(batch, ApplyBatch | AppendBatch):
@@ -86,6 +89,17 @@ class ThinLine(Feature):
     def start(self) -> None:
         self.cluster.note(f"the line of {self._member.name} carries {self.rate} bytes a second")
         self.cluster.network.lines[self._member.node] = (self._up, self._down)
+        self.cluster.schedule.after(_THIN_FAULTS_S_MAX * SECOND, self._speed_up)
+
+    def _speed_up(self) -> None:
+        """The run waits for a fault that may need a current member. But clients outrun the line."""
+        if self._has_faults:
+            self.cluster.note(f"the line of {self._member.name} is fast until the faults end")
+            self._up.bytes_per_s = self._down.bytes_per_s = _FAST_RATE
+
+    def stop(self) -> None:
+        self._has_faults = False
+        self._up.bytes_per_s = self._down.bytes_per_s = self.rate
 
     def backlog_s(self) -> float:
         """Return the time for all data of the run. A thin leader sends it to each other member."""
