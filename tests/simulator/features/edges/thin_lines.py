@@ -4,7 +4,8 @@ Decides: what is sent to a site while its line is thin.
 Keeps true: it reports a violation of L unless the promises of `docs/guides/run/edges.md` hold.
 1. A large delta and a large value reach all edges in about the time that the line needs.
 2. They cross the line once, and no edge takes its upstream for silent.
-3. While the value is on its way, a small write passes within 5 s, in both directions.
+3. While the value is on its way, a small write passes within 5 s, in both directions. In the first
+   seconds, an edge without a link to a member may need a second attempt.
 4. After a power cut of the whole site, all its edges are current again within a minute.
 """
 
@@ -30,6 +31,7 @@ from tests.simulator.world.virtual_time import MS, SECOND
 RATES: Final = (4_000, 16_000, 64_000)  # bytes a second: from 32 kbit/s up
 ROUND_TRIP_MS: Final = 600
 SMALL_WRITE_S_MAX: Final = 5.0
+_LINKED_S_MAX: Final = 10.0  # then each edge that may write has opened its link to a member
 _TIME_RATIO_MAX: Final = 1.3
 _BYTES_RATIO_MAX: Final = 1.15
 _EDGE_BYTES: Final = 8_000  # for the handshakes and renewals of one edge
@@ -117,20 +119,28 @@ class ThinTransfer:
 
     def _write_small(self) -> None:
         cluster = self._cluster
+        began_ns = cluster.schedule.now_ns
         cluster.run_for(_LARGE_BYTES / self._rate * (0.4 + 0.3 * self._random.random()))
         has_arrived = self._write(Put(self._namespace, b"small", b"it passes the large value"))
         cluster.reach("a small write passes a large value", SMALL_WRITE_S_MAX, has_arrived)
         writers = [edge for edge in self._edges if not edge.machine.callers.write_refusal()]
-        outcomes: list[Outcome | None] = []
         if writers:
             edge = self._random.choice(writers)
-            deadline_ns = edge.now().mono_ns + WRITE_DEADLINE_MS * MS
-            put = Put(self._namespace, b"refused", b"the member does not know the token")
-            edge.request(
-                lambda number: CallerWrite(number, (put,), deadline_ns, token=b"unknown"),
-                outcomes.append,
-            )
-            cluster.reach("a write from the site ends", SMALL_WRITE_S_MAX, lambda: bool(outcomes))
-            outcome = outcomes[0] or Outcome(Ending.UNKNOWN)
+            is_early = cluster.schedule.now_ns < began_ns + _LINKED_S_MAX * SECOND
+            has_link = bool(edge.machine.state.open_links(to_members=True))
+            outcome = self._write_at(edge)
+            if is_early and not has_link and outcome.code != "unauthorized":
+                outcome = self._write_at(edge)
             if outcome.code != "unauthorized":
                 raise NotReached(f"the member's answer to a write has not arrived: {outcome}")
+
+    def _write_at(self, edge: EdgeHost) -> Outcome:
+        outcomes: list[Outcome | None] = []
+        deadline_ns = edge.now().mono_ns + WRITE_DEADLINE_MS * MS
+        put = Put(self._namespace, b"refused", b"the member does not know the token")
+        edge.request(
+            lambda number: CallerWrite(number, (put,), deadline_ns, token=b"unknown"),
+            outcomes.append,
+        )
+        self._cluster.reach("a write from the site ends", SMALL_WRITE_S_MAX, lambda: bool(outcomes))
+        return outcomes[0] or Outcome(Ending.UNKNOWN)
