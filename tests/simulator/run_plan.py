@@ -161,7 +161,7 @@ def plan_with(seeds: Seeds, names: Collection[str], nodes: int = 3) -> RunPlan:
     if "thin_line" in names:
         plan = fit_to_thin_line(plan)
     if "thin_uplink" in names:
-        plan = _with_log_for_thin_lines(plan)
+        plan = _fit_to_timed_transfers(plan)
     for name in NAMES:
         if name in names and name in SCENARIOS:
             plan = _add_scenario(plan, name)
@@ -211,8 +211,11 @@ def _lengthen(plan: RunPlan) -> RunPlan:
     return replace(plan, cluster=cluster, workload=clients, faults=faults, safety_s=LONG_SAFETY_S)
 
 
-def _with_log_for_thin_lines(plan: RunPlan) -> RunPlan:
-    """Keep the log for longer than a transfer takes on the line, as the documents require."""
+def _fit_to_timed_transfers(plan: RunPlan) -> RunPlan:
+    """Keep the log for longer than a transfer takes on the line, as the documents require.
+
+    Chunks travel in parts of the real size. With tiny ones, members are slower than the line.
+    """
     drawn = plan.cluster.settings
     least_ms = THIN_LINE_LOG_MS_MIN if "thin_line" in plan.features else THIN_UPLINK_LOG_MS_MIN
     settings = replace(
@@ -221,14 +224,16 @@ def _with_log_for_thin_lines(plan: RunPlan) -> RunPlan:
         log_age_ms=max(drawn.log_age_ms, least_ms),
         log_positions_max=ReplicaSettings().log_positions_max,
     )
-    return replace(plan, cluster=replace(plan.cluster, settings=settings))
+    cluster = replace(plan.cluster, settings=settings, chunk_part_bytes=CHUNK_PART_BYTES)
+    return replace(plan, cluster=cluster)
 
 
 def fit_to_thin_line(plan: RunPlan) -> RunPlan:
     """Use the settings for which the documents promise that a thin line works: the default
     timeouts, and a log that outlasts a snapshot.
     """
-    drawn = _with_log_for_thin_lines(plan).cluster.settings
+    plan = _fit_to_timed_transfers(plan)
+    drawn = plan.cluster.settings
     settings = ReplicaSettings(
         purge_interval_ms=drawn.purge_interval_ms,
         purge_after_ms=drawn.purge_after_ms,
@@ -241,9 +246,7 @@ def fit_to_thin_line(plan: RunPlan) -> RunPlan:
         jitter_ms=min(plan.cluster.network.jitter_ms, _BESIDE_THIN_LINE_MS_MAX),
         timeout_ms=NetworkProfile().timeout_ms,
     )
-    cluster = replace(
-        plan.cluster, settings=settings, network=network, chunk_part_bytes=CHUNK_PART_BYTES
-    )
+    cluster = replace(plan.cluster, settings=settings, network=network)
     # With longer values, a run would need an hour of the line.
     return replace(plan, cluster=cluster, workload=replace(plan.workload, large_bytes=6_000))
 

@@ -285,6 +285,8 @@ class Edges(Feature):
 
     def _transfer_over_thin_line(self) -> None:
         """Choose a site whose running edges all have the same stream."""
+        if "thin_line" in self.stage.drawn:
+            return  # the data may have to cross that line first, which `ThinLine` times
         for group in self._groups():
             others = {edge for edge in self.mesh.edges if edge.lan == group[0].lan} - {*group}
             if not others:
