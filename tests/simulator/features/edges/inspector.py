@@ -65,6 +65,7 @@ from tests.simulator.world.virtual_time import MS
 # An edge reports no lag while heartbeats are at most 2.5 s old. The rest is for the way of the
 # clock's reading from the leader to the edge.
 UNNOTICED_MS: Final = 2_500 + 500
+_UNNOTICED_STEP_MS: Final = 1_000
 _LOOK_MS: Final = 500
 _TOKEN_ID_BYTES: Final = len(TOKEN_PREFIX) + 16
 
@@ -343,12 +344,14 @@ class Inspector:
         """Return how far the cluster's clock has jumped ahead since the edge has learned it.
 
         It jumps when a member with a later clock is elected. `explanation/nodes.md` names this
-        exception.
+        exception, and that of a small step back.
         """
         cluster, clock = self.mesh.cluster, edge.machine.state.clock
-        if not (clock.is_known and self._clock_offsets_ms):
+        if not self._clock_offsets_ms:
             return 0
         least_ms, greatest_ms = min(self._clock_offsets_ms), max(self._clock_offsets_ms)
+        if not clock.is_known:
+            return min(greatest_ms - least_ms, _UNNOTICED_STEP_MS)
         known_ms = clock.earliest_ms() - EPOCH_MS - cluster.schedule.now_ns // MS
         return max(0, greatest_ms - max(least_ms, known_ms))
 
