@@ -113,6 +113,7 @@ class Inspector:
         self.liars: set[str] = set()  # the names of the edges that have ever lied
         self.unreliable: set[str] = set()  # those that were ever copied or damaged
         self.checks_lag = True
+        self._mixing_logs: set[Endpoint] = set()
         self._seen: dict[EdgeHost, _Seen] = {}
         self._everywhere_ns: dict[Version, int] = {}  # when the last member got a position
         self._leaked: set[tuple[str, KeyedRow]] = set()  # what liars have sent to each edge
@@ -136,6 +137,7 @@ class Inspector:
     def _on_stored(self, edge: EdgeHost, batch: EdgeBatch) -> None:
         if isinstance(batch, RewindBatch):
             self._seen.pop(edge, None)
+            self._mixing_logs.discard(edge)
             allowed = (SYSTEM_NAMESPACE, REWIND_KEY), batch.epoch.id.hex().encode()
             if not any(
                 ((namespace, key), row[ROW_HEAD_BYTES:]) == allowed
@@ -171,10 +173,14 @@ class Inspector:
             and not ledger.is_on_branch(seen.position, head)
         ):
             # A disk was put back by hand, and the edge copies the second log of this epoch.
-            # A pending row may still show a row of the first log.
+            # A pending row may still show a row of the first log. And an edge that has got the
+            # second log as deltas keeps rows of the first, until the state hash shows them.
+            self._mixing_logs.add(edge)
             shown = [row_version(row.shown) for row in txn.pending_rows() if row.shown]
-            if txn.position == head and all(ledger.is_on_branch(at, head) for at in shown):
+            is_copied = txn.position == head and all(ledger.is_on_branch(at, head) for at in shown)
+            if is_copied and not any(self._check_readers(_Seen(), txn, stored, head)):
                 del self._seen[edge]
+                self._mixing_logs.remove(edge)
             return
         yield from self._check_readers(self._seen.setdefault(edge, _Seen()), txn, stored, head)
 
@@ -252,7 +258,8 @@ class Inspector:
         )
 
     def _on_notice(self, node: Endpoint, notice: Notice) -> None:
-        if notice.kind == "edge_diverged" and self.mesh.cluster.recorder.ledger.is_exact:
+        is_exact = self.mesh.cluster.recorder.ledger.is_exact and node not in self._mixing_logs
+        if notice.kind == "edge_diverged" and is_exact:
             self.alarm(node.name, [Problem("C1", "has another state hash than a member")])
         if notice.kind != "edge_link_rejected" or node.name in self.liars:
             return
