@@ -9,6 +9,7 @@ from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.edges import events
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
 from kvp2p.core.edges.messages import (
+    Announce,
     Busy,
     Challenge,
     EdgeMessage,
@@ -64,6 +65,31 @@ def test_neighbours_wait_for_a_relay_that_is_receiving_a_value() -> None:
     world.member.send(world.member.link_to(root), slice_of(request, CHUNK))
     world.run_until(lambda: edge.value(b"k") == listed, 1)
     assert len(world.member.got(SliceRequest)) == CHUNK_BYTES // CHUNK_PART_BYTES
+
+
+@pytest.mark.parametrize("is_miss", [False, True])
+def test_edge_that_changes_its_relay_fetches_no_second_copy_over_the_uplink(is_miss: bool) -> None:
+    world = World()
+    root, relay, edge = world.add_site(3, is_writable=True)
+    listed = world.put_large(b"k", CHUNK)
+    if is_miss:
+        world.run_until(lambda: edge.value(b"k") == listed)
+    root.filter = without(Slice)
+
+    def offer_better_route(receiver: Node, message: EdgeMessage) -> EdgeMessage | None:
+        if isinstance(message, Announce) and receiver is edge:
+            return Announce(message.position, "a", 0)
+        return None if isinstance(message, Slice) else message
+
+    if is_miss:
+        edge.fetch(b"k")
+    trickle(world.member, root, 20)
+    world.member.received.clear()
+    relay.filter, edge.filter = offer_better_route, without(Announce)
+    relay.send(relay.link_to(edge), relay.machine.tree.hint())
+    trickle(world.member, root, 20)
+    assert edge.upstream == relay.name
+    assert not world.member.got(SliceRequest)
 
 
 def test_relay_that_only_claims_to_be_receiving_is_believed_once() -> None:

@@ -365,6 +365,9 @@ class Tree:
         late = former.name if former and self._is_ahead(link) else self._former
         if late and late != link.name:
             state.penalize(late)
+        if former is not None:  # both are behind the same uplink, which may be slow now
+            link.progress_ns = max(link.progress_ns, former.progress_ns)
+            link.slow_ns = max(link.slow_ns, former.slow_ns)
         state.upstream = link
         self._was_root = link.is_member
         self._former = ""

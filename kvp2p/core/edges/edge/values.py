@@ -162,7 +162,8 @@ class MissFetcher:
 
     def _next_source(self, fetch: _Miss) -> EdgeLink | None:
         state = self.state
-        is_late = state.now_ns >= fetch.progress_ns + _NEIGHBOURS_NS
+        receiving = state.upstream if state.is_slow(state.upstream) else None
+        is_late = state.now_ns >= state.patience_ends(receiving, fetch.progress_ns, _NEIGHBOURS_NS)
         delays = {
             link: fetch.timeouts[link.number] or int(self._is_silent(link))
             for link in state.links.values()
