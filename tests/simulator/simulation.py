@@ -238,7 +238,7 @@ class Simulation:
         self._end_writes(15.0 + backlog_s)
         cluster.reach("all nodes are equal", CONVERGE_S_MAX + backlog_s, self._are_equal)
         self._recovery_s = (cluster.schedule.now_ns - began_ns) / SECOND
-        self._probe(PROBE_S_MAX + backlog_s)
+        self._probe()
         cluster.reach("all have one log", CONVERGE_S_MAX, self._are_equal)
         self._reunited_ns = cluster.schedule.now_ns
         cluster.reach("every write of a feature ends", CONVERGE_S_MAX, self._are_features_idle)
@@ -276,7 +276,7 @@ class Simulation:
     def _are_features_idle(self) -> bool:
         return all(feature.is_idle() for feature in self.features.values())
 
-    def _probe(self, seconds: float) -> None:
+    def _probe(self) -> None:
         """Write through every node until each one has acknowledged a write."""
         cluster = self.cluster
         namespace = NamespaceId(bytes(16))
@@ -299,7 +299,7 @@ class Simulation:
         for host in cluster.hosts:
             send(host)
         self.cluster.reach(
-            "every node accepts writes", seconds, lambda: len(has_acked) == len(cluster.hosts)
+            "every node accepts writes", PROBE_S_MAX, lambda: len(has_acked) == len(cluster.hosts)
         )
 
     def _finish_features_and_purge(self) -> None:

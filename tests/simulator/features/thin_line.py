@@ -99,13 +99,19 @@ class ThinLine(Feature):
 
     def stop(self) -> None:
         self._has_faults = False
-        self._up.bytes_per_s = self._down.bytes_per_s = self.rate
+        self._follow_role()
+
+    def _follow_role(self) -> None:
+        """The documents require the rate once for each peer while the member leads."""
+        machine = self._member.machine
+        copies = len(self.cluster.hosts) - 1 if machine and machine.shared.leads else 1
+        self._up.bytes_per_s = self._down.bytes_per_s = copies * self.rate
+        self.cluster.schedule.after(SECOND, self._follow_role)
 
     def backlog_s(self) -> float:
-        """Return the time for all data of the run. A thin leader sends it to each other member."""
-        copies = len(self.cluster.hosts) - 1 if self._member is self.cluster.leader() else 1
+        """Return the time for all data of the run."""
         stored_bytes = self._entry_bytes + self._chunk_bytes
-        return _RATIO_MAX * copies * max(stored_bytes.values()) / self.rate
+        return _RATIO_MAX * max(stored_bytes.values()) / self.rate
 
     def effects(self) -> Mapping[str, int]:
         return {self.NAME: int(self._down.carried_bytes > 0)}
