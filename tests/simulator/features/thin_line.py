@@ -142,7 +142,12 @@ class ThinLine(Feature):
 
     def _rest(self) -> None:
         self.cluster.reach("the member has all data", 60 + self.backlog_s(), self._has_all)
+        # A former leader may still be sending entries that the member has got from the new one.
+        self.cluster.reach("the line is idle", 60 + self.backlog_s(), self._is_line_idle)
         self.cluster.run_for(5.0)
+
+    def _is_line_idle(self) -> bool:
+        return max(self._up.free_ns, self._down.free_ns) <= self.cluster.schedule.now_ns
 
     def _has_all(self) -> bool:
         with self._member.disk.store.read() as txn:
