@@ -245,6 +245,7 @@ class Renewal(_Growing, frozen=True, tag=4):
     """A member's answer to an EdgeProof or a Renew. `mono_ns` is its monotonic clock.
 
     `rewind` is the version of an administrator's permission to go back to this epoch.
+    `lacks_address` says that the cluster has not stored the URL of the edge yet.
     """
 
     certificate: bytes
@@ -256,6 +257,7 @@ class Renewal(_Growing, frozen=True, tag=4):
     clock_ms: _Milliseconds
     mono_ns: Count
     forget_after_s: Count = 0
+    lacks_address: bool = False
 
 
 class Goodbye(_Growing, frozen=True, tag=5):

@@ -112,6 +112,23 @@ def test_new_and_changed_sites_disturb_no_edge_of_another_site() -> None:
     assert [key.rpartition(b"/")[2] for key in system_rows(edges[1], REVOKED_PREFIX)] == [b"twin"]
 
 
+def test_new_edges_find_each_other_although_their_addresses_are_stored_late() -> None:
+    world = World()
+    world.member.has_leader = False
+    edges = [world.add_edge(name, "shop") for name in ("e0", "e1")]
+    world.run(30)
+    assert world.roots(edges) == ["e0", "e1"]
+    world.member.has_leader = True
+    world.run_until(lambda: world.roots(edges) == ["e0"], 180)
+
+
+def test_edge_without_neighbours_stops_asking_when_its_address_is_stored() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(300)
+    assert len(edge.got(Renewal)) == 2
+
+
 def test_edge_whose_site_is_missing_holds_nothing() -> None:
     world = World()
     world.put(b"k")

@@ -642,8 +642,6 @@ class Links:
                 self._on_rewind(epoch)
             else:
                 state.epoch = epoch
-        # New edges that start together get their answers before any of their addresses is stored.
-        is_too_early = state.certificate is None and not renewal.neighbours
         self._enrol(link, renewal)
         self._failures = ["", ""]
         self._renewed_ns = state.now_ns
@@ -656,7 +654,11 @@ class Links:
             renewal_ns = min(renewal_ns, self._slow_renewal_ns)
             if not state.is_slow(state.upstream):  # then the line itself has a long round trip
                 self._slow_renewal_ns = min(2 * self._slow_renewal_ns, _OPEN_RENEWAL_NS)
-        renewal_ns = _EARLY_RENEWAL_NS // 2 if is_too_early else renewal_ns
+        if renewal.lacks_address and not renewal.neighbours:
+            # Edges that start together get their answers before their addresses are stored, which
+            # may wait for a leader. So ask again, with pauses that double.
+            uptime_ns = state.now_ns - state.started_ns
+            renewal_ns = min(renewal_ns, max(_EARLY_RENEWAL_NS // 2, uptime_ns))
         self._renew_at_ns = state.now_ns + state.jitter(renewal_ns)
         self.review()
 

@@ -429,6 +429,7 @@ class PublisherMachine:
             clock_ms=clock_ms,
             mono_ns=self._now_ns,
             forget_after_s=row.forget_after_s,
+            lacks_address=session.url != row.url,
         )
         self._send(session, renewal)
 
