@@ -200,6 +200,8 @@ class ArchiveUploader:
         self._is_stopping = False
         self._seen = VERSION_ZERO  # the version of the row
         self._seen_at_ms = 0
+        self._sent: ArchiveProgress | None = None  # in the last write of this process
+        self._has_written = False
         # For retention: the time of the first row that this process has seen, and when it saw it.
         self._first_seen_ms: tuple[int, int] | None = None
         self._stalled_since_ms = 0  # writes wait since then, and the row has not changed
@@ -250,6 +252,10 @@ class ArchiveUploader:
         if version != self._seen:
             self._seen = version
             self._seen_at_ms = self._stalled_since_ms = self._mono_ms
+            self._has_written |= recorded == self._sent
+            if not self._has_written:
+                # An earlier process may have sent this write. Its progress must not be undone.
+                self._tasks_are_for = None
         if archive.uploader and not recorded.gap_since_ms and recorded.data_hash == data_hash(txn):
             self._stalled_since_ms = self._mono_ms
         if archive.uploader and not recorded.problem:
@@ -346,7 +352,7 @@ class ArchiveUploader:
     def _write(self, uploader: str, progress: ArchiveProgress | None = None) -> _Task[Outcome]:
         """Write the row. If that is acknowledged, wait until this member's store shows it."""
         archive = replace(self._archive, uploader=uploader, progress=progress or self.progress)
-        replaced = self._seen
+        replaced, self._sent = self._seen, archive.progress
         outcome: Outcome = yield archive_put(archive, replaced)
         yield from self._wait(lambda: outcome.ending is not Ending.ACKED or self._seen != replaced)
         return outcome

@@ -14,13 +14,14 @@ from kvp2p.core.archive.uploader import (
     UploaderSettings,
     settings_for_retention,
 )
-from kvp2p.core.data.archive_row import ARCHIVE_KEY
+from kvp2p.core.data.archive_row import ARCHIVE_KEY, archive_put
 from kvp2p.core.data.operations import Delete, Put
-from kvp2p.core.data.row import chunk_id
+from kvp2p.core.data.row import chunk_id, row_version
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, version_ms
 from kvp2p.core.limits import ARCHIVE_GAPS_MAX
+from kvp2p.core.state.archive_backlog import ARCHIVE_ROW
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.core.state.store_port import RECOUNT_DUE
 from tests.core.archive.world import HOUR_S, World, started
@@ -169,6 +170,23 @@ def test_uploader_goes_on_while_it_cannot_record_its_progress() -> None:
         world.log.put(key)
         world.run(1.5)
         assert world.restored() == world.rows()
+
+
+def test_restarted_uploader_keeps_the_progress_of_a_write_that_was_still_on_its_way() -> None:
+    world = World()
+    world.until(lambda: world.machines["a"].progress.earliest_ms)
+    world.has_leader = False
+    late = structs.replace(world.archive, progress=world.machines["a"].progress)
+    world.restart("a")
+    world.hangs = is_put
+    world.run(0.5)
+    assert not world.progress.earliest_ms
+    with world.log.store.read() as txn:
+        version = row_version(txn.row(*ARCHIVE_ROW) or b"")
+    world.log.write(archive_put(late, version))
+    world.has_leader = True
+    world.run(5)
+    assert world.progress.earliest_ms == late.progress.earliest_ms
 
 
 def test_member_that_is_behind_does_not_take_the_role() -> None:
