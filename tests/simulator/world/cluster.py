@@ -55,7 +55,6 @@ from tests.simulator.world.network_links import Direction, NetworkProfile
 from tests.simulator.world.virtual_time import MS, SECOND
 
 FIRST_TERM = 1
-THIN_LINE_LATE_MS = 2_000  # with the usual second, the 3 s that C7 promises there
 
 
 class NotReached(Exception):
@@ -428,7 +427,10 @@ class Cluster:
         """
         is_known = host.machine is not None and host.machine.shared.clock.is_known
         least_ms = self.recorder.leader_clocks.least_ms(self.schedule.now_ns) if is_known else 0
-        return max(0, least_ms - (THIN_LINE_LATE_MS if host.node in self.network.lines else 0))
+        if host.node in self.network.lines:
+            _, down = self.network.lines[host.node]
+            least_ms -= down.longest_wait_ns // MS
+        return max(0, least_ms)
 
     # --- questions about processes and stores
 
