@@ -15,7 +15,8 @@ from scripts.programs.cluster.state_file import UsageError, changing, read_state
 def shift_clock(directory: Path, name: str, offset_ms: int) -> None:
     """Set by how much a node's clock differs from the clock of this machine.
 
-    If the node does not run, the offset applies from its next start.
+    If the node does not run, the offset applies from its next start. A node process that its
+    supervisor restarts has the offset with which that supervisor was started.
     """
     with changing(directory):
         state = read_state(directory)

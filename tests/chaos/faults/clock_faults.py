@@ -53,6 +53,9 @@ async def blackout(target: TargetCluster, strike: Strike) -> Effect:
             for name in (leader, *others):
                 nursery.start_soon(target.start, name)
                 await trio.sleep(strike.hold_s)
+        # Its supervisor would give the wrong clock to each later node process.
+        await in_thread(signal_node, target.node(leader), signal.SIGKILL)
+        await target.start(leader)
         return Effect(f"{leader} returned {strike.amount} ms ahead", trio.current_time())
 
 
