@@ -47,6 +47,7 @@ def test_supervisor_imports_only_modules_that_node_and_gateway_need(tmp_path: Pa
     directory = create_cluster(tmp_path / "n1", "n1").directory
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(directory)],
+        cwd=directory,  # the supervisor creates its sockets there
         capture_output=True,
         text=True,
         timeout=60,
