@@ -23,6 +23,7 @@ from kvp2p.core.ids import EPOCH_BYTES, VERSION_ZERO, DiskId, EpochId, NodeId, V
 from kvp2p.core.limits import TERM_MAX
 from kvp2p.core.member.events import Disconnect, ForceLeader, ForgetJournal, Rejoin, Reply
 from kvp2p.core.member.gossip.repair import Repair, RepairState
+from kvp2p.core.member.gossip.state_hashes import UNKNOWN_HASH
 from kvp2p.core.member.raft.election import Election
 from kvp2p.core.member.shared_state import SharedState, Timer
 from kvp2p.core.state.batches import (
@@ -145,7 +146,7 @@ class Epochs:
         shared = self.shared
         name = self.members.name_of(command.peer)
         peer = shared.peers.get(command.peer)
-        outcome = self._refusal()
+        outcome = self._refusal() or self._lost_rows_refusal(peer.foreign if peer else None)
         if outcome is None and peer is not None and peer.foreign and peer.foreign.bootstrapped:
             self._request = command.request
             self._change(partial(self._rejoin, peer.foreign))
@@ -154,6 +155,25 @@ class Epochs:
             outcome = outcome or Outcome(Ending.ACKED)  # it has that epoch already
         reason = f"this node cannot reach {name}, or {name} has not received its cluster's data yet"
         shared.emit(Reply(command.request, outcome or refused("unavailable", reason)))
+
+    def _lost_rows_refusal(self, theirs: Digest | None) -> Outcome | None:
+        """Refuse to give up this node's data for a snapshot that may never end [I12].
+
+        Each member of that epoch counts, because the others may wait for its rows themselves.
+        A node that needs no snapshot may rejoin. It may even have the lost rows.
+        """
+        if theirs is None or not self.has_more_than(theirs.epoch, self.shared.position):
+            return None
+        for node, peer in self.shared.peers.items():
+            digest = peer.foreign
+            if digest and digest.epoch.id == theirs.epoch.id and digest.state_hash == UNKNOWN_HASH:
+                return refused(
+                    "bad_request",
+                    f"{self.members.name_of(node)} has lost rows by damage, so its epoch may be "
+                    "unable to send all data. Run `kvp2p scrub` there, and retry after the repair. "
+                    "Or keep this node's epoch, and rejoin the others",
+                )
+        return None
 
     def _rejoin(self, theirs: Digest) -> None:
         shared, epoch = self.shared, theirs.epoch

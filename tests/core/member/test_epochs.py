@@ -16,6 +16,7 @@ from kvp2p.core.state.batches import ForkBatch
 from tests.core.harness import (
     EPOCH_MS,
     SETTINGS,
+    SPACE,
     Cluster,
     Node,
     apply,
@@ -30,6 +31,7 @@ from tests.core.harness import (
     value_row,
     version,
 )
+from tests.core.lost_rows import lose_row
 from tests.core.plays import (
     journal_of,
     mend,
@@ -380,6 +382,62 @@ def test_rejoin_without_room_for_the_journal_is_refused_and_loses_nothing() -> N
     c.is_disk_full = False
     mend(cluster)
     assert (c.role, shown_value(c.store, b"new side")) == ("leader", b"value")
+
+
+def split_with_a_lost_row() -> tuple[Cluster, Node, Node]:
+    """Return a node of the first epoch, and the only node of the other, which has lost a row."""
+    cluster, (a, _, c) = split()
+    cluster.crash(c)
+    lose_row(c.store, SPACE, b"new side")
+    cluster.restart(c)
+    mend(cluster)
+    return cluster, a, c
+
+
+def test_rejoin_with_a_peer_that_has_lost_rows_is_refused_until_they_are_repaired() -> None:
+    cluster, a, c = split_with_a_lost_row()
+    assert "c has lost rows" in a.replies[a.rejoin("c")].message
+    assert (a.machine.readiness.is_ready, journal_of(a)) == (True, [])
+    c.commit(stored(b"new side"))
+    cluster.pass_ms(2 * SETTINGS.digest_idle_ms)
+    rejoin(a, "c")
+    mend(cluster)
+    assert (a.machine.readiness.is_ready, shown_value(a.store, b"new side")) == (True, b"value")
+
+
+def test_rejoin_is_refused_if_another_member_of_the_chosen_epoch_has_lost_rows() -> None:
+    cluster, (_, b, c) = split()
+    cluster.crash(b)
+    lose_row(b.store, SPACE, b"old side")
+    cluster.restart(b)
+    cluster.link("b", "c")
+    assert "b has lost rows" in c.replies[c.rejoin("a")].message
+
+
+def test_node_that_has_lost_rows_can_rejoin_an_intact_epoch() -> None:
+    cluster, _, c = split_with_a_lost_row()
+    rejoin(c, "a")
+    mend(cluster)
+    assert (c.machine.readiness.is_ready, c.machine.shared.store.has_lost_rows) == (True, False)
+    cluster.assert_equal()
+
+
+def test_node_that_needs_no_snapshot_rejoins_a_peer_with_lost_rows_and_repairs_it() -> None:
+    cluster, (a, b, c) = started()
+    a.commit(stored(b"k"))
+    mend(cluster)
+    cluster.crash(b)
+    cluster.isolate(a)
+    a.write(stored(b"only in the tail"))
+    force(c)
+    cluster.crash(c)
+    lose_row(c.store, SPACE, b"k")
+    cluster.restart(c)
+    mend(cluster)
+    assert (epoch_of(a), c.machine.shared.store.has_lost_rows) == (FIRST_EPOCH, True)
+    rejoin(a, "c")
+    mend(cluster)
+    assert shown(cluster, b"k") == {b"value"}
 
 
 def test_rejoin_needs_a_connected_peer_and_a_running_node() -> None:

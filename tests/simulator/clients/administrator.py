@@ -11,6 +11,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
+from kvp2p.core.data.operations import Outcome
 from kvp2p.core.data.voters import VoterId
 from tests.simulator.world.cluster import Cluster
 from tests.simulator.world.host import Host
@@ -61,7 +62,12 @@ class Administrator:
         peers = [host for host in cluster.alive() if cluster.epoch_of(host) == epoch]
         for host in cluster.alive():
             if host not in peers and not host.is_paused:
-                cluster.rejoin(host, self._random.choice(peers), lambda _: None)
+                cluster.rejoin(host, self._random.choice(peers), self._on_rejoin_ended)
+
+    def _on_rejoin_ended(self, outcome: Outcome | None) -> None:
+        """Choose the epoch anew if the refusal advises that."""
+        if outcome is not None and "has lost rows" in outcome.message:
+            self._preferred = None
 
     def _force(self) -> None:
         """Force a node to lead, unless the disks that are left could elect a leader."""
