@@ -108,6 +108,7 @@ class Monitor:
         self._committed = deque([VERSION_ZERO], maxlen=self._notice_ms_max // LOOK_MS)
         self._lives: dict[Host, int] = {}
         self._syncs: dict[Host, int] = {}
+        self._outages: dict[str, tuple[int, int]] = {}
         self._acked = 0
         self._majority: tuple[str, ...] = ()
 
@@ -127,6 +128,7 @@ class Monitor:
         cluster = self._cluster
         health = self._health()
         running = [host for host in cluster.alive() if host.machine and not host.is_paused]
+        self._record_short_runs(health)
         cluster.history.append(health)
         self._majority = healthy_majority(health) or self._majority
         if running and self._looks % 2:
@@ -138,6 +140,23 @@ class Monitor:
         self._acked = cluster.recorder.acked
 
     # --- how the nodes are
+
+    def _record_short_runs(self, health: Health) -> None:
+        """Record the nodes that were down at this look and the last one, but have run in between.
+
+        They may have acked, so their two faults are not one lasting fault.
+        """
+        before = self._outages
+        self._outages = {
+            host.name: (host.life, host.resumes)
+            for host in self._cluster.hosts
+            if host.name in health.down and not host.disk.is_full
+        }
+        ran = [name for name, outage in self._outages.items() if before.get(name, outage) != outage]
+        if ran:
+            down = tuple(name for name in health.down if name not in ran)
+            between = replace(health, down=down, troubled=(*health.troubled, *ran))
+            self._cluster.history.append(between)
 
     def _health(self) -> Health:
         cluster = self._cluster

@@ -168,6 +168,7 @@ class Host:
         self.chunk_part_bytes = CHUNK_PART_BYTES
         self.queue_messages_max = world.network.profile.queue_messages_max
         self.life = 0
+        self.resumes = 0
         self.is_alive = False
         self.events_handled = 0
         self.machine: Machine | None = None
@@ -251,6 +252,7 @@ class Host:
         It receives all waiting events at once. Its clocks have not stopped during the pause.
         """
         late, self._late = self._late, None
+        self.resumes += late is not None
         life = self.life
         self.note(f"resume after {len(late or ())} events")
         for event in late or ():

@@ -1,0 +1,23 @@
+"""The monitor must tell one lasting fault from two that follow each other closely."""
+
+import pytest
+
+from tests.simulator.history import Health
+from tests.simulator.observers.monitor import Monitor
+from tests.simulator.tests.simulated_cluster import SimulatedCluster
+
+
+@pytest.mark.parametrize("runs_between", [False, True])
+def test_node_is_down_all_the_time_unless_it_runs_between_two_looks(runs_between: bool) -> None:
+    sim = SimulatedCluster(voters=3)
+    host = sim.node(3)
+    host.pause()
+    Monitor(sim.cluster).start()
+    sim.run(4.1)
+    if runs_between:
+        host.resume()
+        sim.run(0.2)
+        host.pause()
+    sim.run(4)
+    looks = [record for record in sim.cluster.history if isinstance(record, Health)]
+    assert sum(host.name not in health.down for health in looks) == runs_between
