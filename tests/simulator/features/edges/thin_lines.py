@@ -31,6 +31,7 @@ from tests.simulator.world.virtual_time import MS, SECOND
 RATES: Final = (4_000, 16_000, 64_000)  # bytes a second: from 32 kbit/s up
 ROUND_TRIP_MS: Final = 600
 SMALL_WRITE_S_MAX: Final = 5.0
+_TIMED_OUT_S_MAX: Final = WRITE_DEADLINE_MS / 1_000 + 0.1  # a 504 comes just after the deadline
 _LINKED_S_MAX: Final = 10.0  # then each edge that may write has opened its link to a member
 _TIME_RATIO_MAX: Final = 1.3
 _BYTES_RATIO_MAX: Final = 1.15
@@ -128,13 +129,14 @@ class ThinTransfer:
             edge = self._random.choice(writers)
             is_early = cluster.schedule.now_ns < began_ns + _LINKED_S_MAX * SECOND
             has_link = bool(edge.machine.state.open_links(to_members=True))
-            outcome = self._write_at(edge)
-            if is_early and not has_link and outcome.code != "unauthorized":
-                outcome = self._write_at(edge)
+            may_fail = is_early and not has_link
+            outcome = self._write_at(edge, _TIMED_OUT_S_MAX if may_fail else SMALL_WRITE_S_MAX)
+            if may_fail and outcome.code != "unauthorized":
+                outcome = self._write_at(edge, SMALL_WRITE_S_MAX)
             if outcome.code != "unauthorized":
                 raise NotReached(f"the member's answer to a write has not arrived: {outcome}")
 
-    def _write_at(self, edge: EdgeHost) -> Outcome:
+    def _write_at(self, edge: EdgeHost, within_s: float) -> Outcome:
         outcomes: list[Outcome | None] = []
         deadline_ns = edge.now().mono_ns + WRITE_DEADLINE_MS * MS
         put = Put(self._namespace, b"refused", b"the member does not know the token")
@@ -142,5 +144,5 @@ class ThinTransfer:
             lambda number: CallerWrite(number, (put,), deadline_ns, token=b"unknown"),
             outcomes.append,
         )
-        self._cluster.reach("a write from the site ends", SMALL_WRITE_S_MAX, lambda: bool(outcomes))
+        self._cluster.reach("a write from the site ends", within_s, lambda: bool(outcomes))
         return outcomes[0] or Outcome(Ending.UNKNOWN)
