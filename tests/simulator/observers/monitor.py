@@ -108,7 +108,6 @@ class Monitor:
         self._committed = deque([VERSION_ZERO], maxlen=self._notice_ms_max // LOOK_MS)
         self._lives: dict[Host, int] = {}
         self._syncs: dict[Host, int] = {}
-        self._outages: dict[str, tuple[int, int]] = {}
         self._acked = 0
         self._majority: tuple[str, ...] = ()
 
@@ -142,17 +141,16 @@ class Monitor:
     # --- how the nodes are
 
     def _record_short_runs(self, health: Health) -> None:
-        """Record the nodes that were down at this look and the last one, but have run in between.
+        """Record the nodes that are down, but have worked since the last look.
 
-        They may have acked, so their two faults are not one lasting fault.
+        They may have acked, so their fault does not continue one that the last look has found.
         """
-        before = self._outages
-        self._outages = {
-            host.name: (host.life, host.resumes)
+        looked_ns = health.at_ns - LOOK_MS * MS
+        ran = [
+            host.name
             for host in self._cluster.hosts
-            if host.name in health.down and not host.disk.is_full
-        }
-        ran = [name for name, outage in self._outages.items() if before.get(name, outage) != outage]
+            if host.name in health.down and host.worked_at_ns > looked_ns
+        ]
         if ran:
             down = tuple(name for name in health.down if name not in ran)
             between = replace(health, down=down, troubled=(*health.troubled, *ran))

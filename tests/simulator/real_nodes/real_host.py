@@ -216,7 +216,7 @@ class _WatchedMachine(MemberMachine):
         host = self._host
         if not host.is_alive or host.life != self._life:
             return []
-        host.events_handled += 1
+        host.count_event()
         host.note(f"< {show_event(event)}")
         effects = super().handle(event, now)
         host.machine = self

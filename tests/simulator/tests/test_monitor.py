@@ -7,17 +7,19 @@ from tests.simulator.observers.monitor import Monitor
 from tests.simulator.tests.simulated_cluster import SimulatedCluster
 
 
-@pytest.mark.parametrize("runs_between", [False, True])
-def test_node_is_down_all_the_time_unless_it_runs_between_two_looks(runs_between: bool) -> None:
+@pytest.mark.parametrize("next_fault", [None, "pause", "full disk"])
+def test_node_is_down_all_the_time_unless_it_runs_between_two_looks(next_fault: str | None) -> None:
     sim = SimulatedCluster(voters=3)
     host = sim.node(3)
     host.pause()
     Monitor(sim.cluster).start()
     sim.run(4.1)
-    if runs_between:
+    if next_fault:
         host.resume()
         sim.run(0.2)
+    if next_fault == "pause":
         host.pause()
+    host.disk.is_full = next_fault == "full disk"
     sim.run(4)
     looks = [record for record in sim.cluster.history if isinstance(record, Health)]
-    assert sum(host.name not in health.down for health in looks) == runs_between
+    assert sum(host.name not in health.down for health in looks) == (1 if next_fault else 0)

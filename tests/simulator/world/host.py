@@ -168,7 +168,7 @@ class Host:
         self.chunk_part_bytes = CHUNK_PART_BYTES
         self.queue_messages_max = world.network.profile.queue_messages_max
         self.life = 0
-        self.resumes = 0
+        self.worked_at_ns = 0  # when it last handled an event while its disk took writes
         self.is_alive = False
         self.events_handled = 0
         self.machine: Machine | None = None
@@ -252,7 +252,6 @@ class Host:
         It receives all waiting events at once. Its clocks have not stopped during the pause.
         """
         late, self._late = self._late, None
-        self.resumes += late is not None
         life = self.life
         self.note(f"resume after {len(late or ())} events")
         for event in late or ():
@@ -312,7 +311,7 @@ class Host:
         if self._late is not None:
             self._late.append(event)
             return
-        self.events_handled += 1
+        self.count_event()
         self.note(f"< {show_event(event)}")
         try:
             effects = machine.handle(event, self.now())
@@ -331,6 +330,13 @@ class Host:
         while queue and queue is self._effects and not is_nested:
             self.perform(queue[0])
             queue.popleft()
+
+    def count_event(self) -> None:
+        """Record that the machine handles an event."""
+        self.events_handled += 1
+        now_ns = self.world.schedule.now_ns
+        if not self.disk.is_full and self.disk.stalled_until_ns <= now_ns:
+            self.worked_at_ns = now_ns
 
     def check(self) -> None:
         """Let the machine check its invariants."""
