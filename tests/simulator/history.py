@@ -414,7 +414,8 @@ class StoreState:
 
     `state_hash` is the hash that the store keeps, and `recount` the same hash computed from the
     rows. `namespaces` lists the namespaces that are not deleted. `clock_ms` is the node's estimate
-    of the leader's clock, or that clock itself if the node `leads`.
+    of the leader's clock, or that clock itself if the node `leads`. `peak_clock_ms` is the greatest
+    time that any leader has read in the run, or 0 if that is unknown. C22 limits it.
 
     `tombstones` and `expiring` count the entries of the table of tombstones and of the expiry
     index. `is_purged` is true if the run waited until nothing was left to purge.
@@ -439,6 +440,7 @@ class StoreState:
     log: tuple[StoredPosition, ...]
     journal: tuple[StoredPosition, ...] = ()
     clock_ms: int = 0
+    peak_clock_ms: int = 0
     leads: bool = False
     tombstones: int = 0
     expiring: int = 0

@@ -29,7 +29,8 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
     maybe_gone = keys_maybe_gone(history)
     # A value stays expired if a leader's clock was ahead, and was corrected before a restart.
     clocks = (record.clock_ms for record in history if isinstance(record, StoreState | Issued))
-    clock_ms = max(clocks, default=0)
+    peaks = (state.peak_clock_ms for state in states_of(history))
+    clock_ms = max((*clocks, *peaks), default=0)
     for state in states_of(history):
         versions = {(row.namespace, row.key): row.version for row in state.rows}
         live = set(state.namespaces)

@@ -540,4 +540,5 @@ class Cluster:
             with host.disk.store.read() as txn:
                 state = state_of(txn, host.name, clock_ms)
             states.append(replace(state, leads=host is leader, is_purged=is_purged))
-        return states
+        peak_ms = self.recorder.leader_clocks.peak_ms
+        return [replace(state, peak_clock_ms=peak_ms) for state in states]

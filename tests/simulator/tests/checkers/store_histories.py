@@ -101,7 +101,10 @@ BAD: list[Bad] = [
     (
         check_no_acknowledged_write_lost,
         "at version None",
-        [*ONE_EXPIRING, replace(state("n1"), clock_ms=EXPIRES_MS - 1)],
+        [
+            *ONE_EXPIRING,
+            replace(state("n1"), clock_ms=EXPIRES_MS - 1, peak_clock_ms=EXPIRES_MS - 1),
+        ],
     ),
     (
         check_no_acknowledged_write_lost,  # no disk has stored the write, so its expiry is unknown
@@ -196,6 +199,7 @@ HARMLESS: list[list[Record]] = [
     # A value may be gone if it has expired. It may also be gone after a write of unknown outcome
     # that deletes it, or replaces it by a value that has expired since.
     [*ONE_EXPIRING, replace(state("n1"), clock_ms=EXPIRES_MS)],
+    [*ONE_EXPIRING, replace(state("n1"), peak_clock_ms=EXPIRES_MS)],
     [*ONE_PUT, invoked(2, delete()), ended(2, "unknown"), *both()],
     [*ONE_PUT, invoked(2, replace(put(BLUE), expires_in_s=60)), ended(2, "lost"), *both()],
     [replace(state("n1"), clock_ms=EXPIRES_MS), replace(state("n2"), clock_ms=EXPIRES_MS - 1_000)],
