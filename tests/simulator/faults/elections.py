@@ -65,12 +65,16 @@ def disturb_election(nemesis: Nemesis, random: Random) -> None:
     cluster = nemesis.cluster
     end_ns = cluster.schedule.now_ns + 8 * SECOND
     leader = cluster.leader()
-    if leader is not None and leader.is_alive and random.random() < 0.6:
+    # A run may have only ten strikes, and fails if none has an effect.
+    is_overdue = "disturb_election" in nemesis.missing() and cluster.schedule.now_ns > 120 * SECOND
+    if leader is not None and leader.is_alive and (is_overdue or random.random() < 0.6):
         nemesis.kill(leader, random)
         nemesis.after(6 * random.random(), lambda: nemesis.restart(leader))
 
     def on_notice(host: Host, kind: str) -> None:
-        if nemesis.is_stopped or cluster.schedule.now_ns > end_ns or random.random() < 0.4:
+        if nemesis.is_stopped or cluster.schedule.now_ns > end_ns:
+            return
+        if not is_overdue and random.random() < 0.4:
             return
         if kind == "asks_for_votes":
             # One of the other nodes must not learn of this term.
