@@ -130,8 +130,9 @@ class ThinTransfer:
             is_early = cluster.schedule.now_ns < began_ns + _LINKED_S_MAX * SECOND
             has_link = bool(edge.machine.state.open_links(to_members=True))
             may_fail = is_early and not has_link
+            due_ns = cluster.schedule.now_ns + SMALL_WRITE_S_MAX * SECOND
             outcome = self._write_at(edge, _TIMED_OUT_S_MAX if may_fail else SMALL_WRITE_S_MAX)
-            if may_fail and outcome.code != "unauthorized":
+            if may_fail and (outcome.code != "unauthorized" or cluster.schedule.now_ns > due_ns):
                 outcome = self._write_at(edge, SMALL_WRITE_S_MAX)
             if outcome.code != "unauthorized":
                 raise NotReached(f"the member's answer to a write has not arrived: {outcome}")
