@@ -23,13 +23,13 @@ from click.shell_completion import shell_complete
 
 from kvp2p.cli.command_table import COMMANDS, ListedCommand, ListedGroup
 from kvp2p.cli.commands import completion
-from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, usage
+from kvp2p.cli.failures import NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import exit_code_kept, shown_lines
 from kvp2p.cli.parameters import DescribedArgument, Option, parameters_of
 from kvp2p.cli.session import Json, Session, print_json
 from kvp2p.cli.standard_streams import NotPrinted, run_program
-from kvp2p.core.errors import ConfigError, KvError
+from kvp2p.core.errors import ConfigError, JoinRefused, JoinUnanswered, KvError
 from kvp2p.extras import MissingExtra, require_extra
 from kvp2p.net.addresses import URL_DEFAULT
 
@@ -212,6 +212,10 @@ def _run() -> int:
         return _report(Failure(USAGE, "missing_extra", str(error), ""))
     except Failure as failure:
         return _report(failure)
+    except JoinRefused as error:
+        return _report(Failure(REFUSED, "refused", str(error), ""))
+    except JoinUnanswered as error:
+        return _report(Failure(UNKNOWN, "outcome_unknown", str(error), ""))
     except ConfigError as error:
         return _report(Failure(USAGE, "config", str(error), ""))
     except KvError as error:

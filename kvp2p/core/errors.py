@@ -10,6 +10,8 @@
     │   └── ValueUnavailable     the key exists, but its value is not cached and cannot be fetched
     │       └── ValueArriving    the node still receives the first value of the key
     ├── ConfigError              a setting, flag or file is wrong
+    │   ├── JoinRefused          the cluster does not admit this machine, or cannot be reached
+    │   └── JoinUnanswered       the cluster may have admitted this machine, and used up its token
     ├── StoreError               the data directory cannot be used
     │   ├── StoreLocked          another node uses the data directory
     │   ├── StoreAccessError     the mounts, permissions or limits of this process do not fit
@@ -157,6 +159,16 @@ class ConfigError(KvError):
     """A setting, flag or file is wrong."""
 
     blame = "caller"
+
+
+class JoinRefused(ConfigError):
+    """The cluster does not admit this machine, or has never got its request."""
+
+
+class JoinUnanswered(ConfigError):
+    """The request to join was sent, and neither a welcome nor a refusal came."""
+
+    applied = "unknown"
 
 
 class StoreError(KvError):

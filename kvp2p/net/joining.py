@@ -42,6 +42,8 @@ from kvp2p.core.data.unknown_fields import later_format
 from kvp2p.core.errors import (
     ConfigError,
     HandshakeRefused,
+    JoinRefused,
+    JoinUnanswered,
     LinkClosed,
     RemoteProtocolError,
     RequestError,
@@ -79,7 +81,6 @@ JOIN_SECONDS: Final = 15.0
 EDGE_JOIN_SECONDS: Final = 120.0  # for all attempts of an edge, while hundreds join at once; guess
 _UNANSWERED_SECONDS: Final = 30.0  # it gives up earlier if no attempt reaches a member; guess
 _PAUSE_SECONDS_MAX: Final = 2.0  # between attempts; guess
-_AGAIN: Final = "Check the address, then try again; if the token was used already, create a new one"
 _ONLY_JOIN: Final = "a machine without a certificate can only join"
 _CLOSING_SECONDS: Final = 1.0  # how long a member waits for the end of the connection; guess
 _T = TypeVar("_T")
@@ -167,33 +168,42 @@ def join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) ->
 
 
 async def _join(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
+    asked = trio.Event()
     try:
-        return await _attempt(token, None, lambda link: _converse(link, token, node, public_key))
+        return await _attempt(token, None, asked, partial(_ask_as_member, token, node, public_key))
     except (LinkClosed, RemoteProtocolError) as error:
-        raise ConfigError(f"cannot join through {token.address}: {error}. {_AGAIN}") from error
+        advice = "if the token was used already, create a new one"
+        raise _failure(token.address, error, asked, advice) from error
 
 
 async def _join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> JoinedEdge:
+    asked = trio.Event()
     began = trio.current_time()
     seconds = 0.0  # a wrong address fails at once
     while True:
         try:
-            return await _attempt(token, via, lambda link: _converse_as_edge(link, token, edge))
+            return await _attempt(token, via, asked, partial(_ask_as_edge, token, edge))
         except (LinkClosed, RemoteProtocolError) as error:
             if isinstance(error, _LaterError):
                 seconds = EDGE_JOIN_SECONDS
             elif not isinstance(error, _UnreachableError | RemoteProtocolError):
                 seconds = max(seconds, _UNANSWERED_SECONDS)
             if trio.current_time() >= began + seconds:
-                raise ConfigError(
-                    f"cannot join through {via or token.address}: {error}. Check the address, then "
-                    f"try again; if the name is then taken, run `kvp2p edge remove {edge.name}`"
-                ) from error
+                advice = f"if the name is then taken, run `kvp2p edge remove {edge.name}`"
+                raise _failure(via or token.address, error, asked, advice) from error
         await trio.sleep(random.uniform(0, _PAUSE_SECONDS_MAX))
 
 
+def _failure(address: str, error: Exception, asked: trio.Event, advice: str) -> ConfigError:
+    """Return the error of a join without a result. `advice` is for a request that was sent."""
+    problem = f"cannot join through {address}: {error}"
+    if asked.is_set():
+        return JoinUnanswered(f"{problem}. Try again; {advice}")
+    return JoinRefused(f"{problem}. The token was not used. Check the address, then try again")
+
+
 async def _attempt(
-    token: JoinToken, via: str | None, converse: Callable[[Transport], Awaitable[_T]]
+    token: JoinToken, via: str | None, asked: trio.Event, ask: Callable[[Transport], Awaitable[_T]]
 ) -> _T:
     """Connect, and converse. Raises LinkClosed, RemoteProtocolError or ConfigError."""
     result: _T | Exception = LinkClosed(f"no answer within {JOIN_SECONDS:.0f} s")
@@ -202,7 +212,7 @@ async def _attempt(
             try:
                 transport = await _connect(nursery, token, via)
                 try:
-                    result = await converse(transport)
+                    result = await _converse(transport, token, asked, ask)
                 finally:
                     await transport.close()
             except (LinkClosed, RemoteProtocolError, ConfigError) as error:
@@ -228,17 +238,25 @@ async def _connect(nursery: trio.Nursery, token: JoinToken, via: str | None = No
 
 
 async def _converse(
-    transport: Transport, token: JoinToken, node: NodeId, public_key: bytes
-) -> Welcome:
+    transport: Transport,
+    token: JoinToken,
+    asked: trio.Event,
+    ask: Callable[[Transport], Awaitable[_T]],
+) -> _T:
+    """Check the other end. Then set `asked`, and let `ask` send the request with the secret."""
     await _check_authority(transport, token)
+    asked.set()
+    return await ask(transport)
+
+
+async def _ask_as_member(
+    token: JoinToken, node: NodeId, public_key: bytes, transport: Transport
+) -> Welcome:
     await _send(transport, JoinAsMember(token.secret, node, public_key))
     return _answer(await transport.receive(), Welcome)
 
 
-async def _converse_as_edge(
-    transport: Transport, token: JoinToken, edge: EdgeRequest
-) -> JoinedEdge:
-    await _check_authority(transport, token)
+async def _ask_as_edge(token: JoinToken, edge: EdgeRequest, transport: Transport) -> JoinedEdge:
     await _send(transport, JoinAsEdge(token.secret, edge.name, edge.public_key, edge.replaces))
     welcome = _answer(await transport.receive(), EdgeWelcome)
     enrolment = decode_value(welcome.enrolment, Enrolment)
@@ -248,7 +266,7 @@ async def _converse_as_edge(
 
 
 async def _check_authority(transport: Transport, token: JoinToken) -> None:
-    """Raise ConfigError unless the other end has a certificate from the token's authority."""
+    """Raise JoinRefused unless the other end has a certificate from the token's authority."""
     from kvp2p.net.tls.authority import is_issued_by
 
     versions = EDGE_PROTOCOLS if token.is_for_edges else CLUSTER_VERSIONS
@@ -259,13 +277,13 @@ async def _check_authority(transport: Transport, token: JoinToken) -> None:
     certificate = _decoded(authority.certificate)
     peer = transport.peer_certificate
     if hashlib.sha256(certificate).digest() != token.fingerprint:
-        raise ConfigError(
+        raise JoinRefused(
             f"{token.address} belongs to another cluster than the join token, or the token is from "
             "before `kvp2p cluster rotate-ca` or a restore, or an attacker on the network poses as "
             "the cluster. Nothing was sent. Create a new token on a member"
         )
     if peer is None or not is_issued_by(peer.certificate, certificate, time.time()):
-        raise ConfigError(
+        raise JoinRefused(
             f"the certificate of {token.address} is not from the cluster's authority, or has "
             "expired. Nothing was sent. Check the clocks of both machines; if they are right, "
             "an attacker on the network poses as the cluster"
@@ -284,7 +302,7 @@ async def _send(transport: Transport, message: JoinMessage) -> None:
 
 
 def _answer(data: bytes, expected: type[_T]) -> _T:
-    """Decode an answer. Raises ConfigError if it is a refusal."""
+    """Decode an answer. Raises JoinRefused if it is a refusal."""
     try:
         answer = JOIN_CODEC.decode(data, ANSWER_BYTES_MAX)
     except RemoteProtocolError as error:
@@ -292,10 +310,10 @@ def _answer(data: bytes, expected: type[_T]) -> _T:
     if isinstance(answer, JoinRefusal | JoinLater):
         printable = "".join(filter(str.isprintable, answer.reason))
         if expected is AuthorityAnswer:  # a relay could have sent it
-            raise ConfigError(f"the other end has not proved who it is, and says {printable!r}")
+            raise JoinRefused(f"the other end has not proved who it is, and says {printable!r}")
         if isinstance(answer, JoinLater):
             raise _LaterError(printable)
-        raise ConfigError(f"the cluster refuses: {printable}")
+        raise JoinRefused(f"the cluster refuses: {printable}")
     if not isinstance(answer, expected):
         raise RemoteProtocolError("the answer has an unknown form; use the same release of kvp2p")
     return answer

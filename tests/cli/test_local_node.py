@@ -3,12 +3,15 @@
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from kvp2p.core.data.system_rows import hash_token, token_key
+from kvp2p.core.errors import JoinUnanswered
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.net.joining import JoinToken
+from kvp2p.server.offline import data_directory
 from kvp2p.store.reads.replica import Replica
 
 Run = Callable[..., Any]
@@ -57,7 +60,6 @@ def test_name_of_the_directory_is_the_default_name_of_the_node(kvp2p: Run, tmp_p
         ),
         (False, ["--cached-namespace", "*"], "--cached-namespace needs a token from"),
         (True, ["--via", "till-1"], "--via must be the HOST:PORT"),
-        (True, ["--via", "127.0.0.1:2"], "cannot join through 127.0.0.1:2: connection refused"),
     ],
 )
 def test_invalid_options_of_an_edge_leave_no_directory(
@@ -68,6 +70,28 @@ def test_invalid_options_of_an_edge_leave_no_directory(
     assert result.status == 2
     assert message in " ".join(result.err.split())
     assert not (tmp_path / "e").exists()
+
+
+@pytest.mark.parametrize(
+    ("is_for_edges", "arguments", "port"),
+    [(False, [], 1), (True, [], 1), (True, ["--via", "127.0.0.1:2"], 2)],
+)
+def test_join_that_cannot_reach_the_cluster_exits_with_3(
+    kvp2p: Run, tmp_path: Path, is_for_edges: bool, arguments: list[str], port: int
+) -> None:
+    token = JoinToken("127.0.0.1:1", bytes(32), bytes(32), is_for_edges).text
+    result = kvp2p("init", "--dir", str(tmp_path / "n2"), "--join", token, *arguments)
+    assert result.status == 3
+    assert f"127.0.0.1:{port}: connection refused. The token was not used" in result.err
+    assert not (tmp_path / "n2").exists()
+
+
+def test_join_without_an_answer_exits_with_4(kvp2p: Run, tmp_path: Path) -> None:
+    token = JoinToken("127.0.0.1:1", bytes(32), bytes(32)).text
+    with patch.object(data_directory, "join_cluster", side_effect=JoinUnanswered("no answer")):
+        result = kvp2p("init", "--dir", str(tmp_path / "n2"), "--join", token, "--json")
+    assert (result.status, result.document["error"]["code"]) == (4, "outcome_unknown")
+    assert not (tmp_path / "n2").exists()
 
 
 def test_address_is_refused_as_a_join_token(kvp2p: Run, tmp_path: Path) -> None:

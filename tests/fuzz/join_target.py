@@ -15,7 +15,7 @@ import ssl
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import Final, NamedTuple, cast
 
 import trio
@@ -46,8 +46,9 @@ from kvp2p.net.join_messages import (
 )
 from kvp2p.net.joining import (
     JoinToken,
+    _ask_as_edge,
+    _ask_as_member,
     _converse,
-    _converse_as_edge,
     fingerprint_of,
     serve_joining,
 )
@@ -221,11 +222,13 @@ async def _ask(messages: Sequence[bytes]) -> None:
 
 async def _join_through(transport: ScriptedTransport, *, is_edge: bool) -> None:
     token = JoinToken("127.0.0.1:1", fingerprint_of(_own().authority), _SECRET)
+    link, asked = cast("Transport", transport), trio.Event()
     with suppress(ConfigError, LinkClosed, RemoteProtocolError):
         if is_edge:
-            await _converse_as_edge(cast("Transport", transport), token, _EDGE)
+            await _converse(link, token, asked, partial(_ask_as_edge, token, _EDGE))
         else:
-            await _converse(cast("Transport", transport), token, _NODE, b"key")
+            await _converse(link, token, asked, partial(_ask_as_member, token, _NODE, b"key"))
+    assert asked.is_set() == any(_SECRET in message for message in transport.sent)
 
 
 def _with_lengths(side: int, *messages: bytes) -> bytes:

@@ -12,7 +12,7 @@ import trio
 from kvp2p.core.data.admission import Authority
 from kvp2p.core.data.edges import Address, Enrolment, Succession
 from kvp2p.core.data.system_rows import encode_value
-from kvp2p.core.errors import ConfigError, LinkClosed, RequestError
+from kvp2p.core.errors import ConfigError, JoinRefused, JoinUnanswered, LinkClosed, RequestError
 from kvp2p.core.ids import AccountId, NodeId
 from kvp2p.core.wire import cbor
 from kvp2p.net import joining
@@ -114,7 +114,7 @@ async def test_new_node_learns_what_it_needs_and_a_token_works_once() -> None:
     async with member(security) as token:
         assert await _join(token, node_id("b"), b"key of b") == WELCOME
         assert security.admitted == {node_id("b"): b"key of b"}
-        with pytest.raises(ConfigError, match="cluster refuses: the join token was used already"):
+        with pytest.raises(JoinRefused, match="cluster refuses: the join token was used already"):
             await _join(token, node_id("c"), b"key of c")
 
 
@@ -128,7 +128,18 @@ async def test_edge_asks_again_while_the_member_is_busy_or_the_answer_is_lost(
         assert (await _join_as_edge(token, EDGE)).enrolment == ENROLMENT
         assert security.edges == [EDGE] * 3
         security.failures = [RequestError("unauthorized", "it is revoked")]
-        with pytest.raises(ConfigError, match="the cluster refuses: it is revoked"):
+        with pytest.raises(JoinRefused, match="the cluster refuses: it is revoked"):
+            await _join_as_edge(token, EDGE)
+
+
+async def test_join_whose_answer_is_lost_has_an_unknown_outcome(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(joining, "_UNANSWERED_SECONDS", 0)
+    security = Security()
+    security.failures = [LinkClosed("lost")]
+    async with member(security) as token:
+        with pytest.raises(JoinUnanswered, match="run `kvp2p edge remove till-1`"):
             await _join_as_edge(token, EDGE)
 
 
@@ -148,7 +159,7 @@ async def test_edge_joins_through_a_relay_when_it_cannot_reach_the_address_of_it
             await _join_as_edge(unreachable, EDGE)
         assert (await _join_as_edge(unreachable, EDGE, via)).enrolment == ENROLMENT
         # A relay can lead to another cluster, but that gets no secret.
-        with pytest.raises(ConfigError, match="Nothing was sent"):
+        with pytest.raises(JoinRefused, match="Nothing was sent"):
             await _join_as_edge(unreachable._replace(fingerprint=bytes(32)), EDGE, via)
         nursery.cancel_scope.cancel()
     assert security.edges == [EDGE]
@@ -163,7 +174,7 @@ async def test_slow_leader_may_take_longer_than_a_handshake() -> None:
 
 
 def test_refusal_before_the_proof_of_the_cluster_is_shown_as_a_claim() -> None:
-    with pytest.raises(ConfigError, match="has not proved who it is, and says 'send the token'"):
+    with pytest.raises(JoinRefused, match="has not proved who it is, and says 'send the token'"):
         joining._answer(JOIN_CODEC.encode(JoinRefusal("send the token")), AuthorityAnswer)
 
 
@@ -179,7 +190,7 @@ async def test_secret_is_not_sent_to_another_cluster() -> None:
     other = create_authority(connections.CLUSTER, connections.KEY, time.time())
     security = Security(other, shown=other)
     async with member(security) as token:
-        with pytest.raises(ConfigError, match="belongs to another cluster than the join token"):
+        with pytest.raises(JoinRefused, match="belongs to another cluster than the join token"):
             await _join(token, node_id("b"), b"key")
     assert security.asked == 0
 
@@ -189,7 +200,7 @@ async def test_secret_is_not_sent_to_somebody_who_only_shows_the_right_authority
     other = create_authority(connections.CLUSTER, connections.KEY, time.time())
     security = Security(other, shown=AUTHORITY)
     async with member(security) as token:
-        with pytest.raises(ConfigError, match="an attacker on the network poses as the cluster"):
+        with pytest.raises(JoinRefused, match="an attacker on the network poses as the cluster"):
             await _join(token, node_id("b"), b"key")
     assert security.asked == 0
 
@@ -199,7 +210,7 @@ async def test_member_that_is_too_old_learns_both_versions_but_an_edge_joins() -
     security.cluster_version = 99
     async with member(security) as token:
         both = f"refuses: .* cluster version {CLUSTER_VERSIONS}, and the cluster 99. Install"
-        with pytest.raises(ConfigError, match=both):
+        with pytest.raises(JoinRefused, match=both):
             await _join(token, node_id("b"), b"key")
         assert security.asked == 0
         await _join_as_edge(token._replace(is_for_edges=True), EdgeRequest("till", b"k" * 32))
@@ -227,7 +238,7 @@ async def test_address_without_a_cluster_is_reported() -> None:
     port = listeners[0].socket.getsockname()[1]
     await listeners[0].aclose()
     token = JoinToken(f"127.0.0.1:{port}", bytes(32), SECRET)
-    with pytest.raises(ConfigError, match=f"join through 127.0.0.1:{port}: connection refused"):
+    with pytest.raises(JoinRefused, match=f"join through 127.0.0.1:{port}: connection refused"):
         await _join(token, node_id("b"), b"key")
 
 

@@ -28,7 +28,6 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.net.joining import JoinToken, _join, _join_as_edge, parse_join_token
 from kvp2p.net.link_security import EdgeRequest
-from kvp2p.server.offline.data_directory import create_edge
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node_status import http_request
 from tests.runtime.audit.logs import lines_of
@@ -111,8 +110,8 @@ def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     assert decode_row_value(row_at(cluster, "n1", edge_key("till-1")), EdgeRow) == EdgeRow(
         public_key, "berlin", forget_after_s=600, provenance=made_by
     )
-    with pytest.raises(ConfigError, match="was used already: it works once"):
-        create_edge(tmp_path / "till-2", "till-2", token)
+    refusal = cluster.kvp2p("init", "--dir", str(tmp_path / "till-2"), "--join", token, status=3)
+    assert "was used already: it works once" in " ".join(refusal.split())
     assert not (tmp_path / "till-2").exists()
     audit_log = cluster.node("n1").directory / "audit.log"
     wait_until(lambda: "till-2" in audit_log.read_text())
