@@ -220,6 +220,7 @@ def test_restore_refuses_each_object_of_a_newer_cluster_version_and_leaves_nothi
     refused = kvp2p("restore", url, str(tmp_path / "restored"), *archived.key)
     assert refused.status == REFUSED
     assert "has cluster version 99, but kvp2p" in " ".join(refused.err.split())
+    assert "--at" in refused.err
     assert [path.name for path in tmp_path.iterdir()] == ["copy"]
 
 

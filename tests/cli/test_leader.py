@@ -167,6 +167,7 @@ def test_rejoin_needs_a_linked_node_of_another_epoch(kvp2p: Run, node: Node) -> 
     add_members(node)
     result = kvp2p("leader", "rejoin", "n1", "--with", "n2", "--yes")
     assert (result.status, "both are in the same epoch" in result.err) == (3, True)
+    assert "upgrade it" in " ".join(result.err.split())
     assert kvp2p("leader", "rejoin", "n1", "--with", "n1", "--yes").status == 2
     assert node.admin_commands == []
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from kvp2p.cli.commands.bucket import bucket_url, put_with_consent
 from kvp2p.cli.commands.local_node import absolute_key_file
-from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
+from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_kept, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
@@ -311,9 +311,13 @@ def restore_from_archive(
         say(f"Restoring the state at {shown_time(at_ms)}.")
     with byte_progress("restoring") as on_progress:
         place = key_place(key or "") if archives else None
-        state = restore_archive(
-            reader, folder, at_ms, directory, name, settings, place, on_progress
-        )
+        try:
+            state = restore_archive(
+                reader, folder, at_ms, directory, name, settings, place, on_progress
+            )
+        except ObjectTooNew as error:
+            advice = "To stay with this release, use --at with a time before `finalize`."
+            raise Failure(REFUSED, "refused", str(error), advice) from error
     _say_detours(state)
     if state.uses_bucket:
         say(COPIES_OBJECTS)

@@ -193,7 +193,8 @@ def rejoin(
             REFUSED,
             "bad_request",
             f"{name} has no link to {kept.name}, or both are in the same epoch",
-            "`kvp2p status` shows the links, and says if members are in different epochs.",
+            "`kvp2p status` shows the links, and says if members are in different epochs. "
+            "A member gets no link if its release is too old for the other epoch: upgrade it.",
         )
     if before.takes_writes:
         say(f"The epoch of {name} takes writes. It may stop doing so when {name} leaves.")

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvp2p.client.admin_documents import MemberReport
+from kvp2p.client.status.leadership import are_writes_possible
 from kvp2p.client.status.members import answers_in
 from kvp2p.client.status.wording import listed
 
@@ -71,7 +72,8 @@ def describe_releases(reports: Sequence[MemberReport]) -> tuple[str, bool]:
     At least one member must have answered.
     """
     names: defaultdict[str, list[str]] = defaultdict(list)
-    for answer in answers_in(reports):
+    answered = answers_in(reports)
+    for answer in answered:
         names[answer.status.release].append(answer.name)
     state = upgrade_state(reports)
     if len(names) == 1:
@@ -83,7 +85,9 @@ def describe_releases(reports: Sequence[MemberReport]) -> tuple[str, bool]:
     if state.target == state.in_force:
         return (f"{text} {state.obstacle}.", True) if state.too_old else (text, False)
     # A new epoch can take back `finalize`, but not the upgrade of a store.
-    if all(answer.status.store_format <= state.in_force for answer in answers_in(reports)):
+    has_old_stores = all(answer.status.store_format <= state.in_force for answer in answered)
+    # While nothing commits, a voter may have a `finalize` in its tail, which commits later.
+    if has_old_stores and are_writes_possible(answered):
         text += " Each member can still go back to the release before."
     if state.obstacle:
         return f"{text} The upgrade is not complete: {state.obstacle}.", False

@@ -276,7 +276,7 @@ def unseal(key: bytes, name: str, sealed: bytes | None, kind: type[_T]) -> _T:
         raise ObjectDamaged("is missing")
     head = sealed[:_HEAD_BYTES]
     if head and not head.startswith(_MARK):
-        raise ObjectDamaged("was changed, or is from a development version before kvp2p 0.1.0")
+        raise ObjectDamaged("was changed, or was not written by a release of kvp2p")
     try:
         body = memoryview(sealed)[_HEAD_BYTES:]
         compressed = _cipher(key, head).decrypt(_NONCE, body, head + name.encode())

@@ -52,6 +52,14 @@ def test_no_way_back_is_promised_if_a_new_epoch_has_dropped_a_finalize() -> None
     )
 
 
+def test_no_way_back_is_promised_while_a_finalize_may_wait_for_its_majority() -> None:
+    reports = members(1, a=2, b=2, c=2)[:1]
+    assert reports[0].status is not None
+    assert GO_BACK in describe_releases(reports)[0]
+    reports[0].status.takes_writes = False
+    assert GO_BACK not in describe_releases(reports)[0]
+
+
 def test_member_that_is_too_old_for_the_version_in_force_is_a_problem() -> None:
     text, is_problem = describe_releases(members(2, a=2, b=2) + members(1, c=1))
     assert "the cluster version is 2. c does not support cluster version 2. Install" in text

@@ -7,7 +7,7 @@ import pytest
 
 from kvp2p.client.admin_documents import MemberReport
 from kvp2p.client.status.edges import describe_edges
-from kvp2p.core.data.operations import not_applied
+from kvp2p.core.data.operations import not_applied, unknown
 from kvp2p.http.api.admin import finalize
 from kvp2p.http.api.admin.other_nodes import AdminNodes
 from tests.client.status.test_releases import members
@@ -51,6 +51,16 @@ async def test_finalize_that_loses_a_race_says_to_try_again(
     error = answer.json()["error"]
     assert (answer.status_code, error["code"]) == (409, "upgrade_incomplete")
     assert error["message"].endswith("meanwhile; try again")
+
+
+async def test_finalize_with_an_unknown_outcome_warns_against_going_back(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(finalize, "submit_write", AsyncMock(return_value=unknown("no majority")))
+    async with two_members(short_tmp_path) as mesh:
+        answer = await mesh.rest.client.post(FINALIZE, json={})
+    assert answer.status_code == 504
+    assert "Do not go back" in answer.json()["error"]["message"]
 
 
 @pytest.mark.parametrize("answers", [0, 1])

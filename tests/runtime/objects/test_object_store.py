@@ -90,7 +90,7 @@ def test_object_of_a_newer_cluster_version_is_told_from_a_damaged_one() -> None:
     sealed = seal(KEY, "name", b"content")
     with pytest.raises(ObjectDamaged, match="was changed"):
         unseal(KEY, "name", sealed[:2] + bytes([99]) + sealed[3:], bytes)
-    with pytest.raises(ObjectDamaged, match="development version"):
+    with pytest.raises(ObjectDamaged, match="not written by a release"):
         unseal(KEY, "name", b"\x02" + sealed[3:], bytes)
 
 

@@ -20,7 +20,7 @@ from kvp2p.core.data.cluster_version import (
     cluster_version_put,
     decode_cluster_version,
 )
-from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.operations import Acknowledge, Ending
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -82,4 +82,7 @@ class AdminFinalize:
         if outcome.code == "precondition_failed":
             message = "another `finalize` has changed the cluster version meanwhile; try again"
             raise RequestError("upgrade_incomplete", message)
+        if outcome.ending is Ending.UNKNOWN:
+            advice = "Do not go back to the release before, but run `finalize` again"
+            raise RequestError("outcome_unknown", f"{outcome.message}. {advice}")
         require_acked(outcome)
