@@ -190,6 +190,11 @@ class Tail(NamedTuple):
         """The last position of the log."""
         return self.entries[-1].position if self.entries else self.position
 
+    @property
+    def purged_upto_s(self) -> int:
+        """A Purge among the entries may remove the rows that expire by this unix second, or 0."""
+        return max((entry.purge.expired_upto_s for entry in self.entries if entry.purge), default=0)
+
     def has(self, position: Version) -> bool:
         """Return whether the store or one of the entries ends at a position."""
         if position >= self.last or position <= self.position:

@@ -452,8 +452,7 @@ class _Judge:
     def _is_hidden(self, namespace: NamespaceId) -> bool:
         row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
         # A Purge in the tail may remove the row, and with it all keys, before this write applies.
-        purges = [entry.purge for entry in self._group.tail.entries if entry.purge]
-        purged_s = max((purge.expired_upto_s for purge in purges), default=0)
+        purged_s = self._group.tail.purged_upto_s
         return system_rows.hides_namespace(row) and row_expires_at(row) > purged_s
 
     def _refusal(self, operation: Operation, group: WriteGroup) -> Outcome | None:

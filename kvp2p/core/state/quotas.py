@@ -32,6 +32,7 @@ from kvp2p.core.data.row import (
     is_value,
     listed_value_bytes,
     row_body,
+    row_expires_at,
 )
 from kvp2p.core.data.system_rows import DEFAULT_QUOTA, NAMESPACE_PREFIX, TOKEN_PREFIX, Quota
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
@@ -121,9 +122,12 @@ class _LimitedAccount:
         self.usage = usage
         self.is_exact = False
 
-    def excess(self, change: Usage, *, adds_row: bool) -> str:
-        """Return why the account may not grow by `change`, or "" if it may."""
-        quota, usage = self.quota, self.usage
+    def excess(self, change: Usage, *, adds_row: bool, purged: Usage = _NOTHING) -> str:
+        """Return why the account may not grow by `change`, or "" if it may.
+
+        `purged` is the part of the replaced rows that a Purge removes before the write applies.
+        """
+        quota, usage, change = self.quota, self.usage.minus(purged), change.plus(purged)
         for unit, limit, used, more in (
             ("keys", quota.keys, usage.keys, change.keys),
             ("bytes", quota.bytes, usage.bytes, change.bytes),
@@ -259,13 +263,16 @@ class QuotaJudge:
             (operation.namespace, operation.key): _usage(size, is_deleted=type(operation) is Delete)
             for operation, size in zip(operations, sizes, strict=True)
         }
-        change = _NOTHING
+        change = purged = _NOTHING
+        purged_s = self._tail.purged_upto_s
         adds_row = False
         for (namespace, key), usage in last.items():
             before = self._row(namespace, key)
             change = change.plus(usage).minus(_usage_of_row(key, before))
             adds_row = adds_row or before is None
-        return change, limited.excess(change, adds_row=adds_row)
+            if before is not None and 0 < row_expires_at(before) <= purged_s:
+                purged = purged.plus(_usage_of_row(key, before))
+        return change, limited.excess(change, adds_row=adds_row, purged=purged)
 
     def _exact_usage(self, limited: _LimitedAccount) -> Usage:
         """Return the usage after the rows ahead. The store may have applied some of them."""

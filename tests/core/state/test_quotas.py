@@ -19,9 +19,9 @@ from kvp2p.core.data.operations import (
     refused,
 )
 from kvp2p.core.data.system_rows import Permission, Quota, Token, hash_token
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp
 from kvp2p.core.state import quotas
-from kvp2p.core.state.batches import AppendBatch, ApplyBatch, NamespaceSweep
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, NamespaceSweep, PurgeLimits
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.store_port import Usage
 from tests.core.harness import ACCOUNT, EPOCH_MS, SPACE, apply, large_put
@@ -102,6 +102,19 @@ def test_expired_key_counts_until_it_is_purged() -> None:
     log.purge(expires_at)
     assert usage(log) == Usage(namespaces=2)
     log.write(Put(GOODS, b"b", b""))
+
+
+@pytest.mark.parametrize(("keys_max", "code"), [(1, OVER), (2, "")])
+def test_key_that_a_purge_in_the_tail_removes_is_new_for_the_quota(
+    keys_max: int, code: str
+) -> None:
+    log, expires_at = shop(), EPOCH_MS // 1_000 + 60
+    log.write(Put(GOODS, b"expires", b"", expires_at=expires_at), Put(GOODS, b"stays", b""))
+    log.write(quota(keys=keys_max))
+    judged(log.store, purge=PurgeLimits(Stamp(0), expires_at, rows_max=10))
+    assert codes(judged(log.store, (Put(GOODS, b"stays", b""),))) == [""]
+    assert codes(judged(log.store, (Put(GOODS, b"expires", b""),))) == [code]
+    assert codes(judged(log.store, (Delete(GOODS, b"expires"),))) == [""]
 
 
 def test_tombstones_cannot_fill_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
