@@ -4,9 +4,9 @@ from itertools import combinations
 
 import pytest
 
-from kvp2p.core.data.operations import Ending
+from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.ids import DISK_BYTES, DiskId
-from tests.simulator.tests.simulated_cluster import SimulatedCluster
+from tests.simulator.tests.simulated_cluster import NAMESPACE, SimulatedCluster
 from tests.simulator.world.host import Host
 from tests.simulator.world.virtual_time import SECOND
 
@@ -92,3 +92,15 @@ def test_election_is_the_same_in_two_runs_with_one_seed() -> None:
         return sim.cluster.trace.digest()
 
     assert run() == run()
+
+
+def test_distant_member_can_become_a_voter_while_writes_go_on() -> None:
+    sim = SimulatedCluster(voters=1, delay_ms=300)
+
+    def keep_writing() -> None:
+        sim.cluster.write(sim.node(1), Put(NAMESPACE, b"key", b"value"))
+        sim.cluster.schedule.after(SECOND / 10, keep_writing)
+
+    keep_writing()
+    sim.run(3)
+    assert sim.move_leader(sim.node(2)) is Ending.ACKED

@@ -61,9 +61,6 @@ class VoterChanges:
         self.is_due = False  # `advance` checks whether other nodes should be voters
         # the successor of the only voter, from the first step of their change until its end
         self._only: NodeId | None = None
-        # The positions of this leader at the last two heartbeats. Only nodes that have reached the
-        # earlier one can become voters.
-        self._earlier = self._latest = shared.position
         # when this leader has last heard each voter; at first, when it began to lead
         self._heard_ns = dict.fromkeys(shared.voters.nodes(), shared.now.uptime_ns)
 
@@ -75,7 +72,6 @@ class VoterChanges:
             node: now_ns if node in connected else self._heard_ns.get(node, now_ns)
             for node in shared.voters.nodes()
         }
-        self._earlier, self._latest = self._latest, shared.position
         self.is_due = True
 
     def advance(self, successor: NodeId | None) -> None:
@@ -151,7 +147,7 @@ class VoterChanges:
             for node, digest in self.shared.digests()
             if node in members  # operators can see and remove only members
             and digest.is_covered
-            and digest.ackable >= self._earlier
+            and digest.ackable >= self.quorum.overdue
         }
         me = self.shared.voter_id
         return caught_up | ({me.node: me.disk} if me.node in members else {})
