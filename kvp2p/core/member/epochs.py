@@ -22,6 +22,7 @@ from kvp2p.core.data.operations import Ending, Outcome, refused, unknown
 from kvp2p.core.ids import EPOCH_BYTES, VERSION_ZERO, DiskId, EpochId, NodeId, Version, version_term
 from kvp2p.core.limits import TERM_MAX
 from kvp2p.core.member.events import Disconnect, ForceLeader, ForgetJournal, Rejoin, Reply
+from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock
 from kvp2p.core.member.gossip.repair import Repair, RepairState
 from kvp2p.core.member.gossip.state_hashes import UNKNOWN_HASH
 from kvp2p.core.member.raft.election import Election
@@ -171,6 +172,7 @@ class Epochs:
                     "bad_request",
                     f"{self.members.name_of(node)} has lost rows by damage, so its epoch may be "
                     "unable to send all data. Run `kvp2p scrub` there, and retry after the repair. "
+                    "If no peer has a lost row, write or delete its key there. "
                     "Or keep this node's epoch, and rejoin the others",
                 )
         return None
@@ -308,8 +310,7 @@ class Epochs:
         if peers and is_damaged and self.repair.state is RepairState.RUNNING:
             return  # after the fork, no peer might be left to send the lost rows [I12]
         if fetch.is_over or (has_all and self.election.has_had_contact):
-            shared.take_over_clock()  # while the links still show the clocks of the peers [C22]
-            self._change(self._store_fork)
+            self._fork()
 
     def on_fork_timeout(self) -> None:
         """Stop waiting for what peers have."""
@@ -353,7 +354,11 @@ class Epochs:
     def _new_epoch_id(self) -> EpochId:
         return EpochId(self.shared.random.randbytes(EPOCH_BYTES))
 
-    def _store_fork(self) -> None:
+    def _fork(self) -> None:
+        clock = self.shared.clock_for_fork()  # first: open links show the peers' clocks [C22]
+        self._change(partial(self._store_fork, clock))
+
+    def _store_fork(self, clock: LeaderClock) -> None:
         shared = self.shared
         if (refusal := self._term_refusal()) is not None:  # the last batch has brought that term
             self.is_changing = False
@@ -362,11 +367,11 @@ class Epochs:
         disk = shared.random_disk()
 
         def done(_: BatchResult) -> None:
+            shared.clock = clock
             # An admin command is answered when this node takes writes.
             self._on_stored(disk, TermVote(version_term(shared.position), shared.me.node))
 
-        shared.clock.lead(shared.now)
-        batch = ForkBatch(self._new_epoch_id(), disk, shared.clock.read(shared.now))
+        batch = ForkBatch(self._new_epoch_id(), disk, clock.read(shared.now))
         shared.persist(batch, done, self._on_failed)
 
     def _store_epoch(
@@ -381,7 +386,7 @@ class Epochs:
             self._on_stored(disk, TermVote(version_term(shared.position)))
             self._end(None)
             if is_own and self._has_old_disk():
-                self._change(self._store_fork)  # the only voter goes on leading
+                self._fork()  # the only voter goes on leading
 
         shared.persist(EpochBatch(epoch, disk, discards_after, is_own), done, self._on_failed)
 

@@ -122,6 +122,7 @@ class MemberMachine:
             Timer.PURGE: self.purge_schedule.on_timer,
             Timer.SWEEP: self._sweep,
             Timer.ROSTER: self.members.store,
+            Timer.DISK_ID: self.election.on_disk_id_timer,
             Timer.RENEWAL: self.members.renew,
             Timer.REMOVED_LINK: self.members.close_removed_link,
             Timer.COPY: self.copied_nodes.forget,

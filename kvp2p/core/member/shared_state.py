@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol, TypeVar
@@ -53,6 +54,7 @@ class Timer(Enum):
     PURGE = auto()
     SWEEP = auto()  # key: a namespace
     ROSTER = auto()  # store the roster again
+    DISK_ID = auto()  # store the disk id again
     RENEWAL = auto()  # raise this node's incarnation
     REMOVED_LINK = auto()  # key: a removed peer
     COPY = auto()  # key: a peer; end its report of a copied node
@@ -354,9 +356,14 @@ class SharedState:
         """
         return self.clock_ms() - self.now.wall_ms if self.leads else None
 
-    def take_over_clock(self) -> None:
-        """Set the clock as an only voter does, because this node is about to start an epoch."""
-        self.clock.lead(self.now, lambda: self._majority_time_ms(is_forking=True))
+    def clock_for_fork(self) -> LeaderClock:
+        """Return the clock that this node would have as the only voter of a new epoch.
+
+        `clock` stays as it is: if the fork fails, its time must not reach the old epoch [I7].
+        """
+        clock = deepcopy(self.clock)
+        clock.lead(self.now, lambda: self._majority_time_ms(is_forking=True))
+        return clock
 
     def _majority_time_ms(self, *, is_forking: bool = False) -> int | None:
         """Return the time that a majority of the voters has reached, or None if this node decides

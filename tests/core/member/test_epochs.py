@@ -141,6 +141,21 @@ def test_force_on_a_full_disk_is_refused_and_changes_nothing() -> None:
     assert (b.replies[request].code, epoch_of(b), b.voters) == ("disk_full", FIRST_EPOCH, ["abc"])
 
 
+def test_force_that_cannot_be_stored_moves_no_clock() -> None:
+    cluster, (a, b, c) = started()
+    cluster.isolate(c)
+    c.wall_offset_ms = 5_000
+    cluster.pass_ms(10_000)
+    c.hold_disk()
+    request = c.force_leader()
+    c.fail()
+    c.release_disk()
+    assert c.replies[request].code == "disk_full"
+    mend(cluster)
+    for node in (b, c):
+        assert abs(node.machine.shared.clock_ms() - a.machine.shared.clock_ms()) < 1_000
+
+
 def test_force_changes_nothing_while_the_cluster_has_a_leader() -> None:
     _, (a, b, _) = started()
     assert a.replies[a.force_leader()].ending is Ending.ACKED
@@ -396,7 +411,9 @@ def split_with_a_lost_row() -> tuple[Cluster, Node, Node]:
 
 def test_rejoin_with_a_peer_that_has_lost_rows_is_refused_until_they_are_repaired() -> None:
     cluster, a, c = split_with_a_lost_row()
-    assert "c has lost rows" in a.replies[a.rejoin("c")].message
+    refusal = a.replies[a.rejoin("c")].message
+    assert "c has lost rows" in refusal
+    assert "write or delete its key" in refusal
     assert (a.machine.readiness.is_ready, journal_of(a)) == (True, [])
     c.commit(stored(b"new side"))
     cluster.pass_ms(2 * SETTINGS.digest_idle_ms)

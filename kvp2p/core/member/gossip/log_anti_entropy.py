@@ -31,6 +31,7 @@ from kvp2p.core.state.batches import NodeStateBatch
 
 # An answer has at least one entry, whatever its size. So a limit of 1 byte asks for one entry.
 _ONE_ENTRY = 1
+_FRAGMENT_MS = 1_000  # the first fragment of an entry takes 0.55 s at 32 kbit/s
 # The other peers that get a digest in each `digest_idle_ms`. `scripts/simulate --traffic` measures
 # what they cost.
 GOSSIP_PEERS = 2
@@ -54,6 +55,7 @@ class AntiEntropy:
         self.on_forked: Callable[[Version], None] = lambda _: None
         self._pull: _OpenPull | None = None
         self._awaited = VERSION_ZERO  # a committed position that may be on its way here
+        self._missing_ns = 0  # since when an awaited position has been missing
         self._is_resting = False  # the last pull brought nothing; wait for the timer GRACE
 
     def on_entry(self, peer: NodeId, entry: LogEntry) -> None:
@@ -76,6 +78,8 @@ class AntiEntropy:
         if not shared.store.bootstrapped:
             self.pull()
         if not shared.has_timer(Timer.GRACE) and not log.is_copying:
+            if self._awaited <= log.applying:
+                self._missing_ns = shared.now.mono_ns
             self._awaited = log.committed
             shared.set_timer(Timer.GRACE, shared.settings.pull_grace_ms)
 
@@ -86,6 +90,10 @@ class AntiEntropy:
         peer, grace_ms = shared.upstream_peer(), shared.settings.pull_grace_ms
         began_ns = shared.now.mono_ns - grace_ms * MS
         is_quiet = peer is None or peer.silent_ms(Lane.DATA, began_ns, shared.now) >= grace_ms
+        if peer is not None and peer.committed == self.log.applying:
+            # Only other peers have shown the position. On a thin line, their short digests can
+            # arrive well before the first fragment from the upstream.
+            is_quiet = is_quiet and shared.now.mono_ns >= self._missing_ns + _FRAGMENT_MS * MS
         if self.log.applying < self._awaited and is_quiet:
             self.pull()
 
@@ -192,7 +200,7 @@ class DigestSender:
         self._dependent: set[NodeId] = set()  # the peers that depended on the last round
         self._gossip_at_ns = 0
         self._last_in_turn = shared.me.node
-        self._clock_offset_ms = clock_offset_ms
+        self._clock_offset_ms: int | None = clock_offset_ms
         self._changed_ns = 0  # when this node's data has last changed
 
     def start(self) -> None:
@@ -279,10 +287,20 @@ class DigestSender:
             Timer.DIGEST, settings.digest_busy_ms if self._is_busy() else settings.digest_idle_ms
         )
         self.readiness.store_current_time()
-        # The next start needs the leader's clock minus this node's wall clock, and so do programs
-        # that only read the data file.
+        self._store_clock_offset()
+
+    def _store_clock_offset(self) -> None:
+        """Store the leader's clock minus this node's wall clock, if that has changed.
+
+        The next start needs it, and so do programs that only read the data file.
+        """
+
+        def failed(_: str) -> None:
+            self._clock_offset_ms = None  # the next round retries
+
+        shared, stored_ms = self.shared, self._clock_offset_ms
         offset_ms = shared.clock.offset_ms(shared.now)
-        if shared.clock.is_known and abs(offset_ms - self._clock_offset_ms) > OFFSET_CHANGE_MS_MIN:
+        is_stored = stored_ms is not None and abs(offset_ms - stored_ms) <= OFFSET_CHANGE_MS_MIN
+        if shared.clock.is_known and not is_stored:
             self._clock_offset_ms = offset_ms
-            # no retry when the disk is full: the next change is stored instead
-            shared.persist(NodeStateBatch(clock_offset_ms=offset_ms))
+            shared.persist(NodeStateBatch(clock_offset_ms=offset_ms), failed=failed)

@@ -72,7 +72,6 @@ class CopiedNodes:
             self.members.removal,
         )
         if shared.exclusion and not before:
-            # If the disk is full, the new disk id is lost when this process ends.
             self.election.distrust_disk()
             self.members.on_excluded()
         elif before and not shared.exclusion:

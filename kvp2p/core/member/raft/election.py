@@ -28,7 +28,7 @@ from typing import Final
 
 from kvp2p.core.data.messages import Ack, Append, Digest, Heartbeat, RequestVote, TimeoutNow, Vote
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.ids import NONCE_BYTES, NodeId
+from kvp2p.core.ids import NONCE_BYTES, DiskId, NodeId
 from kvp2p.core.limits import TERM_MAX
 from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.raft.follower import Follower
@@ -176,10 +176,26 @@ class Election:
         self.shared.leader = leader
 
     def distrust_disk(self) -> None:
-        """Give up this node's voter id, because its disk may have forgotten votes and acks."""
+        """Give up this node's voter id, because its disk may have forgotten votes and acks.
+
+        If a full disk refuses the new id until this process ends, the next start has the old one.
+        """
         self.resign("this node's disk may be an older copy")
-        self.shared.persist(NodeStateBatch(disk=self.shared.new_disk()))
+        self._store_disk(self.shared.new_disk())
         self.shared.is_digest_due = True
+
+    def _store_disk(self, disk: DiskId) -> None:
+        self.shared.persist(NodeStateBatch(disk=disk), failed=lambda _: self._store_disk_later())
+
+    def _store_disk_later(self) -> None:
+        self.shared.set_timer(Timer.DISK_ID, self.shared.settings.digest_idle_ms)
+
+    def on_disk_id_timer(self) -> None:
+        """Retry to store the disk id. Otherwise a restart would trust the old one again."""
+        if self.is_suspended:
+            self._store_disk_later()  # a new epoch may be storing another id
+        else:
+            self._store_disk(self.shared.disk)
 
     def resign(self, reason: str) -> None:
         """Become a follower."""

@@ -396,6 +396,21 @@ def test_offset_of_the_leaders_clock_is_stored_and_survives_a_restart() -> None:
     )
 
 
+def test_offset_is_stored_when_the_disk_has_room_again() -> None:
+    cluster = Cluster()
+    b = cluster.add("b")
+    b.connect_peer("a", digest_of(leader="a", clock_ms=EPOCH_MS))
+    b.hold_disk()
+    b.wall_offset_ms = 7_000
+    cluster.pass_ms(2 * SETTINGS.digest_idle_ms)
+    while b.disk:
+        b.fail()
+    b.release_disk()
+    cluster.pass_ms(2 * SETTINGS.digest_idle_ms)
+    with b.store.read() as txn:
+        assert -7_010 <= txn.clock_offset_ms <= -7_000
+
+
 def test_clock_ahead_ms_is_set_once_the_leaders_clock_is_known() -> None:
     cluster = Cluster()
     a = cluster.add("a", knows="b")

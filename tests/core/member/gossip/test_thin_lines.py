@@ -78,11 +78,22 @@ def test_entries_that_wait_for_the_line_are_not_pulled() -> None:
     assert requests(a, Pull) == (1, 0), "the second entry was dropped"
 
 
+@pytest.mark.parametrize("is_arriving", [True, False])
+def test_digest_of_another_peer_leaves_time_for_the_first_fragment(is_arriving: bool) -> None:
+    a = office()
+    a.receive("y", digest_of(1))
+    a.cluster.pass_ms(600)
+    if is_arriving:
+        begin(a, Lane.DATA)
+    a.cluster.pass_ms(600)
+    assert requests(a, Pull) == (0, 0 if is_arriving else 1)
+
+
 def test_only_the_leader_can_show_a_gap_while_its_chunks_fill_the_line() -> None:
     a = office()
     begin(a, Lane.CHUNKS)
     a.receive("y", digest_of(1))
-    a.cluster.pass_ms(2 * SETTINGS.pull_grace_ms)
+    a.cluster.pass_ms(LONG_MS)
     assert requests(a, Pull) == (0, 0)
     a.receive("z", digest_of(1, leader="z"))
     a.cluster.pass_ms(2 * SETTINGS.pull_grace_ms)

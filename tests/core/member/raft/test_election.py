@@ -309,6 +309,22 @@ def test_node_whose_disk_has_forgotten_that_it_led_gives_up_its_voter_id() -> No
     assert not b.machine.shared.is_voter
 
 
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_new_disk_id_is_stored_when_the_disk_has_room_again(is_forced: bool) -> None:
+    b = played_voter()
+    b.hold_disk()
+    b.receive("a", digest_of(b.position, leader="b", term=5, serves=False))
+    b.fail()
+    b.release_disk()
+    if is_forced:
+        b.hold_disk()
+        b.force_leader()
+    b.cluster.pass_ms(2 * SETTINGS.digest_idle_ms)
+    b.release_disk()
+    b.start()
+    assert b.machine.shared.is_voter == is_forced
+
+
 def test_node_adopts_the_term_of_its_log_at_a_start() -> None:
     b = played_voter()
     apply(b.store, AppendBatch((log_entry(b.position, 1, term=7),), may_use_reserve=False))
