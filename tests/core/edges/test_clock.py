@@ -5,7 +5,7 @@ import pytest
 from kvp2p.core.data.operations import RenameNamespace
 from kvp2p.core.edges import events
 from kvp2p.core.edges.edge.clock import EdgeClock
-from kvp2p.core.edges.edge.store import SnapshotEnd, apply_edge_batch
+from kvp2p.core.edges.edge.store import EnrolmentBatch, SnapshotEnd, apply_edge_batch
 from kvp2p.core.edges.messages import (
     Challenge,
     Delta,
@@ -58,6 +58,22 @@ def test_edge_stores_the_new_offset_when_its_wall_clock_is_set() -> None:
     world.run(1)
     edge.clock_error_ms = DAY_MS
     world.run(3)
+    with edge.store.read() as txn:
+        assert abs(txn.clock_offset_ms + DAY_MS) < 1_000
+
+
+def test_edge_stores_the_new_offset_when_its_disk_has_room_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(EnrolmentBatch, "may_use_reserve", False)  # the reserve is full, too
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    edge.is_full = True
+    edge.clock_error_ms = DAY_MS
+    world.run(30)
+    edge.is_full = False
+    world.run(30)
     with edge.store.read() as txn:
         assert abs(txn.clock_offset_ms + DAY_MS) < 1_000
 

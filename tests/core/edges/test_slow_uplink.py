@@ -54,6 +54,50 @@ def test_slow_delta_is_lag_and_no_edge_of_the_site_changes_its_upstream() -> Non
     assert [edge.machine.state.counters.upstream_changes for edge in edges] == changes
 
 
+def test_upstream_may_pause_for_some_seconds_during_a_slow_message() -> None:
+    world = World()
+    edges = world.add_site(2)
+    world.member.filter = withhold
+    trickle(world.member, edges[0], 3)
+    world.run(7)
+    assert not any(edge.noticed("upstream_silent") for edge in edges)
+    world.run(3)
+    assert all(edge.noticed("upstream_silent") for edge in edges)
+
+
+def test_edges_without_news_ask_a_member_one_after_the_other() -> None:
+    world = World()
+    root, *others = world.add_site(5)
+    world.member.filter = withhold
+    world.run_until(lambda: bool(root.noticed("upstream_silent")))
+    world.member.received.clear()
+    world.run(1)
+    for count in range(len(others) + 1):
+        asking = {proof.name for proof in world.member.got(EdgeProof)} - {root.name}
+        assert asking == {edge.name for edge in others[:count]}
+        world.run(1)
+
+
+def test_edge_does_not_wait_for_its_turn_while_its_neighbours_get_deltas() -> None:
+    world = World()
+    *others, last = world.add_site(8)
+    for edge in others:
+        edge.filter = lambda to, message: withhold(to, message) if to is last else message
+    world.put(b"k", b"v")
+    world.run_until(lambda: last.value(b"k") == b"v", 5)
+
+
+def test_write_of_a_client_does_not_wait_for_the_next_round_of_dials() -> None:
+    world = World()
+    *_, last = world.add_site(8, is_writable=True)
+    world.member.stop()
+    world.run_until(lambda: bool(last.machine.links.failure), 30)
+    world.member.is_up = True
+    request = last.write(Put(MENU, b"k", b"v"))
+    world.run_until(lambda: request in last.replies, 2)
+    assert last.outcome(request).ending is Ending.ACKED
+
+
 def test_neighbours_wait_for_a_relay_that_is_receiving_a_value() -> None:
     world = World()
     root, edge = world.add_site(2)
@@ -102,6 +146,28 @@ def test_relay_that_only_claims_to_be_receiving_is_believed_once() -> None:
             root.send(root.link_to(edge), Busy(5_000))
             world.run(1)
         assert edge.value(key) == listed
+
+
+def test_relay_that_has_stalled_deltas_gains_no_time_for_a_chunk() -> None:
+    world = World()
+    root, edge = world.add_site(2)
+
+    def lie(seconds: int) -> None:
+        for _ in range(seconds):
+            root.send(root.link_to(edge), Busy(5_000))
+            world.run(1)
+
+    root.filter = withhold
+    world.member.filter = lambda to, message: withhold(to, message) if to is edge else message
+    lie(SLOW_RELAY_NS // SECOND + 3)
+    assert edge.noticed("upstream_silent")
+    root.filter = without(Slice)
+    lie(3)
+    assert edge.upstream == root.name
+    world.member.filter = lambda _, message: message
+    listed = world.put_large(b"k", CHUNK)
+    lie(15)
+    assert edge.value(b"k") == listed
 
 
 def test_edge_returns_to_its_relay_if_the_member_is_slow_too() -> None:

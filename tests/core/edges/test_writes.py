@@ -1,5 +1,7 @@
 """Writes and waiting reads through an edge, and what a member checks."""
 
+from unittest import mock
+
 import pytest
 from msgspec import structs
 
@@ -16,6 +18,7 @@ from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import Permission, decode_token, hash_token, namespace_key
 from kvp2p.core.edges import events
 from kvp2p.core.edges.messages import (
+    EdgeMessage,
     EdgeProof,
     More,
     Push,
@@ -257,6 +260,48 @@ def test_uploads_end_with_their_link() -> None:
     world.run(0.1)
     assert len(world.member.ended_uploads) == 1
     assert not edge.got(WriteResponse)
+
+
+def test_chunk_that_waits_for_a_link_is_not_sent_after_its_upload_has_ended() -> None:
+    world = World()
+    _, edge = world.add_site(2, is_writable=True)
+    (ended,) = upload(edge, [b"ended"])
+    edge.handle(StageChunk(other := next(world.numbers), 8, chunk_id(b"other"), b"other"))
+    write = edge.write(PUT)
+    edge.handle(EndUpload(7))
+    assert [edge.outcome(request).code for request in (other, write)] == ["", ""]
+    assert [chunk.upload for chunk in world.member.got(UploadChunk)] == [8]
+    assert edge.outcome(ended).ending is Ending.REFUSED
+
+
+def test_upload_ends_at_its_member_after_the_writes_have_moved_to_another_member() -> None:
+    world = World(member_count=3)
+    edge = world.add_edge("till", is_writable=True)
+    world.run(100)
+    assert edge.outcome(upload(edge, [b"chunk"])[0]).ending is Ending.ACKED
+    (first,) = (member for member in world.members if member.got(UploadChunk))
+    stalled = edge.link_to(first)
+    held: list[EdgeMessage] = []
+    deliver = edge.deliver
+
+    def hold_back(number: int, message: EdgeMessage) -> None:
+        if number == stalled:
+            held.append(message)
+        elif not isinstance(message, Push):
+            deliver(number, message)
+
+    with mock.patch.object(edge, "deliver", hold_back):
+        for _ in range(35):
+            edge.write(PUT)
+            world.run(0.1)
+    assert any(member.got(WriteRequest) for member in world.members if member is not first)
+    for message in held:
+        edge.deliver(stalled, message)
+    world.run(0.5)
+    edge.handle(EndUpload(7))
+    world.run(1)
+    assert edge.link_to(first) == stalled
+    assert len(first.ended_uploads) == 1
 
 
 def test_waiting_requests_are_limited_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,8 @@
 Decides
 1. An edge has one *upstream*: the last link that was the first to bring a new delta after a Graft.
    It prunes all others.
-2. Without news or arriving bytes for STALE_NS, it grafts all neighbours, and soon also a member.
+2. Without news or arriving bytes for STALE_NS, it grafts all neighbours, and in its turn also a
+   member. It waits longer while a message is arriving slowly.
 3. It tries another neighbour that has announced a position which the upstream does not bring, or a
    better route: a root with a smaller name, or fewer hops. So the trees of a site merge into one.
 Keeps true
@@ -22,9 +23,9 @@ from typing import Final
 from msgspec import structs
 
 from kvp2p.core.data.row import check_row
-from kvp2p.core.edges.connection import HEARTBEAT_NS, MS
+from kvp2p.core.edges.connection import HEARTBEAT_NS, MS, NEVER
 from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
-from kvp2p.core.edges.edge.links import Links
+from kvp2p.core.edges.edge.links import TURN_NS, Links
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS, EdgeLink, EdgeState, Route
 from kvp2p.core.edges.edge.store import DeltaBatch
 from kvp2p.core.edges.events import Transmit
@@ -50,6 +51,7 @@ from kvp2p.core.limits import (
 
 STALE_NS: Final = HEARTBEAT_NS + 500 * MS
 # The following values are guesses.
+_SLOW_STALE_NS: Final = 10_000 * MS  # STALE_NS while a message is arriving slowly
 _AHEAD_NS: Final = 300 * MS  # how long the upstream may take to bring an announced position
 _ANNOUNCE_NS: Final = 250 * MS
 _IDLE_ANNOUNCE_NS: Final = 60_000 * MS
@@ -105,12 +107,14 @@ class Tree:
             self._clock_ms = self._trial_clock_ms = self.head_current_ms = 0
             self._heartbeat = b""
         upstream = state.upstream
-        if upstream is not None and state.is_due(
-            state.patience_ends(upstream, self._heard_ns, STALE_NS)
-        ):
+        if upstream is not None and self._is_silent(upstream):
             state.notice("upstream_silent", upstream=upstream.name)
             state.upstream, self._former = None, "" if upstream.is_member else upstream.name
             upstream.needs_graft = not upstream.is_member  # its answer shows that the link lives
+            if state.is_slow(upstream) and not upstream.is_member:
+                # No delta takes so long. The next relay must not gain as much time with this lie.
+                for link in state.open_links(to_members=False):
+                    link.has_stalled = True
         if self._is_paused():
             self._heard_ns = state.now_ns
         elif state.upstream is None:
@@ -118,6 +122,13 @@ class Tree:
         else:
             self._try_others(state.upstream)
         self._announce()
+
+    def _is_silent(self, upstream: EdgeLink) -> bool:
+        # On a thin line, a few packets of other connections cause a pause of seconds.
+        state = self.state
+        pause_ends_ns = min(upstream.slow_ns + _SLOW_STALE_NS, self._heard_ns + SLOW_RELAY_NS)
+        ends_ns = state.patience_ends(upstream, self._heard_ns, STALE_NS)
+        return state.is_due(max(ends_ns, pause_ends_ns))
 
     def _is_paused(self) -> bool:
         state = self.state
@@ -132,15 +143,19 @@ class Tree:
         state = self.state
         if self._member_at_ns is None:
             # The other edges wait, so that usually only one of a site asks a member.
-            is_first = self._was_root or not state.enrolment.neighbours
-            spread_ns = self.links.dial_ns * 7 // 4
-            wait_ns = 0 if is_first else 200 * MS + int(spread_ns * state.random.random())
+            wait_ns = self.links.dial_ns if state.enrolment.neighbours else 0
             self._member_at_ns = state.now_ns + wait_ns
-        may_ask_member = state.is_due(self._member_at_ns)
+        may_ask_member = self._was_root or self._is_turn(self._member_at_ns)
+        state.is_member_urgent |= self._was_root  # it may be the only edge with an uplink
         state.needs_member = state.needs_member or may_ask_member
         for link in state.links.values():
             if link.is_open and (may_ask_member or not link.is_member) and self._may_graft(link):
                 self._graft(link)
+
+    def _is_turn(self, first_turn_ns: int) -> bool:
+        # While a neighbour gets deltas, the uplink works, and the others do not dial.
+        alone_ns = max(first_turn_ns, self.state.site_fed_ns()) + TURN_NS
+        return self.state.is_due(min(first_turn_ns + self.links.turn_wait_ns, alone_ns))
 
     def _may_graft(self, link: EdgeLink) -> bool:
         state = self.state
@@ -273,6 +288,7 @@ class Tree:
         state = self.state
         link.allowance.spend(1, state.now_ns)
         link.route = None if announce.root is None else (announce.root, announce.hops)
+        link.unrouted_ns = NEVER if link.route is None else min(link.unrouted_ns, state.now_ns)
         if link.shown <= state.head:
             link.shown = announce.position
             link.shown_ns = state.now_ns

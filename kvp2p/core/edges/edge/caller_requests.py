@@ -131,8 +131,15 @@ class CallerRequests:
             )
 
     def on_upload_end(self, upload: int) -> None:
-        if self._link is not None and self._link.number in self.state.links:
-            self.state.send(self._link, UploadEnd(upload))
+        """Drop the unsent chunks of an upload, and let the members release the others."""
+        for request, passed in list(self._passed.items()):
+            event = passed.event
+            if passed.link is None and isinstance(event, StageChunk) and event.upload == upload:
+                # At the member, this chunk would begin an upload that never ends.
+                self._end(request, not_applied("unavailable", "the upload has ended"))
+        # The writes may have moved to another link since a chunk was sent.
+        for link in self.state.open_links(to_members=True):
+            self.state.send(link, UploadEnd(upload))
 
     def _has_room(self, request: int) -> bool:
         if len(self._passed) + len(self._waiting) < EDGE_WRITES_MAX:
@@ -193,6 +200,7 @@ class CallerRequests:
     def _pass_on(self) -> None:
         state = self.state
         self.links.keep_member()
+        state.is_member_urgent = True
         member = state.member_link()
         if not self._is_alive(self._link):
             self._link = member
@@ -288,6 +296,7 @@ class CallerRequests:
         # Ask a member: for a version of another stream, the head only moves with a heartbeat.
         # On a slow line, its answer would be a copy of a delta that is on its way.
         may_pull = state.is_following and not state.is_slow(state.upstream)
+        state.is_member_urgent |= needs_pull and may_pull
         if needs_pull and may_pull and (link := state.member_link()) is not None:
             self.links.keep_member()
             if state.is_due(self._pulled_ns + _PULL_NS):

@@ -3,6 +3,9 @@
 Decides
 * An edge dials a member only while it needs one. It tries the members in a random order, and then
   tunnels through other edges.
+* The edges of a site often need a member at the same moment, and their handshakes could fill a thin
+  uplink for minutes. So they dial in turns of a second, in the order of their names. An edge whose
+  client waits dials at once, and so does a root that has lost its member.
 * The root of a site also dials some other members once. It moves to one that answers sooner.
 * It links to its first neighbour that answers in the order of names, and to a random one. So the
   links of a site form a ring with shortcuts.
@@ -61,6 +64,7 @@ from kvp2p.core.places import Places
 from kvp2p.version import EDGE_PROTOCOLS
 
 # All of these are guesses.
+TURN_NS: Final = 1_000 * MS  # so that a handshake and its renewal can cross 32 kbit/s
 _RENEWAL_NS: Final = 3_600_000 * MS
 _OPEN_RENEWAL_NS: Final = 600_000 * MS  # on an open link, whose clock reading must stay fresh
 _USELESS_READING_MS: Final = 4_000  # a write would have almost no time left
@@ -68,6 +72,7 @@ _EARLY_RENEWAL_NS: Final = 10_000 * MS  # a hint causes a renewal at most this o
 _SLOW_RENEWAL_NS: Final = 30_000 * MS  # after a slow answer, which makes the lag look too large
 _NEXT_DIAL_NS: Final = 400 * MS  # then dial the next member too, as RFC 8305 does with addresses
 _SLOW_DIAL_NS: Final = 3_000 * MS  # the same on a slow line, which more handshakes would fill
+_STEADY_NS: Final = 30_000 * MS  # an uplink that has brought deltas for so long is not blocked
 _BACKOFF_NS_MAX: Final = 5_000 * MS
 _NEIGHBOUR_BACKOFF_NS_MAX: Final = 30_000 * MS
 _NEIGHBOUR_DIAL_NS: Final = 3_000 * MS
@@ -128,14 +133,14 @@ class Links:
         self._dials = 0
         self._opening_ns = 0  # how long the last dial to a member has taken
         self._attempts = 0
-        self._dial_at_ns = 0
+        self._dial_at_ns = self._next_round_ns = 0
         self._member_used_ns = -NEVER
         self._renewed_ns = -NEVER
         self._slow_renewal_ns = _SLOW_RENEWAL_NS
         # After a power cut all edges start at once. Those with a certificate can wait a little.
-        self._renew_at_ns = state.now_ns + (
-            int(state.random.random() * 2_000 * MS) if state.certificate else 0
-        )
+        self._renew_at_ns = state.now_ns
+        if state.certificate:
+            self._renew_at_ns += int((self._rank() + 2 * state.random.random()) * TURN_NS)
         self._revoked: dict[str, Version] = {}
         self._void_before = VERSION_ZERO
         self._signed_ms = state.current_ms  # the latest clock that a member has signed
@@ -163,6 +168,16 @@ class Links:
         if self.state.is_slow(self.state.upstream):
             return _SLOW_DIAL_NS
         return min(max(self._opening_ns, _NEXT_DIAL_NS), _SLOW_DIAL_NS)
+
+    @property
+    def turn_wait_ns(self) -> int:
+        """How long this edge waits for those with smaller names. It is 0 if none answers."""
+        state = self.state
+        is_first = all(link.name > state.name for link in state.answering_neighbours())
+        return 0 if is_first else self._rank() * TURN_NS
+
+    def _rank(self) -> int:
+        return sum(known.name < self.state.name for known in self.state.enrolment.neighbours)
 
     def is_claimed(self, url: str) -> bool:
         """Return whether only another edge has named a URL, and no member or setting [E9]."""
@@ -236,6 +251,8 @@ class Links:
         dials_max = 1 if state.is_slow(state.upstream) else _DIALS_MAX
         if len(links) >= dials_max or not state.is_due(self._dial_at_ns):
             return
+        if not (state.is_member_urgent or state.is_due(self._next_round_ns)):
+            return
         busy = {Way(link.url, link.is_tunnel) for link in links}
         way = next((way for way in self.ways if way not in busy), self.ways[0])
         answering = [link for link in links if link.tls_key and not link.is_open]
@@ -251,6 +268,7 @@ class Links:
         self.ways.append(way)
         self._dial("", way.url, is_member=True, is_tunnel=way.is_tunnel)
         self._attempts += 1
+        self._next_round_ns = state.now_ns + self._round_ns()
         # An edge with neighbours waits longer: it is enough that one of them gets through.
         longest_ns = _BACKOFF_NS_MAX * (1 + len(state.open_links(to_members=False)))
         doublings = min(max(0, self._attempts - 3), 10)
@@ -258,6 +276,15 @@ class Links:
         wait_ns = state.jitter(wait_ns) if doublings else wait_ns
         self._dial_at_ns = state.now_ns + max(wait_ns, self.dial_ns)
         state.is_due(self._dial_at_ns)
+
+    def _round_ns(self) -> int:
+        """Return how long this edge leaves the uplink to the others after a dial."""
+        state = self.state
+        if self.turn_wait_ns == 0:
+            return 0
+        if state.now_ns > state.site_fed_ns() + _STEADY_NS and not state.is_slow(state.upstream):
+            return _SLOW_DIAL_NS
+        return TURN_NS * (1 + len(state.enrolment.neighbours))
 
     def _is_other_member_due(self, opened: list[EdgeLink]) -> bool:
         """Return whether the open links to members bring no deltas, although they were asked to."""
@@ -429,7 +456,7 @@ class Links:
     def renew_early(self) -> None:
         """Ask a member soon, because something suggests that the certificate is out of date."""
         state = self.state
-        soon_ns = max(state.now_ns, self._renewed_ns + _EARLY_RENEWAL_NS)
+        soon_ns = max(state.now_ns + self.turn_wait_ns, self._renewed_ns + _EARLY_RENEWAL_NS)
         self._renew_at_ns = min(self._renew_at_ns, soon_ns + state.jitter(1_000 * MS))
 
     # --- the handshake
@@ -644,7 +671,7 @@ class Links:
                 state.epoch = epoch
         self._enrol(link, renewal)
         self._failures = ["", ""]
-        self._renewed_ns = state.now_ns
+        self._renewed_ns = self._next_round_ns = state.now_ns
         # Each renewal brings a member a report. So the cluster does not forget this edge, even if a
         # relay drops its reports.
         renewal_ns = min(_RENEWAL_NS, renewal.forget_after_s * 1_000 * MS or NEVER)

@@ -157,7 +157,7 @@ class EdgeMachine:
     def _advance(self) -> None:
         state = self.state
         state.wake_at_ns = NEVER
-        state.needs_member = False
+        state.needs_member = state.is_member_urgent = False
         if not state.storing:
             self._on_all_stored()
         signer = (state.enrolment.key, state.stream, state.epoch.id)
@@ -219,6 +219,7 @@ class EdgeMachine:
             ):
                 state.disk_full_reason = ""
                 state.notice("caught_up_after_full_disk")
+                state.store_enrolment()  # the full disk may have refused the last one
 
     def _convert(self) -> None:
         """Apply the setting `cached_namespaces` to the store, one batch at a time."""

@@ -59,7 +59,7 @@ class EdgeLink:
     progress_ns: int = -NEVER  # when bytes of an incomplete message have last arrived
     slow_ns: int = -NEVER  # the same, for a message that has taken long
     opening_ns: int = 0  # how long the dial has taken
-    has_stalled: bool = False  # as the upstream, it has brought nothing for SLOW_RELAY_NS
+    has_stalled: bool = False  # it, or another upstream, has brought nothing for SLOW_RELAY_NS
     is_race: bool = False  # it was dialled only to find a member that is nearer than the upstream
     answer_due_ns: int = NEVER  # the link is closed unless a message arrives before
     # Of a member: a reading of its monotonic clock, and this edge's clock when it had arrived.
@@ -76,6 +76,7 @@ class EdgeLink:
     subscribed_at: Version | None = None
     wanted_part: PartRequest | None = None
     route: Route | None = None
+    unrouted_ns: int = -NEVER  # until when it has announced that it has no route
     shown: Version = VERSION_ZERO
     shown_ns: int = 0
 
@@ -120,6 +121,7 @@ class EdgeState:
         self.links: dict[LinkId, EdgeLink] = {}
         self.upstream: EdgeLink | None = None
         self.needs_member = False  # set by each part that needs a link to a member
+        self.is_member_urgent = False  # the same, if it cannot wait for the turn of this edge
         self.store = summary.state
         self.epoch = summary.state.epoch
         self.head = summary.state.head
@@ -269,6 +271,15 @@ class EdgeState:
     def is_slow(self, link: EdgeLink | None) -> bool:
         """Return whether a message has lately taken long on a link, or on the way to it."""
         return link is not None and self.now_ns < link.slow_ns + _SLOW_FOR_NS
+
+    def answering_neighbours(self) -> list[EdgeLink]:
+        """Return the open links to neighbours that owe no answer."""
+        return [link for link in self.open_links(to_members=False) if link.answer_due_ns == NEVER]
+
+    def site_fed_ns(self) -> int:
+        """Return since when some neighbour has been getting deltas, by its own word, or NEVER."""
+        fed = [link for link in self.answering_neighbours() if link.route is not None]
+        return min((link.unrouted_ns for link in fed), default=NEVER)
 
     def open_links(self, *, to_members: bool) -> list[EdgeLink]:
         return [

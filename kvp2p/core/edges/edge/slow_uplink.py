@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvp2p.core.edges.connection import MS, NEVER
-from kvp2p.core.edges.edge.links import Links
+from kvp2p.core.edges.edge.links import TURN_NS, Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import Transmit
 from kvp2p.core.edges.messages import Busy
@@ -20,7 +20,6 @@ from kvp2p.core.edges.messages import Busy
 # All of these are guesses.
 _SLOW_MS: Final = 250  # a slice takes longer below 2 Mbit/s
 _BUSY_NS: Final = 500 * MS  # between two `Busy`
-_HANDSHAKE_TURN_NS: Final = 1_000 * MS  # so the edges of a site do not dial at the same time
 
 
 class SlowUplink:
@@ -56,7 +55,6 @@ class SlowUplink:
             self._dial_at_ns = NEVER
             return
         if self._dial_at_ns == NEVER:
-            turn = 1 + len(state.enrolment.neighbours) * state.random.random()
-            self._dial_at_ns = state.now_ns + int(turn * _HANDSHAKE_TURN_NS)
+            self._dial_at_ns = state.now_ns + TURN_NS + self.links.turn_wait_ns
         if may_write and state.is_due(self._dial_at_ns):
             self.links.keep_member_alive()

@@ -135,7 +135,8 @@ class MissFetcher:
         state = self.state
         for fetch in list(self._fetches.values()):
             self._review(fetch)
-            state.needs_member = state.needs_member or fetch.needs_member
+            if fetch.needs_member:
+                state.needs_member = state.is_member_urgent = True
         waiting = deque(self._fetches.values())
         while waiting:
             fetch = waiting.popleft()

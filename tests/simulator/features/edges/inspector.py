@@ -351,16 +351,15 @@ class Inspector:
         """Return how far the cluster's clock has jumped ahead since the edge has learned it.
 
         It jumps when a member with a later clock is elected. `explanation/nodes.md` names this
-        exception, and that of a small step back.
+        exception, and that of a small step back. Both outlast a restart of the edge.
         """
         cluster, clock = self.mesh.cluster, edge.machine.state.clock
         if not self._clock_offsets_ms:
             return 0
         least_ms, greatest_ms = min(self._clock_offsets_ms), max(self._clock_offsets_ms)
-        if not clock.is_known:
-            return min(greatest_ms - least_ms, _UNNOTICED_STEP_MS)
         known_ms = clock.earliest_ms() - EPOCH_MS - cluster.schedule.now_ns // MS
-        return max(0, greatest_ms - max(least_ms, known_ms))
+        step_back_ms = 0 if clock.is_known else min(greatest_ms - least_ms, _UNNOTICED_STEP_MS)
+        return max(step_back_ms, greatest_ms - max(least_ms, known_ms))
 
 
 def _rows_in(message: messages.EdgeMessage) -> Iterable[KeyedRow]:
