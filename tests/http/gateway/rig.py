@@ -213,7 +213,8 @@ class FakeNode:
         self.staged: list[LocalStageChunk] = []
         self.uploads: dict[int, list[ChunkId]] = {}  # the chunks of each open upload
         self.ended_uploads: list[int] = []
-        self.reports: list[Report] = []
+        # Only the last one: all would grow with the time, in tests that measure memory.
+        self.reports: deque[Report] = deque(maxlen=1)
         self.hello: Hello | None = None
         self._streams: list[trio.SocketStream] = []
         self._sending = trio.Lock()  # tests and `_serve` both send

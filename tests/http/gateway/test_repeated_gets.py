@@ -31,12 +31,14 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.system_rows import Ancestor, Permission
 from kvp2p.core.errors import ValueUnavailable
 from kvp2p.core.ids import EpochId, NamespaceId, Stamp, make_version
+from kvp2p.http.gateway import server
 from kvp2p.http.gateway.connection import connection, repeated_get
 from kvp2p.http.gateway.connection.slow_requests import SlowQueue
 from kvp2p.http.gateway.native.get import GetHandler
 from kvp2p.http.gateway.request.exchange import Exchange, Route
 from kvp2p.http.gateway.request.routes import resolve, resolve_without_token
 from kvp2p.http.gateway.response import values
+from kvp2p.http.gateway.response.responses import refresh_heads
 from kvp2p.http.gateway.server import Gateway
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.audit.settings import AuditSettings
@@ -120,9 +122,7 @@ class Side:
         if reply.headers.get("connection") == "close":
             await trio.aclose_forcefully(self.wires[number].stream)
             self.wires[number] = self.connect(number)
-        # The clock of the machine decides these two.
-        headers = {**reply.headers, "date": "", "kv-lag": ""}
-        return Reply(reply.status, reply.reason, headers, reply.body)
+        return reply
 
     def close(self) -> None:
         for wire in self.wires:
@@ -248,6 +248,7 @@ class World:
         for side in self.sides:
             node = side.gateway.context.node
             node.readiness = structs.replace(node.readiness, behind_since_ms=since_ms)
+        refresh_heads(3_600 if since_ms else 0)
 
     def change(self) -> None:
         random = self.random
@@ -269,6 +270,11 @@ class World:
 async def two_gateways(directory: Path, seed: int, logged: str) -> AsyncIterator[World]:
     """Yield a world whose second side has only the general path."""
     async with AsyncExitStack() as stack:
+        # A tick between the two answers to a request could add KV-Lag to only one of them. Its
+        # bytes count for the rate of a token. So only `change_lag` changes the heads.
+        stack.enter_context(patch.object(server, "refresh_heads"))
+        refresh_heads()
+        stack.callback(refresh_heads)
         world = World(Random(seed), Writer(stack.enter_context(make_store(directory))))
         replica = stack.enter_context(Replica(directory))
         nursery = await stack.enter_async_context(trio.open_nursery())
