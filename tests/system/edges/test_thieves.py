@@ -214,6 +214,9 @@ def test_thief_of_a_master_key_cannot_open_the_disk(cluster: EdgeCluster, tmp_pa
         path.write_text(secrets.token_hex(32))
     run(cluster, f"encrypt --dir {directory} --master-key file:{stolen}")
     follow(cluster, "a master key", DIR=directory, NEW=f"file:{new}")
+    cluster.member.stop()  # until a restart, its processes may read the new file at any time
+    cluster.member.start()
+    cluster.member.wait_until_ready()
     own = new.read_text()
     new.write_text(stolen.read_text())
     with pytest.raises(KvError, match="master key"), Replica(directory) as replica:
