@@ -83,12 +83,16 @@ def _is_majority(nodes: AbstractSet[str], voters: Sequence[str]) -> bool:
     return 2 * sum(voter in nodes for voter in voters) > len(voters)
 
 
-def _has_new_fault(before: Health, health: Health) -> bool:
+def _has_new_fault(before: Health, health: Health, majority: Sequence[str] = ()) -> bool:
     """Return whether a fault has struck a voter, or a link between two voters.
 
-    A voter that was far behind has not helped with the writes, so its faults excuse nothing.
+    A voter that was far behind has not helped with the writes, so its faults excuse nothing. They
+    do count if the `majority` that must acknowledge the writes is too small without such voters.
     """
-    voters = set[str]().union(*before.voters, *health.voters) - set(before.far_behind)
+    unneeded = set(before.far_behind)
+    if not all(_is_majority(set(majority) - unneeded, voters) for voters in before.voters):
+        unneeded -= set(majority)
+    voters = set[str]().union(*before.voters, *health.voters) - unneeded
     nodes = ({*health.down} - {*before.down}) | ({*health.troubled} - {*before.troubled})
     links = {*health.cut_links} - {*before.cut_links}
     links |= {*health.poor_links} - {*before.poor_links}
@@ -111,7 +115,7 @@ def check_writes_go_on(history: Sequence[Record]) -> Iterator[Violation]:
         writes.note(record)
         if not isinstance(record, Health):
             continue
-        if not majority or not record.voters or _has_new_fault(before, record):
+        if not majority or not record.voters or _has_new_fault(before, record, majority):
             majority = healthy_majority(record)
             owed_since_ns = record.at_ns
         majority = healthy_majority(record) or majority

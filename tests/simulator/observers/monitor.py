@@ -110,6 +110,7 @@ class Monitor:
         self._syncs: dict[Host, int] = {}
         self._acked = 0
         self._majority: tuple[str, ...] = ()
+        self._far_behind: tuple[str, ...] = ()
 
     def start(self) -> None:
         """Begin to look."""
@@ -128,6 +129,7 @@ class Monitor:
         health = self._health()
         running = [host for host in cluster.alive() if host.machine and not host.is_paused]
         self._record_short_runs(health)
+        self._far_behind = health.far_behind
         cluster.history.append(health)
         self._majority = healthy_majority(health) or self._majority
         if running and self._looks % 2:
@@ -144,6 +146,7 @@ class Monitor:
         """Record the nodes that are down, but have worked since the last look.
 
         They may have acked, so their fault does not continue one that the last look has found.
+        A node that is only now far behind may have lost its disk after its ack.
         """
         looked_ns = health.at_ns - LOOK_MS * MS
         ran = [
@@ -153,7 +156,11 @@ class Monitor:
         ]
         if ran:
             down = tuple(name for name in health.down if name not in ran)
-            between = replace(health, down=down, troubled=(*health.troubled, *ran))
+            far_behind = tuple(
+                name for name in health.far_behind if name not in ran or name in self._far_behind
+            )
+            troubled = (*health.troubled, *ran)
+            between = replace(health, down=down, troubled=troubled, far_behind=far_behind)
             self._cluster.history.append(between)
 
     def _health(self) -> Health:

@@ -16,6 +16,8 @@ THREE = ("n1", "n2", "n3")
 HEALTHY = Health(0, (THREE,))
 TWO_BEHIND = replace(HEALTHY, behind=("n2", "n3"))
 POOR_LINK = replace(HEALTHY, poor_links=(("n1", "n2"),))
+SLOW_LEADER = replace(HEALTHY, poor_links=(("n1", "n3"), ("n2", "n3")))
+FALLEN_BEHIND = replace(SLOW_LEADER, behind=("n2",), far_behind=("n2",))
 WELL = StatusShown(0, THREE, is_well=True)
 PROMISE = replace(WELL, voters=THREE, survives=1)
 
@@ -41,6 +43,18 @@ BAD: list[tuple[Checker, str, list[Record]]] = [
         check_writes_go_on,
         "n1, n3 had been",
         FAILING + each_second(replace(POOR_LINK, new_stalls=(("n1", "n4"),))),
+    ),
+    (check_writes_go_on, "n1, n2 had been", [*FAILING, SLOW_LEADER, *each_second(FALLEN_BEHIND)]),
+    # The loss of a voter that is far behind excuses nothing if the others are a majority.
+    (
+        check_writes_go_on,
+        "n1, n2, n3 had been",
+        [
+            *FAILING,
+            HEALTHY,
+            *each_second(replace(TWO_BEHIND, far_behind=("n3",)), last=3),
+            *each_second(replace(TWO_BEHIND, far_behind=("n3",), down=("n3",)), first=4),
+        ],
     ),
     # The cluster itself has chosen voters that are behind.
     (
@@ -87,6 +101,13 @@ HARMLESS: list[list[Record]] = [
     FAILING + each_second(TWO_BEHIND) + each_second(replace(WELL, is_well=False)),
     [*FAILING, HEALTHY, *each_second(replace(HEALTHY, down=("n2", "n3")))],
     FAILING + each_second(replace(HEALTHY, down=("n3",), poor_links=(("n1", "n2"),))),
+    # The only majority has fallen behind a slow leader, and then a cut parts it.
+    [
+        *FAILING,
+        SLOW_LEADER,
+        *each_second(FALLEN_BEHIND, last=3),
+        *each_second(replace(FALLEN_BEHIND, cut_links=(("n1", "n2"),)), first=4),
+    ],
     # After a new fault, the cluster has its time again.
     FAILING + each_second(HEALTHY, last=5) + each_second(replace(HEALTHY, down=("n3",)), first=6),
     FAILING
