@@ -51,7 +51,7 @@ class Administrator:
             self._preferred = None
         elif self._looks_to_rejoin:
             self._looks_to_rejoin -= 1
-        elif leaders:
+        elif leaders and not cluster.has_unnoticed_fork():
             self._rejoin(leaders)
 
     def _rejoin(self, leaders: list[Host]) -> None:

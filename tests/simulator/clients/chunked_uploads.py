@@ -31,7 +31,9 @@ def is_chunked(operation: Operation) -> bool:
     return isinstance(operation, Put) and operation.is_chunked
 
 
-def split_in_chunks(operation: Operation) -> tuple[Operation, list[tuple[ChunkId, bytes]]]:
+def split_in_chunks(
+    operation: Operation, chunk_bytes: int = CHUNK_BYTES
+) -> tuple[Operation, list[tuple[ChunkId, bytes]]]:
     """Split the value of an operation. Return the operation with a list of chunks as its value, and
     the chunks themselves.
 
@@ -40,8 +42,8 @@ def split_in_chunks(operation: Operation) -> tuple[Operation, list[tuple[ChunkId
     if not isinstance(operation, Put) or not operation.is_chunked:
         return operation, []
     value = operation.value
-    is_huge = len(value) > limits.CHUNKS_PER_VALUE_MAX * CHUNK_BYTES
-    size = limits.CHUNK_BYTES if is_huge else CHUNK_BYTES
+    is_huge = len(value) > limits.CHUNKS_PER_VALUE_MAX * chunk_bytes
+    size = limits.CHUNK_BYTES if is_huge else chunk_bytes
     contents = [value[at : at + size] for at in range(0, len(value), size)]
     chunks = [(chunk_id(content), content) for content in contents]
     body = encode_chunk_list(ChunkList(len(value), size, tuple(chunk for chunk, _ in chunks)))
@@ -61,6 +63,7 @@ class Upload:
         on_outcome: Callable[[Outcome | None], None],
         gives_up_after: int | None,
         upload_ms_max: int = UPLOAD_MS_MAX,
+        chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
         """Start to send the chunks.
 
@@ -75,7 +78,7 @@ class Upload:
         self._on_chunk = on_chunk
         self._write = write
         self._on_outcome = on_outcome
-        split = [split_in_chunks(operation) for operation in operations]
+        split = [split_in_chunks(operation, chunk_bytes) for operation in operations]
         self._operations = tuple(operation for operation, _ in split)
         self._chunks = [chunk for _, chunks in split for chunk in chunks]
         self._sent = 0

@@ -201,6 +201,8 @@ class Nemesis:
         may lose its disk only if another disk has all its data.
         """
         cluster = self.cluster
+        if cluster.has_unnoticed_fork():
+            return False  # the new disk would get a snapshot, and no log that shows the fork
         others = self._others_of_epoch(victim)
         whole = {
             VoterId(host.node, disk) for host in others if (disk := _disk_of(host)) is not None

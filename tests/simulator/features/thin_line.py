@@ -20,6 +20,7 @@ from typing import Final
 from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
 from kvp2p.core.data.row import Kind, encode_row, row_chunks, row_version
 from kvp2p.core.ids import DISK_BYTES, SYSTEM_NAMESPACE, DiskId, NamespaceId
+from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.member.events import RepairStore
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, ChunkBatch
 from kvp2p.core.state.serving.pulls import sent_bytes
@@ -87,6 +88,10 @@ class ThinLine(Feature):
             self._chunk_bytes[host] += sum(len(content) for _, content in batch.contents)
 
     def start(self) -> None:
+        if self.transfer == "snapshot":
+            # It has the values of the clients. A round trip fetches six chunks, so the small chunks
+            # of other runs could not fill the line.
+            self.cluster.chunk_bytes = CHUNK_BYTES
         self.cluster.note(f"the line of {self._member.name} carries {self.rate} bytes a second")
         self.cluster.network.lines[self._member.node] = (self._up, self._down)
         self.cluster.schedule.after(_THIN_FAULTS_S_MAX * SECOND, self._speed_up)

@@ -10,6 +10,7 @@ from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.state.apply import mark_restored
 from kvp2p.store.tables import history
 from tests.simulator.checkers import check
+from tests.simulator.clients.administrator import Administrator
 from tests.simulator.clients.chunked_uploads import CHUNK_BYTES
 from tests.simulator.observers.store_inspection import chunk_states
 from tests.simulator.planted_bugs.forwarding_bugs import DeadlineFromArrival
@@ -183,6 +184,28 @@ def test_leader_with_an_older_disk_repeats_no_version() -> None:
         sim.cluster.read(sim.node(3), NAMESPACE, b"key").content
         == sim.cluster.read(leader, NAMESPACE, b"key").content
     )
+
+
+def test_no_member_rejoins_before_all_have_met_a_leader_with_an_older_disk() -> None:
+    sim = SimulatedCluster()
+    leader, near, away = sim.cluster.hosts
+    backup = leader.disk.store.copy()
+    assert sim.put(leader, b"key", b"written after the backup") is Ending.ACKED
+    sim.run(1)
+    sim.cluster.crash(leader)
+    sim.cluster.roll_back(leader, backup)
+    sim.connect_only([near, away])
+    leader.start()
+    sim.until(lambda: sim.put(leader, b"other", b"of the second log") is Ending.ACKED)
+    Administrator(sim.cluster, Random(1)).start()
+    sim.connect_only([leader, near])
+    sim.run(30)
+    # After a rejoin, `near` would have no log that shows the fork to `away`.
+    sim.connect_only([leader, near], [near, away])
+    sim.run(30)
+    sim.connect_only([leader, near, away])
+    sim.run(60)
+    assert [b"key" in sim.journal_keys(host) for host in (near, away)] == [True, True]
 
 
 def test_restored_leader_leads_only_after_it_has_caught_up() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.simulator.features import thin_line
@@ -32,6 +34,14 @@ def test_transfer_of_a_voter_ends_at_32_kbits(
 ) -> None:
     monkeypatch.setattr(thin_line, "RATES", (4_000,))
     assert_ends(Simulation(1, plan=VOTERS, part=WITHOUT_CLIENTS), transfer)
+
+
+def test_snapshot_with_many_large_values_of_clients_ends_at_512_kbits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(thin_line, "RATES", (64_000,))
+    plan = replace(OFFICE, workload=replace(OFFICE.workload, chunked_share=1.0, keys=100))
+    assert_ends(Simulation(1, plan=plan), "snapshot")
 
 
 def test_real_links_carry_entries_and_a_snapshot_at_128_kbits(

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.messages import Member
@@ -40,7 +41,13 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.store_port import Identity
 from kvp2p.core.state.system_state import voters_in, voters_of
-from tests.simulator.clients.chunked_uploads import PART_BYTES, UPLOAD_MS_MAX, Upload, is_chunked
+from tests.simulator.clients.chunked_uploads import (
+    CHUNK_BYTES,
+    PART_BYTES,
+    UPLOAD_MS_MAX,
+    Upload,
+    is_chunked,
+)
 from tests.simulator.clients.client_reads import AckedOperation, Readers
 from tests.simulator.history import Read, Record, Reunited, StoreState
 from tests.simulator.observers.recorder import Recorder, operation_versions
@@ -111,6 +118,7 @@ class Cluster:
         self.has_unknown_handover = False
         self._writes = 0
         self.open_writes = 0
+        self.chunk_bytes = CHUNK_BYTES  # of the large values that clients send to members
         self.last_chunk_ns = 0  # when a client last sent a chunk
         self._on_new_host: list[Callable[[Host], None]] = []
         self._seeds = seeds
@@ -269,7 +277,17 @@ class Cluster:
             self.last_chunk_ns = self.schedule.now_ns
 
         if has_chunks:
-            Upload(host, number, operations, on_chunk, write, ended, gives_up_after, upload_ms_max)
+            Upload(
+                host,
+                number,
+                operations,
+                on_chunk=on_chunk,
+                write=write,
+                on_outcome=ended,
+                gives_up_after=gives_up_after,
+                upload_ms_max=upload_ms_max,
+                chunk_bytes=self.chunk_bytes,
+            )
         else:
             write(operations, ended)
         return number
@@ -460,6 +478,19 @@ class Cluster:
     def has_one_epoch(self) -> bool:
         """Return whether all stores have the same epoch."""
         return len(set(map(self.epoch_of, self.hosts))) == 1
+
+    def has_unnoticed_fork(self) -> bool:
+        """Return whether two stores of one epoch have different logs, after `roll_back`."""
+        ledger = self.recorder.ledger
+        positions = []
+        for host in self.hosts:
+            with host.disk.store.read() as txn:
+                if txn.bootstrapped and ledger.may_branch(txn.epoch.id):
+                    positions.append((txn.epoch.id, txn.position))
+        return any(
+            epoch == next_epoch and not ledger.is_on_branch(position, next_position)
+            for (epoch, position), (next_epoch, next_position) in pairwise(sorted(positions))
+        )
 
     def voters_of(self, host: Host) -> tuple[VoterIds, ...]:
         """Return the sets of voters that a host's store, tail and process name."""

@@ -16,7 +16,14 @@ from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_expires_at
 from kvp2p.core.data.sites import SITE_PREFIX, Rights, SiteRow
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, with_stamp
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    NamespaceId,
+    Version,
+    version_epoch,
+    with_stamp,
+)
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
 from tests.simulator.world.host import Host
 
@@ -80,6 +87,7 @@ class CommittedLog:
         self.granted: dict[bytes, dict[Grant, Version]] = {}
         self.matched: dict[tuple[Grant, NamespaceId, bool], Version] = {}
         self.all_grants = all_grants
+        self._ends: set[Version] = set()  # the positions that no other one follows
         self._proposed: dict[Version, tuple[Version, KeyedRow | None, int]] = {}
         self.on_applied(first, None)
 
@@ -121,6 +129,7 @@ class CommittedLog:
 
     def _commit(self, position: Version, now_ns: int) -> None:
         after, written, purged_s = self._proposed[position]
+        self._ends = self._ends - {after} | {position}
         old = self.states[after]
         state = self.states[position] = State(
             after=after,
@@ -154,13 +163,33 @@ class CommittedLog:
 
         With `keys`, it must also have been allowed to get the keys of the namespace.
         """
+        granted = self.granted.get(public_key, {})
+        valid = {grant: self._valid_upto(public_key, last) for grant, last in granted.items()}
         limits = (
             min(last, self.matched.get((grant, namespace, keys), VERSION_ZERO))
             if namespace != SYSTEM_NAMESPACE
             else last
-            for grant, last in self.granted.get(public_key, {}).items()
+            for grant, last in valid.items()
         )
         return max(limits, default=VERSION_ZERO)
+
+    def _valid_upto(self, public_key: bytes, last: Version) -> Version:
+        """Return up to where a grant is valid, from the last position that has it.
+
+        If a disk was put back by hand, one epoch has two logs. A log that never had the edge cannot
+        revoke it. So a grant at the end of the other log is valid there, too.
+        """
+        if last not in self._ends:
+            return last
+        ends = (end for end in self._ends - {last} if version_epoch(end) == version_epoch(last))
+        return max([last, *(end for end in ends if not self._has_admitted(public_key, end))])
+
+    def _has_admitted(self, public_key: bytes, end: Version) -> bool:
+        return any(
+            edge.public_key == public_key
+            for _, state in self.between(VERSION_ZERO, end)
+            for edge in state.edges.values()
+        )
 
     def between(self, after: Version, upto: Version) -> list[tuple[Version, State]]:
         """Return the positions in (after, upto] of the branch that leads to `upto`, in order."""
