@@ -1,6 +1,6 @@
 """Ends a run: repairs all links, waits until the nodes are equal, and reads their stores.
 
-It also waits until the nodes have removed all deleted data.
+It also waits until the nodes have removed all deleted data, and the chunks of lost uploads.
 Keeps true: the stores are read even when a step takes too long, so that the report shows how they
 differ.
 """
@@ -16,6 +16,7 @@ from typing import Any
 import trio
 
 from kvp2p.core.ids import Version, version_epoch
+from kvp2p.core.member.large_values.staging import LOST_UPLOAD_MS
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node_socket import read_leader_clock_ms
 from scripts.programs.cluster.node_status import are_equal
@@ -40,7 +41,7 @@ async def wait_for_final_state(
 ) -> None:
     """Repair all links, wait until the nodes are equal, and add their stores to the journal.
 
-    Also wait until the nodes have removed all tombstones.
+    Also wait until the nodes have removed all tombstones, and released all staged chunks.
     """
     await in_thread(heal, target.directory)
     began = trio.current_time()
@@ -58,6 +59,7 @@ async def wait_for_final_state(
         if seconds > equal_seconds_max:
             text = f"nodes were equal {seconds:.1f} s after the last repair; the limit is "
             journal.add_alarm("the cluster", "C1", f"{text}{equal_seconds_max:g} s")
+    await _wait_for_released_chunks(target)
     await _wait_until(
         target, "purged", lambda statuses: _are_equal(statuses) and all(map(_is_purged, statuses))
     )
@@ -128,6 +130,23 @@ def differences(member: StoreState, edge: StoreState, namespace: str) -> list[st
 async def wait_until_equal(target: TargetCluster) -> bool:
     """Return whether the members become equal. If not, an alarm has their positions and hashes."""
     return await _wait_until(target, "equal", _are_equal)
+
+
+async def _wait_for_released_chunks(target: TargetCluster) -> None:
+    """Wait until no member has staged chunks. After a timeout, the checker of I4 reports them.
+
+    If a peer is lost during an upload, its next hop keeps the chunks for LOST_UPLOAD_MS.
+    """
+    with trio.move_on_after(LOST_UPLOAD_MS / 1_000 + WAIT_SECONDS_MAX):
+        for name in target.names:
+            while await in_thread(has_staged_chunks, target, name):  # noqa: ASYNC110  no event
+                await trio.sleep(POLL_SECONDS)
+
+
+def has_staged_chunks(target: TargetCluster, name: str) -> bool:
+    """Return whether the store of a node keeps a chunk for an upload or a write."""
+    with Replica(target.node(name).directory) as replica, replica.store.read() as txn:
+        return next(txn.staged(), None) is not None
 
 
 async def _wait_until(

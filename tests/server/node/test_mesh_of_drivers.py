@@ -329,7 +329,7 @@ async def test_large_value_reaches_all_nodes_and_its_chunks_are_removed_when_rep
 async def test_large_write_leaves_no_chunks_when_the_leader_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvp2p.core.member.large_values.staging._LOST_UPLOAD_MS", 100)
+    monkeypatch.setattr("kvp2p.core.member.large_values.staging.LOST_UPLOAD_MS", 100)
     value = Random(1).randbytes(3 * CHUNK_BYTES)
     operations, chunks = chunked_put(b"k", value, CHUNK_BYTES)
     async with cluster(tmp_path, B) as (mesh, (leader, follower)):

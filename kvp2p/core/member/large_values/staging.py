@@ -30,7 +30,7 @@ from kvp2p.core.state.batches import BatchResult, ChunkBatch
 
 # The chunks of a peer's upload stay for this long after its link has closed, and after it has
 # returned. Guesses: the restart of a router; the next request of the peer or of its client.
-_LOST_UPLOAD_MS: Final = 120_000
+LOST_UPLOAD_MS: Final = 120_000
 _RETURNED_MS: Final = 5_000
 _REQUESTED_MAX: Final = 2 * LARGE_WRITES_MAX
 
@@ -218,7 +218,7 @@ class Stagings:
     def _keep_lost_upload(self, staging: Staging, peer: NodeId) -> None:
         staging.source, staging.done = None, lambda _: None
         self._lost_uploads[staging] = peer
-        self.shared.set_timer(Timer.LOST_UPLOAD, _LOST_UPLOAD_MS, staging)
+        self.shared.set_timer(Timer.LOST_UPLOAD, LOST_UPLOAD_MS, staging)
         if len(self._lost_uploads) > _REQUESTED_MAX:
             self.end(next(iter(self._lost_uploads)))
 

@@ -147,7 +147,7 @@ def test_upload_without_a_link_ends_and_the_leader_releases_its_chunks_later(ret
     assert staged_in(a.store) == [IDS[0]]
     if returns:
         cluster.link("a", "b")
-    cluster.pass_ms(staging._RETURNED_MS if returns else staging._LOST_UPLOAD_MS)
+    cluster.pass_ms(staging._RETURNED_MS if returns else staging.LOST_UPLOAD_MS)
     assert staged_in(a.store) == []
 
 
