@@ -29,7 +29,7 @@ from kvp2p.cli.output import exit_code_kept, shown_lines
 from kvp2p.cli.parameters import DescribedArgument, Option, parameters_of
 from kvp2p.cli.session import Json, Session, print_json
 from kvp2p.cli.standard_streams import NotPrinted, run_program
-from kvp2p.core.errors import ConfigError, JoinRefused, JoinUnanswered, KvError
+from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, KvError
 from kvp2p.extras import MissingExtra, require_extra
 from kvp2p.net.addresses import URL_DEFAULT
 
@@ -214,7 +214,7 @@ def _run() -> int:
         return _report(failure)
     except JoinRefused as error:
         return _report(Failure(REFUSED, "refused", str(error), ""))
-    except JoinUnanswered as error:
+    except JoinIncomplete as error:
         return _report(Failure(UNKNOWN, "outcome_unknown", str(error), ""))
     except ConfigError as error:
         return _report(Failure(USAGE, "config", str(error), ""))

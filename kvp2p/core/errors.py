@@ -11,7 +11,7 @@
     │       └── ValueArriving    the node still receives the first value of the key
     ├── ConfigError              a setting, flag or file is wrong
     │   ├── JoinRefused          the cluster does not admit this machine, or cannot be reached
-    │   └── JoinUnanswered       the cluster may have admitted this machine, and used up its token
+    │   └── JoinIncomplete       the cluster may have admitted this machine, and used up its token
     ├── StoreError               the data directory cannot be used
     │   ├── StoreLocked          another node uses the data directory
     │   ├── StoreAccessError     the mounts, permissions or limits of this process do not fit
@@ -165,8 +165,8 @@ class JoinRefused(ConfigError):
     """The cluster does not admit this machine, or has never got its request."""
 
 
-class JoinUnanswered(ConfigError):
-    """The request to join was sent, and neither a welcome nor a refusal came."""
+class JoinIncomplete(ConfigError):
+    """The request to join was sent, but no answer came, or the answer could not be stored."""
 
     applied = "unknown"
 

@@ -42,8 +42,8 @@ from kvp2p.core.data.unknown_fields import later_format
 from kvp2p.core.errors import (
     ConfigError,
     HandshakeRefused,
+    JoinIncomplete,
     JoinRefused,
-    JoinUnanswered,
     LinkClosed,
     RemoteProtocolError,
     RequestError,
@@ -189,7 +189,7 @@ async def _join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = N
             elif not isinstance(error, _UnreachableError | RemoteProtocolError):
                 seconds = max(seconds, _UNANSWERED_SECONDS)
             if trio.current_time() >= began + seconds:
-                advice = f"if the name is then taken, run `kvp2p edge remove {edge.name}`"
+                advice = "if the name is then taken, add --replace"
                 raise _failure(via or token.address, error, asked, advice) from error
         await trio.sleep(random.uniform(0, _PAUSE_SECONDS_MAX))
 
@@ -198,7 +198,7 @@ def _failure(address: str, error: Exception, asked: trio.Event, advice: str) -> 
     """Return the error of a join without a result. `advice` is for a request that was sent."""
     problem = f"cannot join through {address}: {error}"
     if asked.is_set():
-        return JoinUnanswered(f"{problem}. Try again; {advice}")
+        return JoinIncomplete(f"{problem}. Try again; {advice}")
     return JoinRefused(f"{problem}. The token was not used. Check the address, then try again")
 
 

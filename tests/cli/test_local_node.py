@@ -1,5 +1,6 @@
 """`kvp2p init`, `serve` and `config`: what they create, print and refuse."""
 
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -8,13 +9,18 @@ from unittest.mock import patch
 import pytest
 
 from kvp2p.core.data.system_rows import hash_token, token_key
-from kvp2p.core.errors import JoinUnanswered
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.errors import JoinIncomplete, StoreFull
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId
 from kvp2p.net.joining import JoinToken
 from kvp2p.server.offline import data_directory
+from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
+from tests.cli.test_lost_output import DONE, FULL, descriptor_replaced, full_disk
+from tests.net.test_joining import ENROLMENT
 
 Run = Callable[..., Any]
+EDGE_TOKEN = JoinToken("127.0.0.1:1", bytes(32), bytes(32), is_for_edges=True).text
+JOINED_EDGE = (ClusterId(b"c" * 16), AccountId(b"a" * 16), ENROLMENT)
 
 
 def test_init_creates_a_cluster_and_stores_its_first_token(kvp2p: Run, tmp_path: Path) -> None:
@@ -88,10 +94,56 @@ def test_join_that_cannot_reach_the_cluster_exits_with_3(
 
 def test_join_without_an_answer_exits_with_4(kvp2p: Run, tmp_path: Path) -> None:
     token = JoinToken("127.0.0.1:1", bytes(32), bytes(32)).text
-    with patch.object(data_directory, "join_cluster", side_effect=JoinUnanswered("no answer")):
+    with patch.object(data_directory, "join_cluster", side_effect=JoinIncomplete("no answer")):
         result = kvp2p("init", "--dir", str(tmp_path / "n2"), "--join", token, "--json")
     assert (result.status, result.document["error"]["code"]) == (4, "outcome_unknown")
     assert not (tmp_path / "n2").exists()
+
+
+@pytest.mark.parametrize(
+    "interrupt", [KeyboardInterrupt(), BaseExceptionGroup("of trio", [KeyboardInterrupt()])]
+)
+def test_interrupted_join_exits_with_4(
+    kvp2p: Run, tmp_path: Path, interrupt: BaseException
+) -> None:
+    with patch.object(data_directory, "join_as_edge", side_effect=interrupt):
+        result = kvp2p("init", "--dir", str(tmp_path / "till"), "--join", EDGE_TOKEN)
+    assert (result.status, "add --replace" in result.err) == (4, True)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_sigterm_during_a_join_leaves_no_directory(kvp2p: Run, tmp_path: Path) -> None:
+    def terminate(*_: object) -> None:
+        assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+        signal.raise_signal(signal.SIGTERM)
+
+    with patch.object(data_directory, "join_as_edge", terminate):
+        result = kvp2p("init", "--dir", str(tmp_path / "till"), "--join", EDGE_TOKEN)
+    assert (result.status, list(tmp_path.iterdir())) == (128 + signal.SIGTERM, [])
+
+
+def test_admitted_edge_whose_store_cannot_be_written_exits_with_4(
+    kvp2p: Run, tmp_path: Path
+) -> None:
+    with (
+        patch.object(data_directory, "join_as_edge", return_value=JOINED_EDGE),
+        patch.object(LmdbStore, "create", side_effect=StoreFull("the disk is full")),
+    ):
+        result = kvp2p("init", "--dir", str(tmp_path / "till"), "--join", EDGE_TOKEN)
+    assert (result.status, list(tmp_path.iterdir())) == (4, [])
+    assert "again with --replace:\nthe disk is full" in result.err
+
+
+def test_admitted_edge_keeps_its_directory_if_the_result_cannot_be_printed(
+    kvp2p: Run, tmp_path: Path
+) -> None:
+    with (
+        patch.object(data_directory, "join_as_edge", return_value=JOINED_EDGE),
+        descriptor_replaced(1, full_disk()),
+    ):
+        result = kvp2p("init", "--dir", str(tmp_path / "till"), "--join", EDGE_TOKEN)
+    assert (result.status, result.err) == (5, f"{DONE}{FULL}\n")
+    assert (tmp_path / "till" / "kvp2p.toml").exists()
 
 
 def test_address_is_refused_as_a_join_token(kvp2p: Run, tmp_path: Path) -> None:

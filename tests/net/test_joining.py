@@ -12,7 +12,7 @@ import trio
 from kvp2p.core.data.admission import Authority
 from kvp2p.core.data.edges import Address, Enrolment, Succession
 from kvp2p.core.data.system_rows import encode_value
-from kvp2p.core.errors import ConfigError, JoinRefused, JoinUnanswered, LinkClosed, RequestError
+from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, LinkClosed, RequestError
 from kvp2p.core.ids import AccountId, NodeId
 from kvp2p.core.wire import cbor
 from kvp2p.net import joining
@@ -139,7 +139,7 @@ async def test_join_whose_answer_is_lost_has_an_unknown_outcome(
     security = Security()
     security.failures = [LinkClosed("lost")]
     async with member(security) as token:
-        with pytest.raises(JoinUnanswered, match="run `kvp2p edge remove till-1`"):
+        with pytest.raises(JoinIncomplete, match="then taken, add --replace"):
             await _join_as_edge(token, EDGE)
 
 

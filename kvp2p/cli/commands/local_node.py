@@ -13,15 +13,17 @@ import shlex
 import shutil
 import socket
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 from kvp2p.cli.deploy import FILES, path_of
-from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, usage
+from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
+from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client.status.wording import shown_size
 from kvp2p.net.tls.names import advice_on_missing
 
@@ -148,15 +150,18 @@ def init(
     }
     name = name or directory.absolute().name
     is_edge = join is not None and parse_join_token(join).is_for_edges
-    if join is not None and is_edge:
-        created = create_edge(directory, name, join, settings, replaces=replace, via=via)
-    elif replace or via is not None or cached_namespace:
+    if not is_edge and (replace or via is not None or cached_namespace):
         flags = "--cached-namespace needs" if cached_namespace else "--replace and --via need"
         usage(f"{flags} a token from `kvp2p join-token create --site SITE`")
-    elif join is None:
-        created = create_cluster(directory, name, settings)
-    else:
-        created = create_member(directory, name, join, settings)
+    with exiting_on_signals():
+        if join is None:
+            created = create_cluster(directory, name, settings)
+        elif is_edge:
+            with _unknown_if_interrupted("if the name is then taken, add --replace"):
+                created = create_edge(directory, name, join, settings, replaces=replace, via=via)
+        else:
+            with _unknown_if_interrupted("if the token was used already, create a new one"):
+                created = create_member(directory, name, join, settings)
     document: dict[str, Any] = {
         "cluster_id": created.cluster_id.hex(),
         "account_id": created.account_id.hex(),
@@ -178,7 +183,9 @@ def init(
         lines.append(f"console      {document['console_url']}  (when the node runs)")
     if created.admin_token:
         lines.append(f"admin token  {created.admin_token}  (store it now: it is shown only once)")
-    with undone_if_not_printed(lambda: shutil.rmtree(created.directory)):
+    # A join cannot be undone here, and its output has no secret. So its directory stays.
+    undone = undone_if_not_printed(lambda: shutil.rmtree(created.directory))
+    with undone if join is None else contextlib.nullcontext():
         if as_json:
             print_json(document)
             return
@@ -186,6 +193,18 @@ def init(
     if created.missing_names:
         say(f"{advice_on_missing(created.missing_names)}.")
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
+
+
+@contextlib.contextmanager
+def _unknown_if_interrupted(advice: str) -> Iterator[None]:
+    """Turn Ctrl-C during a join into a failure with an unknown outcome."""
+    try:
+        yield
+        return
+    except* KeyboardInterrupt:  # trio raises it in a group
+        pass
+    message = "interrupted; the cluster may have admitted this machine"
+    raise Failure(UNKNOWN, "outcome_unknown", message, f"Try again; {advice}.")
 
 
 def serve(

@@ -41,7 +41,7 @@ from kvp2p.core.data.edges import SIGNING_KEY, Enrolment, signing_occasion
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
-from kvp2p.core.errors import ConfigError
+from kvp2p.core.errors import ConfigError, JoinIncomplete, KvError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, AccountId, ClusterId, NodeId
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.store_port import Identity
@@ -149,6 +149,7 @@ def create_member(
 
     The cluster must run. By default, the node listens at the address from which it reaches the
     cluster. Raises ConfigError like `create_cluster`, and if the cluster does not admit the node.
+    That error is JoinIncomplete if the cluster may have admitted it.
     """
     token = parse_join_token(join_token)
     given = {key: value for key, value in (settings or {}).items() if value is not None}
@@ -229,49 +230,43 @@ def _create(
     config, given = checked_settings(directory, name, settings)
     node = NodeId(secrets.token_bytes(ID_BYTES))
     private_key = create_private_key()
-    with new_directory(directory) as new:
-        write_settings(new / CONFIG_FILE, name, given)
-        master = None if config.master_key is None else read_master_key(config.master_key, new)
-        # Join after all checks, because that uses the token.
-        enrolment = None
-        if isinstance(cluster, NewEdge):
-            joined, enrolment = _join_as_edge(name, cluster)
-        elif isinstance(cluster, JoinToken):
-            joined = join_cluster(cluster, node, public_key_of(private_key))
-        else:
-            joined = cluster.joined
-        if enrolment is not None:
-            issued = issue_for_edge(node, private_key, config.names)
-            trusted = last_certificate(issued.chain)
-        elif (authority := decode_authority(joined.authority)) is not None:
-            issued = issue(
-                authority, joined.cluster_key, node, private_key, config.names, time.time()
+    joined = enrolment = None
+    try:
+        with new_directory(directory) as new:
+            write_settings(new / CONFIG_FILE, name, given)
+            master = None if config.master_key is None else read_master_key(config.master_key, new)
+            # Join after all checks, because that uses the token.
+            if isinstance(cluster, NewEdge):
+                joined, enrolment = _join_as_edge(name, cluster)
+            elif isinstance(cluster, JoinToken):
+                joined = join_cluster(cluster, node, public_key_of(private_key))
+            else:
+                joined = cluster.joined
+            credentials, trusted = _issue(
+                joined, node, private_key, config.names, is_edge=enrolment is not None
             )
-            trusted = authority.certificate
-        else:
-            raise ConfigError("the cluster has sent an invalid certificate authority; try again")
-        credentials = Credentials(
-            joined.cluster_key,
-            private_key,
-            issued.chain,
-            issued.expires_at,
-            issued.names,
-            joined.authority,
-        )
-        identity = Identity(joined.cluster, joined.account, node, name)
-        (new / CA_FILE).write_text(trusted, encoding="ascii")
-        admin_token = cluster.admin_token if isinstance(cluster, NewCluster) else ""
-        with LmdbStore.create(
-            new / STORE_DIRECTORY,
-            identity,
-            # A member is bootstrapped only after it has copied its peers' data.
-            bootstrapped=bool(admin_token),
-            map_bytes=config.store.map_bytes,
-        ) as store:
-            if master is not None:  # before the first secret is written
-                encrypt_new_store(store, master)
-            _write_first_rows(store, identity, credentials, admin_token, enrolment)
-            upgrade_store(store)
+            identity = Identity(joined.cluster, joined.account, node, name)
+            (new / CA_FILE).write_text(trusted, encoding="ascii")
+            admin_token = cluster.admin_token if isinstance(cluster, NewCluster) else ""
+            with LmdbStore.create(
+                new / STORE_DIRECTORY,
+                identity,
+                # A member is bootstrapped only after it has copied its peers' data.
+                bootstrapped=bool(admin_token),
+                map_bytes=config.store.map_bytes,
+            ) as store:
+                if master is not None:  # before the first secret is written
+                    encrypt_new_store(store, master)
+                _write_first_rows(store, identity, credentials, admin_token, enrolment)
+                upgrade_store(store)
+    except KvError as error:
+        if joined is None or isinstance(cluster, NewCluster):
+            raise
+        remedy = "a new join token" if enrolment is None else "--replace"
+        raise JoinIncomplete(
+            f"the cluster has admitted {name}, but its directory was not created. "
+            f"Correct this error, and run `kvp2p init` again with {remedy}:\n{error}"
+        ) from error
     return Created(
         directory,
         identity.cluster,
@@ -279,8 +274,31 @@ def _create(
         node,
         directory / CA_FILE,
         admin_token,
-        tuple(config.names_missing_in(issued.names)),
+        tuple(config.names_missing_in(credentials.names)),
     )
+
+
+def _issue(
+    joined: Welcome, node: NodeId, private_key: str, names: tuple[str, ...], *, is_edge: bool
+) -> tuple[Credentials, str]:
+    """Return the credentials of a new node, and the certificate that its clients must trust."""
+    if is_edge:
+        issued = issue_for_edge(node, private_key, names)
+        trusted = last_certificate(issued.chain)
+    elif (authority := decode_authority(joined.authority)) is not None:
+        issued = issue(authority, joined.cluster_key, node, private_key, names, time.time())
+        trusted = authority.certificate
+    else:
+        raise ConfigError("the cluster has sent an invalid certificate authority")
+    credentials = Credentials(
+        joined.cluster_key,
+        private_key,
+        issued.chain,
+        issued.expires_at,
+        issued.names,
+        joined.authority,
+    )
+    return credentials, trusted
 
 
 @contextmanager
