@@ -11,7 +11,8 @@ Keeps true: it raises an alarm unless all of this holds.
   or replacement, unless a lying relay passes those on. Of a write-only namespace, it gets only the
   title and the tokens.
 * E5. Its lag is not less than the age of the first write that it lacks.
-* C1. An edge finds no difference between its state hash and a member's.
+* C1. An edge finds no difference between its state hash and a member's. One that has followed two
+  logs of one epoch may find one until its next repair.
 * I9. No node rejects an honest node as a liar, whatever liars have sent to the honest node.
 * I11. An edge drops its data for a new epoch only after an administrator has allowed that.
 """
@@ -180,7 +181,6 @@ class Inspector:
             is_copied = txn.position == head and all(ledger.is_on_branch(at, head) for at in shown)
             if is_copied and not any(self._check_readers(_Seen(), txn, stored, head)):
                 del self._seen[edge]
-                self._mixing_logs.remove(edge)
             return
         yield from self._check_readers(self._seen.setdefault(edge, _Seen()), txn, stored, head)
 
@@ -258,6 +258,9 @@ class Inspector:
         )
 
     def _on_notice(self, node: Endpoint, notice: Notice) -> None:
+        if notice.kind == "repaired":
+            # Until now, it may have kept tombstones and tokens of the first log, unseen by readers.
+            self._mixing_logs.discard(node)
         is_exact = self.mesh.cluster.recorder.ledger.is_exact and node not in self._mixing_logs
         if notice.kind == "edge_diverged" and is_exact:
             self.alarm(node.name, [Problem("C1", "has another state hash than a member")])
