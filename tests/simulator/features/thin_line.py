@@ -114,9 +114,13 @@ class ThinLine(Feature):
         self.cluster.schedule.after(SECOND, self._follow_role)
 
     def backlog_s(self) -> float:
-        """Return the time for all data of the run."""
-        stored_bytes = self._entry_bytes + self._chunk_bytes
-        return _RATIO_MAX * max(stored_bytes.values()) / self.rate
+        """Return the time for all data of the run.
+
+        A member that has a gap drops the entries that the leader pushes, and pulls them later. So
+        entries count twice: the documents allow the writes only half of the line.
+        """
+        crossing_bytes = self._entry_bytes + self._entry_bytes + self._chunk_bytes
+        return _RATIO_MAX * max(crossing_bytes.values()) / self.rate
 
     def effects(self) -> Mapping[str, int]:
         return {self.NAME: int(self._down.carried_bytes > 0)}
