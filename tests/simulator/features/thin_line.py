@@ -135,7 +135,8 @@ class ThinLine(Feature):
         cluster.commit(CreateNamespace(self._namespace, cluster.account, "behind a thin line"))
         self._rest()
         try:
-            TRANSFERS[self.transfer](self)
+            with cluster.network.without_lost_packets():
+                TRANSFERS[self.transfer](self)
         except NotReached as failure:
             cluster.recorder.alarm(self._member, "L", str(failure))
         self.counts[self.transfer] += 1

@@ -97,6 +97,7 @@ class Network:
         self.random = random
         self.profile = profile
         self.drop_chance = profile.drop_chance
+        self._loses_packets = True
         self.hosts: dict[str, Endpoint] = {}  # by URL
         self.counts: dict[str, int] = dict.fromkeys(
             (
@@ -198,7 +199,17 @@ class Network:
     def _delay_ms(self) -> float:
         delay_ms = self.profile.delay_ms + self.random.expovariate(1.0) * self.profile.jitter_ms
         # TCP loses one packet in 500 and sends it again, which takes longer.
-        return delay_ms * 20 if self.random.random() < 0.002 else delay_ms
+        is_lost = self.random.random() < 0.002 and self._loses_packets
+        return delay_ms * 20 if is_lost else delay_ms
+
+    @contextmanager
+    def without_lost_packets(self) -> Iterator[None]:
+        """Lose no packet while a transfer is timed. One loss can stall a distant link for 10 s."""
+        self._loses_packets = False
+        try:
+            yield
+        finally:
+            self._loses_packets = True
 
     def link_number(self, host: Endpoint, peer: NodeId) -> int | None:
         """Return the number of the link to a peer, or None if the link is not up at `host`.

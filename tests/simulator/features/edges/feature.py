@@ -290,7 +290,8 @@ class Edges(Feature):
         for group in self._groups():
             others = {edge for edge in self.mesh.edges if edge.lan == group[0].lan} - {*group}
             if not others:
-                ThinTransfer(self.mesh, group, _KEPT, self._random).run()
+                with self.cluster.network.without_lost_packets():
+                    ThinTransfer(self.mesh, group, _KEPT, self._random).run()
                 self.counts["thin transfers"] += 1
                 return
 
