@@ -148,6 +148,12 @@ class Session:
         """Send a request to /admin/v1 plus `path`, at the first node that can serve it."""
         prefix = f"/nodes/{self.proxy_to}" if self.proxy_to else ""
         with self._client_from_url() as client:
+            try:
+                return client.admin(method, prefix + path, document)
+            except RequestFailed as failure:
+                if failure.code != "deadline_passed":
+                    raise
+            # A process refuses what has arrived while it was paused. It runs again now.
             return client.admin(method, prefix + path, document)
 
     def ask(self, kind: type[T], method: str, path: str, document: object = None) -> T:

@@ -638,7 +638,6 @@ class Calls:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
 
         Paths below /leader/ act on the node that gets them, so they need a client of one node.
-        With `retry_s=0`, a request that is refused with `deadline_passed` gets one more round.
         """
         if path.startswith("/leader/") and len(self._nodes.urls) > 1:
             raise ValueError(f"{path} concerns one node; use a client that has only this node")
@@ -647,13 +646,7 @@ class Calls:
         )
         is_write = method != "GET"
         target = f"/admin/v1{path}"
-        try:
-            response = yield from self._nodes.ask(method, target, (), body, is_write=is_write)
-        except Unavailable as failure:
-            # A process refuses what has arrived while it was paused. It runs again now.
-            if failure.code != "deadline_passed" or self._nodes.retry_s:
-                raise
-            response = yield from self._nodes.ask(method, target, (), body, is_write=is_write)
+        response = yield from self._nodes.ask(method, target, (), body, is_write=is_write)
         try:
             return {} if response.status == 204 else _document(response)
         except RequestFailed:

@@ -5,7 +5,9 @@ from pathlib import Path
 import pytest
 
 from kvp2p.cli.commands.dev import _trusted
+from kvp2p.cli.failures import Failure
 from kvp2p.cli.session import Session, _address, _advice
+from tests.cli.conftest import TOKEN, FakeNode
 from tests.net.tls.connections import AUTHORITY
 
 
@@ -16,6 +18,16 @@ def test_token_is_sent_only_over_https_if_the_user_has_chosen_it(url: str) -> No
     assert session.advertised("http://10.0.0.2:8787") == "https://10.0.0.2:8787"
     plain = Session(("http://127.0.0.1:8787",), "kv_secret", as_json=False)
     assert plain.advertised("http://127.0.0.1:8787") == "http://127.0.0.1:8787"
+
+
+@pytest.mark.parametrize(("code", "sent"), [("deadline_passed", 2), ("no_leader", 1)])
+def test_admin_request_is_repeated_only_after_a_passed_deadline(
+    node: FakeNode, code: str, sent: int
+) -> None:
+    node.refusal = (503, code, "no")
+    with pytest.raises(Failure):
+        Session((node.url,), TOKEN, as_json=False).api("POST", "/tokens", {})
+    assert len(node.writes()) == sent
 
 
 def test_unknown_authority_is_explained() -> None:

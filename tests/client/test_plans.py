@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import pytest
 
 from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
-from kvp2p.client.calls import Calls
 from kvp2p.client.documents import Change
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import Nodes
@@ -53,15 +52,6 @@ def test_client_may_wait_for_a_rate_beyond_its_time_for_retries() -> None:
     for _ in range(2):
         assert isinstance(next(plan), SendRequest)
         assert plan.send(Response(429, [(b"Retry-After", b"60")], body)) == Pause(60)
-
-
-def test_admin_request_that_a_paused_process_has_refused_is_sent_once_more() -> None:
-    paused = Response(503, [], b'{"error": {"code": "deadline_passed", "applied": "no"}}')
-    plan = Calls(Nodes(["a"], 1, 0), None).admin("POST", "/tokens", {})
-    first = next(plan)
-    assert plan.send(paused) == first
-    with pytest.raises(Unavailable):
-        plan.send(paused)
 
 
 @pytest.mark.parametrize(
