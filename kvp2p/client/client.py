@@ -111,12 +111,20 @@ class _Base:
         return self._nodes.lag_s
 
     def _mirror_source(
-        self, namespace: str, prefix: str, file: str | os.PathLike[str] | None, bytes_max: int
+        self,
+        namespace: str,
+        prefix: str,
+        file: str | os.PathLike[str] | None,
+        bytes_max: int,
+        *,
+        values: bool,
     ) -> MirrorSource:
         from kvp2p.client.mirror import MirrorSource
 
+        if file is not None and not values:
+            raise ValueError("a mirror without values has no file; leave out `file` or `values`")
         path = None if file is None else Path(file).absolute()
-        return MirrorSource(self._nodes, namespace, prefix, path, bytes_max)
+        return MirrorSource(self._nodes, namespace, prefix, path, bytes_max, has_values=values)
 
 
 def _perform(client: Client, series: Series[T]) -> Generator[T, None, None]:
@@ -300,16 +308,17 @@ class Client(_Base):
         *,
         file: str | os.PathLike[str] | None = None,
         bytes_max: int = MIRROR_BYTES_MAX,
+        values: bool = True,
     ) -> ThreadMirror:
         """Return a mapping with the keys that have a prefix. A thread keeps it current.
 
         This waits until the mirror has all keys. It keeps a copy in `file`, and starts from that if
         no node answers within 2 seconds. Raises RequestFailed, also if the keys and values need
-        more than `bytes_max`.
+        more than `bytes_max`. Without `values`, each value is empty, and `find` has all else.
         """
         from kvp2p.client.mirror import ThreadMirror
 
-        source = self._mirror_source(namespace, prefix, file, bytes_max)
+        source = self._mirror_source(namespace, prefix, file, bytes_max, values=values)
         inner = AsyncClient(self._nodes.urls, self._token or "", ca_file=self._ca_file or "")
 
         @asynccontextmanager
@@ -383,11 +392,12 @@ class AsyncClient(_Base):
         *,
         file: str | os.PathLike[str] | None = None,
         bytes_max: int = MIRROR_BYTES_MAX,
+        values: bool = True,
     ) -> AbstractAsyncContextManager[Mirror]:
         """The same as `Client.mirror`, for `async with`. A task keeps the mirror current."""
         from kvp2p.client.mirror import Mirror
 
-        source = self._mirror_source(namespace, prefix, file, bytes_max)
+        source = self._mirror_source(namespace, prefix, file, bytes_max, values=values)
         return source.feeding(Mirror(), functools.partial(_perform_async, self))
 
     @property

@@ -99,11 +99,15 @@ class Mirror(Mapping[str, bytes]):
 
     def snapshot(self) -> dict[str, bytes]:
         """Return a copy of one moment. Between two separate reads, a write may arrive."""
+        return {put.key: put.value or b"" for put in self.find_all()}
+
+    def find_all(self) -> list[Change]:
+        """Return the `put` of each key, as of one moment."""
         self._before_read()
         with _lock:
             puts = list(self._puts.values())
             now = time.time()
-        return {put.key: put.value or b"" for put in puts if _expiry(put) > now}
+        return [put for put in puts if _expiry(put) > now]
 
     def on_change(self, callback: Callback) -> Callback:
         """Call a function after each change, with the new value of each changed key, or None.
@@ -153,7 +157,7 @@ class Mirror(Mapping[str, bytes]):
                 if put and _expiry(put) > now:
                     self._next_expiry = min(self._next_expiry, _expiry(put))
                     if key not in shown or shown[key].version != put.version:
-                        changes[key] = put.value
+                        changes[key] = put.value or b""
                     shown[key] = put
                 elif shown.pop(key, None):
                     changes[key] = None
@@ -253,6 +257,7 @@ class MirrorSource:
     prefix: str
     file: Path | None
     bytes_max: int
+    has_values: bool = True
     _saved_at: float = 0.0  # the `current_at` in the file
     _save_error: int | None = None
 
@@ -289,7 +294,11 @@ class MirrorSource:
     async def _follow(self, mirror: Mirror, perform: Perform, has_answer: anyio.Event) -> None:
         def target_after(position: str | None) -> str:
             return target_of(
-                self.namespace, watch=True, values=True, prefix=self.prefix, after=position
+                self.namespace,
+                watch=True,
+                values=self.has_values,
+                prefix=self.prefix,
+                after=position,
             )
 
         loaded_at = mirror._current_at
@@ -310,9 +319,10 @@ class MirrorSource:
         while True:
             draft = _Draft(mirror, self.bytes_max)
             watch = watch_events(self.nodes, target_after, None, note_break, draft.note_lag)
-            fetcher = ValueFetcher(self.nodes, self.namespace, note_failure)
+            if self.has_values:
+                watch = ValueFetcher(self.nodes, self.namespace, note_failure).add_to(watch)
             try:
-                async with aclosing(perform(fetcher.add_to(watch))) as events:
+                async with aclosing(perform(watch)) as events:
                     async for change in events:
                         draft.take(change)
                         if mirror._current_at != loaded_at:
