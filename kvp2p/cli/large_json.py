@@ -23,6 +23,12 @@ _TOKEN_CHARS_MAX: Final = 16  # more than "-Infinity", or the escapes of a surro
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n]")
 
 
+class JsonFraction(float):
+    """A number with a fraction or an exponent. `text` is as the file has it, such as 1.10."""
+
+    text = ""
+
+
 def read_large_json(stream: IO[bytes], shrink: Callable[[object], object]) -> object:
     """Return the document in a stream."""
     text = _JsonText(stream)
@@ -102,6 +108,9 @@ class _JsonText:
                     self.fail(error.msg)
             else:
                 if end < safe_end or not self._read_more():
+                    if isinstance(value, float):
+                        value = JsonFraction(value)
+                        value.text = self._text[self._at : end]
                     self._at = end
                     return value
 

@@ -146,7 +146,9 @@ class Handler(BaseHTTPRequestHandler):
 
     def handle_one(self) -> None:
         node = self.node
-        node.requests.append((self.command, self.path))
+        is_mark = ".kvp2p%2Fimport%2F" in self.path
+        if not is_mark:
+            node.requests.append((self.command, self.path))
         length = int(self.headers.get("Content-Length") or 0)
         body = self.rfile.read(length)
         if len(body) < length:  # the client has gone: nodes ignore incomplete requests
@@ -158,6 +160,8 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(200, {**health, "through_proxy": node.is_behind_proxy})
         elif self.headers.get("Authorization") != f"Bearer {TOKEN}":
             self.error(401, "unauthorized")
+        elif is_mark:  # tests/system/delivery tests the marks of imports
+            self.answer(200, {"keys": []}, headers={"KV-Version": version_of(1)})
         elif (
             self.command != "GET"
             and node.writes_answered_max is not None

@@ -130,7 +130,8 @@ def test_import_reads_stdin_for_a_dash(kvp2p: Run, node: Node) -> None:
 @pytest.mark.parametrize(
     "entries",
     [
-        {},
+        {"key": "k", "value": "v"},
+        {"k": None},
         ["k"],
         [{"key": "k"}],
         [{"key": "", "value": "v"}],

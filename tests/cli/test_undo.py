@@ -17,6 +17,7 @@ import pytest
 
 from kvp2p import Client
 from kvp2p.cli.commands import import_export, keys, undo
+from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.client import BatchIncomplete, RequestFailed
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
@@ -334,7 +335,7 @@ def test_replacing_import_deletes_nothing_while_an_entry_is_refused(
         file = json.dumps(entries).encode()
         result = run_command("import", space, "-", "--replace", "-y", *options, stdin=file)
     assert (result.status, "1 refused, 0 unknown, 300 not sent" in result.err) == (3, True)
-    assert {key.name for key in kv.list(space)} == old.keys()
+    assert {key.name for key in kv.list(space) if not is_reserved(key.name)} == old.keys()
 
 
 def test_import_whose_namespace_is_deleted_midway_exits_as_refused(

@@ -12,20 +12,22 @@ In and out: the writes of a file in; `ImportChanges` out. The functions raise Fa
 
 from __future__ import annotations
 
+import difflib
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from io import BytesIO
 from os.path import commonprefix
 from typing import TYPE_CHECKING, Final, Literal
-from urllib.parse import quote
 
-from kvp2p.cli.bulk_reads import pages_ahead
-from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, batches_of, expires_too_soon
+from kvp2p.cli.bulk_reads import name_groups, pages_ahead
+from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, expires_too_soon
 from kvp2p.cli.commands.undo import described
 from kvp2p.cli.failures import REFUSED, Failure
-from kvp2p.cli.output import count_progress, print_table, say
+from kvp2p.cli.output import count_progress, print_table, say, shown
+from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import Session
 from kvp2p.client import KeyInfo, RequestFailed, Unavailable
 from kvp2p.client.status.wording import counted
@@ -36,7 +38,6 @@ from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     BULK_GET_KEYS_MAX,
     GROUP_FLAG_BYTES_MAX,
-    HTTP_URL_BYTES_MAX,
     INLINE_VALUE_BYTES_MAX,
 )
 from kvp2p.http.json_text import encode_metadata
@@ -50,7 +51,7 @@ ChangeKind = Literal["create", "overwrite", "delete", "write"]
 # A list may pass so many keys for each entry. Then the other entries are read by their names, which
 # takes about as much longer.
 _LISTED_PER_ENTRY_MAX: Final = 3
-_QUERY_BYTES_MAX: Final = HTTP_URL_BYTES_MAX // 2  # the rest is for the path, also of a proxy
+_DIFF_BYTES_MAX: Final = 256 * 1024  # the time of difflib may grow with the square; guess
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +105,7 @@ def compare(
         for key in stored:
             if (write := entries.get(key.name)) is not None:
                 is_same[key.name] = _is_stored((impatient, client), namespace, write, key)
-            elif replaces:
+            elif replaces and not is_reserved(key.name):
                 is_same[key.name] = False
             advance()
     if unread:
@@ -138,24 +139,24 @@ def _named_keys(client: Client, namespace: str, unread: set[str]) -> Iterator[Ke
     if len(unread) > BULK_GET_KEYS_MAX:
         prefix = commonprefix([min(unread), max(unread)])  # noqa: RUF071  keys are no paths
         keys_max = _LISTED_PER_ENTRY_MAX * len(unread)
-        with _unless_forbidden():  # a token with several prefixes may still read each key
+        with unless_forbidden():  # a token with several prefixes may still read each key
             yield from _listed(client, namespace, prefix, unread, keys_max)
-    for names in _groups_of(sorted(unread)):
-        with _unless_forbidden():
+    for names in name_groups(sorted(unread)):
+        with unless_forbidden():
             found = client.get_many(namespace, names, large_values=False, linearizable=True)
             unread.difference_update(names)
             yield from found.values()
 
 
 def _may_read(client: Client) -> bool:
-    with _unless_forbidden():
+    with unless_forbidden():
         client.namespaces()
         return True
     return False
 
 
 @contextmanager
-def _unless_forbidden() -> Iterator[None]:
+def unless_forbidden() -> Iterator[None]:
     """End the block without an error if the token may not make one of its reads."""
     try:
         yield
@@ -185,16 +186,6 @@ def _listed(
         count += max(len(page.keys), BULK_GET_KEYS_MAX)  # a page of deleted keys is empty
         if keys_max is not None and (count >= keys_max or not names):
             return
-
-
-def _groups_of(names: Iterable[str]) -> Iterator[list[str]]:
-    """Yield as many names at a time as fit into one request."""
-    return batches_of(
-        names,
-        lambda name: len(f"key={quote(name, safe='')}&"),
-        count_max=BULK_GET_KEYS_MAX,
-        bytes_max=_QUERY_BYTES_MAX,
-    )
 
 
 def _is_stored(clients: Sequence[Client], namespace: str, write: KeyWrite, key: KeyInfo) -> bool:
@@ -269,16 +260,51 @@ def print_first_changes(session: Session, namespace: str, changes: ImportChanges
         if write.key in kinds and _stores_value(write)
     }
     with session.client(RETRY_S) as client:
-        for names in _groups_of(key for key in kinds if key not in now):
+        for names in name_groups(key for key in kinds if key not in now):
             found = client.get_many(namespace, names, large_values=False, linearizable=True)
-            for name, key in found.items():
-                now[name] = described(
-                    key.value, key.size or 0, key.metadata, key.headers, key.expires_at
-                )
+            now |= {name: _described_key(key) for name, key in found.items()}
     rows = [(key, kind, now.get(key, "-"), after.get(key, "-")) for key, kind in kinds.items()]
     print_table(("KEY", "CHANGE", "NOW", "AFTER THE IMPORT"), rows, folds="AFTER THE IMPORT")
     if len(changes.kinds) > len(kinds):
         say(f"and {len(changes.kinds) - len(kinds)} more")
+
+
+def print_diff(session: Session, namespace: str, changes: ImportChanges) -> None:
+    """Print all changes as a unified diff. Values that are large or no text are only described."""
+    with session.client(RETRY_S) as client:
+        for write in sorted(changes.writes, key=lambda write: write.key):
+            kind, name = changes.kinds.get(write.key), shown(write.key)
+            old = None
+            if kind in ("overwrite", "delete"):
+                found = client.get_many(namespace, [write.key], large_values=False)
+                old = found.get(write.key)
+            print("--- /dev/null" if kind == "create" else f"--- a/{name}")
+            print("+++ /dev/null" if kind == "delete" else f"+++ b/{name}")
+            lines = []
+            if max(write.size, (old and old.size) or 0) <= _DIFF_BYTES_MAX:
+                before = old and (old.value or client.get(namespace, old.name))
+                lines = _hunks(before or b"", write.value.read() if write.value else b"")
+            if not lines:
+                lines += [f"-({_described_key(old)})"] if old else []
+                lines += [f"+({_described_write(write)})"] if write.value else []
+            for line in lines:
+                print("\t".join(map(shown, line.split("\t"))))
+
+
+def _hunks(before: bytes, after: bytes) -> list[str]:
+    """Return the lines of a unified diff without its head, or none if a value is no text."""
+    try:
+        texts = [[line.decode() for line in BytesIO(value)] for value in (before, after)]
+    except UnicodeDecodeError:
+        return []
+    lines = []
+    for line in list(difflib.unified_diff(texts[0], texts[1]))[2:]:
+        lines += [line[:-1]] if line.endswith("\n") else [line, "\\ No newline at end of file"]
+    return lines
+
+
+def _described_key(key: KeyInfo) -> str:
+    return described(key.value, key.size or 0, key.metadata, key.headers, key.expires_at)
 
 
 def _described_write(write: KeyWrite) -> str:

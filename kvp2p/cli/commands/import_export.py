@@ -15,6 +15,7 @@ The format is a JSON array of {"key", "value", "metadata"?, "headers"?, "expirat
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from collections.abc import Iterator
@@ -26,6 +27,7 @@ from kvp2p.cli.bulk_reads import find_large, pages_ahead
 from kvp2p.cli.bulk_writes import (
     PARALLEL_DEFAULT,
     RETRY_S,
+    Tally,
     report_tally,
     say_first_keys,
     write_all,
@@ -36,15 +38,18 @@ from kvp2p.cli.commands.bucket import bucket_url
 from kvp2p.cli.commands.import_changes import (
     compare,
     fits_atomic_write,
+    print_diff,
     print_first_changes,
     require_flags,
 )
+from kvp2p.cli.commands.import_directory import read_directory
 from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
+from kvp2p.cli.commands.import_mark import ImportMark
 from kvp2p.cli.commands.keys import Namespace, Prefix
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.commands.undo import Point, find_earlier, keys_at, point_of
 from kvp2p.cli.commands.wait import Site, Timeout, Waits, plan_wait
-from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, not_written, usage
+from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, not_written, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
 from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown
 from kvp2p.cli.parameters import Argument, Option
@@ -85,7 +90,7 @@ def import_file(
         Argument(
             parser=file_or_dash,
             metavar="FILE",
-            help="JSON file; - is stdin.",
+            help="Directory or JSON file; - is stdin.",
         ),
     ],
     dump_format: Annotated[
@@ -103,16 +108,25 @@ def import_file(
         bool, Option("--replace", help="Also delete the keys that the file lacks.")
     ] = False,
     is_dry_run: DryRun = False,
+    fails_on_difference: Annotated[
+        bool, Option("--exit-code", help="With --dry-run: exit with 1 if a key differs.")
+    ] = False,
     yes: Yes = False,
     waits: Waits = False,
     site: Site = None,
     timeout: Timeout = None,
 ) -> None:
-    """Store the entries of a JSON file.
+    """Store the files of a directory, or the entries of a JSON file.
 
     Only keys that differ in value, metadata, headers or expiry are written. --dry-run shows them.
     An entry with expiration_ttl always differs. A token that may not read writes all entries.
     Up to 256 changes with 192 KiB together are one atomic write: all are stored, or none.
+    During a larger import, a reserved key makes `kvp2p sync` wait.
+
+    In a directory, each path is a key, and its name gives the content type. .git and links that
+    leave the directory are never read. --dry-run prints a diff.
+
+    A flat JSON object has a key in each field: {"theme": "dark", "port": 8080}.
 
     The format kvp2p is also Cloudflare's bulk format: an array of objects with these fields.
       key             required
@@ -142,6 +156,8 @@ def import_file(
     The whole file is checked before the first write. That needs up to twice its size in TMPDIR.
 
     Examples:
+      kvp2p import settings ./config --replace
+      kvp2p import settings ./config --replace --dry-run --exit-code
       kvp2p import settings dump.json
       kvp2p import settings dump.json --replace --dry-run
       kvp2p import prices prices.json --wait --timeout 300
@@ -150,8 +166,16 @@ def import_file(
       etcdctl get --prefix /app/ -w json | kvp2p import settings - --format etcd
       kvp2p import features flags.flagd.json --format flagd
     """
+    is_directory = file != DASH and os.path.isdir(file)  # noqa: PTH112  `is_dir` may raise
+    if is_directory and (dump_format is not DumpFormat.KVP2P or leases is not None):
+        usage(f"{file} is a directory; --format and --leases are only for a file")
+    if fails_on_difference and not is_dry_run:
+        usage("--exit-code is only for --dry-run")
     with open_spool() as spool:
-        items = read_items(file, dump_format, leases, time.time(), spool)
+        if is_directory:
+            items = read_directory(file, spool)
+        else:
+            items = read_items(file, dump_format, leases, time.time(), spool)
         writes = [entry for entry in items if entry.key.startswith(prefix)]
         if len(writes) < len(items):
             say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
@@ -162,6 +186,8 @@ def import_file(
         namespace = found.id
         if found.has_flags:
             require_flags(writes)
+        named = {write.key for write in writes}
+        mark = ImportMark(session, namespace, prefix, named, replaces=replaces)
         changes = compare(session, namespace, prefix, writes, replaces=replaces)
         counts: dict[str, object] = {"unchanged": changes.unchanged}
         if replaces or is_dry_run:
@@ -171,23 +197,34 @@ def import_file(
             say(f"Skipped, because they are unchanged: {changes.unchanged}")
         if is_dry_run:
             if not session.as_json:
-                print_first_changes(session, namespace, changes)
-            report(session, counts | {"first": changes.first()}, DRY_RUN_REMARK)
+                print_changes = print_diff if is_directory else print_first_changes
+                print_changes(session, namespace, changes)
+            counts["first"] = changes.first()
+            if fails_on_difference and changes.kinds:
+                message = f"the import would change {counted(len(changes.kinds), 'key')}"
+                raise Failure(NOT_WELL, "differs", message, DRY_RUN_REMARK, counts)
+            report(session, counts, DRY_RUN_REMARK)
             return
         if replaces and (gone := changes.keys_of("delete")):
             say_first_keys(gone)
             if not yes:
                 confirm("Import the file, and delete these keys?", "nothing was imported")
         is_atomic = fits_atomic_write(changes.writes, has_flags=found.has_flags)
-        named = {write.key for write in writes}
-        tally = write_all(
-            session,
-            namespace,
-            [write for write in changes.writes if write.key in named],
-            parallel,
-            last=[write for write in changes.writes if write.key not in named],
-            is_atomic=is_atomic,
-        )
+        try:
+            if not is_atomic and len(changes.writes) > 1:
+                mark.put()
+        except Failure as failure:
+            tally = Tally(len(changes.writes), cut_short=failure)
+        else:
+            tally = write_all(
+                session,
+                namespace,
+                [write for write in changes.writes if write.key in named],
+                parallel,
+                last=[write for write in changes.writes if write.key not in named],
+                is_atomic=is_atomic,
+            )
+    mark.end(tally)
     advice = "Import the file again for the other keys."
     if is_atomic:
         advice = "It was one atomic write, so " + (

@@ -9,6 +9,7 @@ In and out: `read_items` returns the items, reports what it skips, and raises Fa
 
     kvp2p   [{"key", "value", "base64"?, "metadata"?, "headers"?, "expiration"?,
               "expiration_ttl"?, "delete_if_expired"?} or {"key", "delete": true}, ...]
+            or a flat object: {KEY: a string, a number, true or false, ...}
     consul  [{"key", "flags", "value": base64}, ...]
     etcd    {"header", "count"?, "kvs"?: [{"key": base64, "value"?: base64, "lease"?, ...}, ...]}
             Fields that are 0 or empty are missing. etcd's HTTP API writes numbers as strings.
@@ -28,8 +29,9 @@ from kvp2p.cli.commands.flagd_file import flags_of
 from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import open_input
-from kvp2p.cli.large_json import read_large_json
+from kvp2p.cli.large_json import JsonFraction, read_large_json
 from kvp2p.cli.output import say, shown, without_none
+from kvp2p.cli.reserved_keys import RESERVED_PREFIX, is_reserved
 from kvp2p.cli.spool import Spool, SpooledValue, open_spool
 from kvp2p.client import ValueInfo
 from kvp2p.client.status.wording import counted
@@ -95,9 +97,14 @@ def read_items(
             entries = _from_consul(document)
         elif dump_format is DumpFormat.FLAGD:
             entries = (("a flag", {"key": key, "value": flag}) for key, flag in flags_of(document))
+        elif isinstance(document, dict):
+            entries = _from_flat_object(document)
         else:
             entries = _entries(document, dump_format)
         parsed = [_parse_item(where, entry, spool) for where, entry in entries]
+    if reserved := sum(is_reserved(entry.key) for entry in parsed):
+        say(f"Skipped, because keys that begin with {RESERVED_PREFIX} are reserved: {reserved}")
+        parsed = [entry for entry in parsed if not is_reserved(entry.key)]
     items = {entry.key: entry for entry in parsed}
     if left_out := len(parsed) - len(items):
         count = "1 entry is" if left_out == 1 else f"{left_out} entries are"
@@ -166,6 +173,22 @@ def _entries(array: object, dump_format: DumpFormat) -> Iterator[tuple[str, Entr
                 f" --format. If a newer kvp2p than {__version__} wrote the file, use that one"
             )
         yield f"entry {number}", fields
+
+
+def _from_flat_object(document: Entry) -> Iterator[tuple[str, Entry]]:
+    if "key" in document and document.keys() <= set(_FIELDS[DumpFormat.KVP2P]):
+        usage("the file looks like a single entry; put it into a JSON array: [{...}]")
+    for key, value in document.items():
+        if isinstance(value, JsonFraction):
+            text = value.text
+        elif isinstance(value, str | int):
+            text = value if isinstance(value, str) else json.dumps(value)
+        else:
+            usage(
+                f"the field {key[:80]!r} must be a string, a number, true or false. Make the "
+                "object flat, or use a JSON array of objects with key and value"
+            )
+        yield "a field", {"key": key, "value": text}
 
 
 def _from_consul(document: object) -> Iterator[tuple[str, Entry]]:

@@ -205,7 +205,7 @@ def put(
         _progress("writing") as on_progress,
     ):
         if content_type is None and file is not None:
-            content_type = _guessed_type(file, source, is_compressed=bool(content_encoding))
+            content_type = guessed_type(file, source, is_compressed=bool(content_encoding))
         headers = _value_headers(content_type, content_encoding, cache_control)
         try:
             version = client.put(
@@ -421,7 +421,7 @@ def _parse_metadata(text: str | None) -> Any:
         usage(f"--metadata is not valid JSON: {error}")
 
 
-def _guessed_type(file: Path, source: IO[bytes], *, is_compressed: bool) -> str | None:
+def guessed_type(file: Path, source: IO[bytes], *, is_compressed: bool) -> str | None:
     """Return the type for the name of a file. Without a charset, browsers read text as Latin-1."""
     media_type, compression = mimetypes.guess_type(file)
     # A browser can use a.js.gz as a script only if the value has a Content-Encoding.

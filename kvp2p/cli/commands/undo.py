@@ -38,6 +38,7 @@ from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.failures import REFUSED, Failure, not_written
 from kvp2p.cli.output import confirm, count_progress, print_table, say
 from kvp2p.cli.parameters import Option
+from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, is_version, report, with_session
 from kvp2p.cli.spool import Spool, SpooledValue, open_spool
 from kvp2p.cli.standard_streams import utf8_text
@@ -239,6 +240,8 @@ def keys_at(
             for page in pages_ahead(lambda cursor: read(cursor=cursor)):
                 past.version = page.version
                 for key in page.keys:
+                    if changed and is_reserved(key.name):
+                        continue  # an undo must neither revive nor remove the state of a rollout
                     now = spooled(key.name, key.now) if changed else None
                     past.keys.append(KeyAt(key.name, spooled(key.name, key.then), now))
                     advance()

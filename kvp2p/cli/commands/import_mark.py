@@ -1,0 +1,91 @@
+"""The reserved key that marks an import of several writes as incomplete, so that `sync` waits.
+
+Decides: a mark is named after the keys of its import. So imports of other keys may run at the same
+time, and the same import finds its mark again, also with corrected values.
+Keeps true: a mark is removed only when its import is complete or has written nothing, or when an
+import with `--replace` has made all its keys whole.
+In and out: the methods raise Failure.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+
+from kvp2p.cli.bulk_writes import RETRY_S, Tally
+from kvp2p.cli.commands.import_changes import unless_forbidden
+from kvp2p.cli.failures import Failure
+from kvp2p.cli.output import say
+from kvp2p.cli.reserved_keys import IMPORT_PREFIX, change_mark
+from kvp2p.cli.session import Session
+from kvp2p.client import ConditionFailed, RequestFailed
+
+
+class ImportMark:
+    """The mark of one import. Create it before the comparison. Its value is the prefix as JSON."""
+
+    def __init__(
+        self, session: Session, namespace: str, prefix: str, keys: Iterable[str], *, replaces: bool
+    ) -> None:
+        self._session = session
+        self._namespace = namespace
+        self._value = json.dumps(prefix).encode()  # a namespace of flags accepts only JSON
+        identity = json.dumps([prefix, sorted(keys)]).encode()
+        self._key = IMPORT_PREFIX + hashlib.sha256(identity).hexdigest()[:16]
+        self._own: dict[str, str] = {}  # the version of each mark that a success removes
+        self._others: list[str] = []
+        self._is_first_attempt = False
+        with session.client(RETRY_S) as client, unless_forbidden():
+            for mark in client.list(namespace, IMPORT_PREFIX, values=True, linearizable=True):
+                has_prefix = (mark.value or b"").startswith(self._value.removesuffix(b'"'))
+                if mark.name == self._key or (replaces and has_prefix):
+                    self._own[mark.name] = mark.version
+                else:
+                    self._others.append(mark.name)
+            self._is_first_attempt = self._key not in self._own
+
+    def put(self) -> None:
+        """Store the mark. If the token or the quota does not allow that, only warn."""
+        with self._session.client(RETRY_S) as client:
+            try:
+                self._own[self._key] = client.put(
+                    self._namespace,
+                    self._key,
+                    self._value,
+                    metadata=change_mark(is_incomplete=True),
+                )
+            except RequestFailed as error:
+                if error.code not in ("forbidden", "quota_exceeded"):
+                    raise
+                say(
+                    "Warning: `kvp2p sync` may show a part of this import, because the key "
+                    f"{self._key} cannot be written: {error}"
+                )
+
+    def end(self, tally: Tally) -> None:
+        """Remove the marks that the outcome allows, and name those that stay.
+
+        If a removal fails, the import is not complete: this sets `cut_short`.
+        """
+        try:
+            if tally.cut_short is None and not tally.failed:
+                self._remove(list(self._own))
+            elif self._is_first_attempt and not (tally.acked or tally.unknown):
+                self._remove(self._own.keys() & {self._key})
+        except Failure as failure:
+            tally.cut_short = tally.cut_short or failure
+        for whose, keys in (("this", self._own), ("another", self._others)):
+            for key in keys:
+                say(
+                    f"`kvp2p sync` and `run` wait until {whose} import is complete. To release "
+                    f"the keys as they are: kvp2p delete {self._namespace} {key}"
+                )
+
+    def _remove(self, keys: Iterable[str]) -> None:
+        with self._session.client(RETRY_S) as client:
+            for key in keys:
+                with suppress(ConditionFailed):  # the same import has begun again elsewhere
+                    client.delete(self._namespace, key, if_version=self._own[key])
+                del self._own[key]

@@ -1,0 +1,33 @@
+"""The keys that begin with `.kvp2p/`. Commands keep their state there; nodes treat them as any key.
+
+    .kvp2p/import/HASH     a large import has begun, and is not complete
+    .kvp2p/rollout         the rollout that holds this namespace as a stage
+    .kvp2p/saved/DIGEST    the plan of that rollout, and each value that it replaces
+
+Keeps true: `import`, `rollout` and `undo` never treat these keys as data. While one of them has the
+metadata {"incomplete": true}, `sync` and `run` keep their present state.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+RESERVED_PREFIX: Final = ".kvp2p/"
+IMPORT_PREFIX: Final = f"{RESERVED_PREFIX}import/"
+ROLLOUT_KEY: Final = f"{RESERVED_PREFIX}rollout"
+SAVED_PREFIX: Final = f"{RESERVED_PREFIX}saved/"
+
+
+def is_reserved(key: str) -> bool:
+    """Return whether a key belongs to a command, and is no data."""
+    return key.startswith(RESERVED_PREFIX)
+
+
+def change_mark(*, is_incomplete: bool) -> dict[str, object]:
+    """Return the metadata with which a reserved key says whether a change is under way."""
+    return {"incomplete": is_incomplete}
+
+
+def marks_incomplete(metadata: object) -> bool:
+    """Return whether the metadata of a reserved key says that a change is under way."""
+    return isinstance(metadata, dict) and metadata.get("incomplete") is True
