@@ -277,7 +277,7 @@ class _KeySender:
         return requests
 
     def _start(self, request: list[KeyWrite]) -> None:
-        operations = list(map(_operation_of, request))
+        operations = list(map(operation_of, request))
         self._tally.begun += len(request)
         self._tally.last_key = request[-1].key
 
@@ -383,7 +383,8 @@ def _fixed_expiry(write: KeyWrite) -> float:
     return math.inf if write.expires_in_s or not write.expires_at else write.expires_at
 
 
-def _operation_of(write: KeyWrite) -> KeyPut | KeyDelete:
+def operation_of(write: KeyWrite) -> KeyPut | KeyDelete:
+    """Return a write as the client takes it. This reads its value into memory."""
     if write.value is None:
         return KeyDelete(write.key, if_version=write.if_version)
     return KeyPut(

@@ -10,11 +10,15 @@ from typing import Final, NamedTuple
 
 
 class ListedCommand(NamedTuple):
-    """A command. `function` is "module.name" in `commands/`, and its docstring is the help."""
+    """A command. `function` is "module.name" in `commands/`, and its docstring is the help.
+
+    With `takes_program`, the words after `--` are another program with its arguments.
+    """
 
     function: str
     only_reads: bool = False
     needs_server: bool = False
+    takes_program: bool = False
 
 
 class ListedGroup(NamedTuple):
@@ -46,6 +50,9 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
     "undo": ListedCommand("undo.undo"),
     "import": ListedCommand("import_export.import_file"),
     "export": ListedCommand("import_export.export", only_reads=True),
+    "sync": ListedCommand("sync.sync", only_reads=True),
+    "run": ListedCommand("run.run", only_reads=True, takes_program=True),
+    "rollout": ListedCommand("rollout.rollout"),
     "status": ListedCommand("cluster.status", only_reads=True),
     "access": ListedCommand("access.access", only_reads=True),
     "archive": ListedGroup(

@@ -26,7 +26,7 @@ from kvp2p.cli.commands import completion
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import exit_code_kept, shown_lines
-from kvp2p.cli.parameters import DescribedArgument, Option, parameters_of
+from kvp2p.cli.parameters import PROGRAM, DescribedArgument, Option, parameters_of
 from kvp2p.cli.session import Json, Session, print_json
 from kvp2p.cli.standard_streams import NotPrinted, run_program
 from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, KvError
@@ -41,8 +41,8 @@ _EPILOG: Final = (
     "Exit codes: 0 done, 1 not found (scrub, encrypt, verify: damage found; status: "
     "there is a problem), 2 wrong usage, 3 refused (nothing was written), 4 unknown (a write was "
     "sent but not confirmed), 5 done, but the output could not be written, 6 no node accepts "
-    "writes (status), 7 the command of --exec failed (watch), 130 interrupted before a write was "
-    "sent."
+    "writes (status), 7 the command of --exec failed (watch), 8 failed and undone (rollout), "
+    "9 unfinished (rollout), 130 interrupted before a write was sent."
 )
 _MAY_BE_EMPTY: Final = {("put", "value")}  # the pairs of command and parameter that accept ""
 
@@ -116,7 +116,14 @@ class _Command(click.Command):
                 formatter.write_dl(arguments)
         super().format_options(ctx, formatter)
 
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        program = ["-- PROGRAM [ARGUMENT...]"] if self._listed.takes_program else []
+        return super().collect_usage_pieces(ctx) + program
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if self._listed.takes_program:
+            end = args.index("--") if "--" in args else len(args)
+            args, ctx.meta[PROGRAM] = args[:end], args[end + 1 :]
         for parameter in self.params:  # an empty join token must not create a new cluster
             is_empty = isinstance(parameter.envvar, str) and os.environ.get(parameter.envvar) == ""
             if is_empty and not ctx.resilient_parsing:

@@ -14,10 +14,12 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin
+from typing import Any, Final, Literal, Union, get_args, get_origin
 
 import click
 from click.shell_completion import CompletionItem
+
+PROGRAM: Final = "kvp2p.program"  # the name of the words after `--` in `click.Context.meta`
 
 
 @dataclass(frozen=True, kw_only=True)

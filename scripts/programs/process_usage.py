@@ -37,3 +37,9 @@ def proportional_anonymous_mb(process_id: int) -> float:
     """
     rollup = Path(f"/proc/{process_id}/smaps_rollup").read_text()
     return int(rollup.partition("Pss_Anon:")[2].split()[0]) * 1024 / 1e6
+
+
+def peak_mb(process_id: int) -> float:
+    """Return the most memory that a process has had at one time, in MB, with its mapped files."""
+    status = Path(f"/proc/{process_id}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6

@@ -302,6 +302,15 @@ def test_readme_shows_each_use_as_it_works(five_minutes: FiveMinutes, tmp_path: 
 
 
 @pytest.mark.long
+def test_readme_stops_a_bad_change(five_minutes: FiveMinutes, tmp_path: Path) -> None:
+    (commands,) = code_blocks(ROOT / "README.md", "From git to any program")
+    commands = commands.replace("/tmp/kv", str(tmp_path))  # noqa: S108
+    printed = run_shell(f"exec 2>&1\n{commands}", ROOT, five_minutes.environment)
+    assert "canary: 1 machine refused the change" in printed
+    assert '{"tax": 19}' in printed.partition("it is undone")[2]
+
+
+@pytest.mark.long
 def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> None:
     environment = five_minutes.environment
 

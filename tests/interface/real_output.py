@@ -151,6 +151,10 @@ def _use_keys(recorder: Recorder, folder: Path) -> None:
         run("delete", f"menu --prefix new {option}")
     for option in ("--dry-run", "--yes"):
         run("undo", f"menu --to {first} {option}")
+    (folder / "config").mkdir()
+    (folder / "config/app.conf").touch()
+    for check, status in (("false", 8), ("true", 0)):
+        run("rollout", f"{folder}/config --stage secrets --bake 0 --check {check}", status=status)
 
 
 def _watch(recorder: Recorder, events: int) -> None:

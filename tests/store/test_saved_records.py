@@ -14,6 +14,16 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
+from kvp2p.cli.delivery.reports import SyncReport
+from kvp2p.cli.delivery.rollout_records import (
+    KeyContent,
+    PlannedChange,
+    RollCall,
+    StagePhase,
+    StagePlan,
+    StageRecord,
+)
+from kvp2p.cli.delivery.synced_directory import StateManifest, SyncedFile
 from kvp2p.core.archive.objects import RowPart, Segment, SnapshotManifest, StoreOrigin
 from kvp2p.core.data import admission, edges, sites, system_rows
 from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow
@@ -346,7 +356,30 @@ COPIES = {
         partial(decode_manifest, where="saved"),
     ),
 }
-EXAMPLES = SYSTEM_ROWS | META_VALUES | COPIES
+_CONTENT = KeyContent("d1", 2, [3], {"content-type": "text/css"}, 4)
+# What `sync` and `rollout` store, as JSON.
+OF_COMMANDS = {
+    name: Example(record, msgspec.json.encode, msgspec.json.Decoder(type(record)).decode)
+    for name, record in {
+        "sync_report": SyncReport({"eu": "v1"}, "refused", {"eu": "v2"}, "waiting", "e1"),
+        "sync_manifest": StateManifest({"d/a": SyncedFile("v1", "d1", 2, 3)}, ["d"], {"eu": "v1"}),
+        "rollout_plan": StagePlan(
+            [PlannedChange("a", "v1", _CONTENT, None)], RollCall(["till"], ["e1"])
+        ),
+        "rollout_stage": StageRecord(
+            format=1,
+            rollout="r1",
+            owner="o1",
+            started_ms=1,
+            files="d1",
+            stages=["n1"],
+            reports="n2",
+            phase=StagePhase.BAKING,
+            plan="d2",
+        ),
+    }.items()
+}
+EXAMPLES = SYSTEM_ROWS | META_VALUES | COPIES | OF_COMMANDS
 
 
 @pytest.mark.parametrize("name", EXAMPLES)

@@ -1,0 +1,322 @@
+"""`kvp2p rollout`: bring a directory to one namespace after the other, and undo it on a failure.
+
+Decides: which rollout a command begins or takes over, and its exit code. `delivery/rollout.py` has
+the steps.
+Keeps true: after the exit codes 0, 3 and 8, this command holds no stage.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+from msgspec.structs import replace
+
+from kvp2p.cli.bulk_writes import RETRY_S
+from kvp2p.cli.commands.import_directory import read_directory
+from kvp2p.cli.delivery.hooks import require_unix
+from kvp2p.cli.delivery.rollout import (
+    Rollout,
+    RolloutFiles,
+    RolloutOptions,
+    say_lines,
+)
+from kvp2p.cli.delivery.rollout_records import STAGES_MAX, StagePhase, StageRecord
+from kvp2p.cli.delivery.stage import Stage, StageLost
+from kvp2p.cli.delivery.stage_health import StageFailed, StageHealth
+from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNDONE, UNFINISHED, Failure, usage
+from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.output import say, text_progress
+from kvp2p.cli.parameters import Argument, Option
+from kvp2p.cli.reserved_keys import IMPORT_PREFIX
+from kvp2p.cli.session import Session, failure_for, report, with_session
+from kvp2p.cli.spool import open_spool
+from kvp2p.cli.times import parse_duration_s
+from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.status.wording import shown_duration
+
+if TYPE_CHECKING:
+    from kvp2p.client.client import Client
+
+_REDRAW_S: Final = 0.1
+
+
+@with_session
+def rollout(
+    session: Session,
+    titles: Annotated[
+        list[str], Option("--stage", metavar="NAMESPACE", help="A stage. Repeat it, in order.")
+    ],
+    directory: Annotated[
+        Path | None, Argument(parser=path_only, help="The files; not with --undo.")
+    ] = None,
+    reports: Annotated[
+        str | None, Option(metavar="NAMESPACE", help="Where `kvp2p sync --reports` writes.")
+    ] = None,
+    bake: Annotated[
+        str, Option(metavar="DURATION", help="How long to watch each stage, such as 30s or 5m.")
+    ] = "1m",
+    check: Annotated[
+        str | None,
+        Option(metavar="COMMAND", help="Shell command that fails if $KVP2P_STAGE is not well."),
+    ] = None,
+    closed_max: Annotated[
+        int,
+        Option(metavar="COUNT", help="How many sites of a stage may be closed before.", min=0),
+    ] = 0,
+    timeout: Annotated[
+        int,
+        Option(
+            metavar="SECONDS",
+            help="Limit for each wait for machines and edges, and for the check.",
+            min=1,
+            max=86_400,
+        ),
+    ] = 60,
+    continues: Annotated[
+        bool, Option("--continue", help="Take over an unfinished rollout of the same files.")
+    ] = False,
+    undoes: Annotated[
+        bool, Option("--undo", help="Take over an unfinished rollout, and undo all its stages.")
+    ] = False,
+) -> None:
+    """Bring a directory to one namespace after the other, and undo it if one is not well.
+
+    Each stage becomes equal to the directory, so keys that it lacks are deleted. The command
+    waits until the change has arrived, and then watches the stage for the time of --bake.
+    --check runs every 10 seconds of that time, and at its end.
+
+    All stages so far are undone if a machine refuses the change or falls silent, if the check
+    fails, or if another writer changes a key. That key is left alone.
+
+    The state and the old values are in the stages, below .kvp2p/. So a second rollout is refused,
+    and any machine can take over with --continue or --undo.
+
+    Ask a member, with a token that may read and write the stages, and read the reports.
+
+    Exit codes: 0 done; 3 refused, and no stage has changed; 8 failed, and undone; 9 unfinished.
+
+    Examples:
+      kvp2p rollout ./config --stage config-canary --stage config-rest --reports health --bake 5m
+      kvp2p rollout ./config --stage eu --stage us --check ./error-rate-is-low --closed-max 3
+      kvp2p rollout --undo --stage config-canary
+    """
+    require_unix("kvp2p rollout")
+    if undoes and continues:
+        usage("give only one of --continue and --undo")
+    if not undoes and directory is None:
+        usage("name the directory with the files")
+    if not undoes and reports is None and check is None:
+        usage("a stage needs a sign of health; add --reports, --check, or both")
+    if len(titles) > STAGES_MAX:
+        usage(f"there are {len(titles)} stages; the limit is {STAGES_MAX}")
+    options = RolloutOptions(
+        bake_s=parse_duration_s(bake), check=check, closed_max=closed_max, timeout_s=timeout
+    )
+    stages: list[Stage] = []
+    with open_spool() as spool, session.client(RETRY_S) as client:
+        files = None
+        if directory is not None and not undoes:
+            files = RolloutFiles(read_directory(directory, spool))
+            if not files.contents:
+                usage(f"{directory} has no files, so the rollout would delete all keys")
+        with _progress_of(stages) as show:
+            open_stage = partial(Stage, client, spool=spool, show=show)
+            stages += [open_stage(_find_stage(client, title)) for title in titles]
+            if files is None:
+                record = _unfinished_record(stages)
+                found = map(open_stage, _existing_namespaces(client, record.stages))
+                stages[:] = [stage for stage in found if _is_free_for(record, stage)]
+            else:
+                record = _new_record(client, stages, files, reports)
+                if continues:
+                    record = _matching_record(stages, record)
+                else:
+                    _require_free(client, stages)
+            # An undo must work even if the reports are gone.
+            has_reports = record.reports and _existing_namespaces(client, [record.reports])
+            health = StageHealth(client, record.reports if has_reports else None, timeout, show)
+            steps = Rollout(stages, health, options, show)
+            with _unfinished_on_errors(stages[0]):
+                refusal = _claim(stages, record, is_new=not (undoes or continues))
+                outcome = refusal or _run(steps, files)
+    document: dict[str, object] = {"stages": list(steps.results.values())}
+    if isinstance(outcome, Failure):
+        outcome.document |= document
+        raise outcome
+    report(session, document, outcome)
+
+
+@contextmanager
+def _progress_of(stages: Sequence[Stage]) -> Iterator[Callable[[str], None]]:
+    """Yield a function that shows the phase of each stage, and a text about the present step."""
+    drawn_at = 0.0
+
+    def show(text: str) -> None:
+        nonlocal drawn_at
+        if time.monotonic() >= drawn_at + _REDRAW_S:
+            drawn_at = time.monotonic()
+            phases = " > ".join(stage.record.phase for stage in stages if stage.record)
+            draw(f"[{phases}] {text}")
+
+    with text_progress() as draw:
+        yield show
+
+
+def _find_stage(client: Client, title: str) -> Namespace:
+    client.arrival(title)  # an edge refuses this
+    return client.find_namespace(title, linearizable=True)
+
+
+def _existing_namespaces(client: Client, ids: Sequence[str]) -> list[Namespace]:
+    found = []
+    for namespace in ids:
+        try:
+            found.append(client.find_namespace(namespace, linearizable=True))
+        except RequestFailed as error:
+            if not error.is_missing_namespace:
+                raise
+            say(
+                f"Warning: skipped the namespace {namespace}: it is deleted, or the token lacks it."
+            )
+    return found
+
+
+def _new_record(
+    client: Client, stages: Sequence[Stage], files: RolloutFiles, reports: str | None
+) -> StageRecord:
+    ids = [stage.id for stage in stages]
+    reports_id = None if reports is None else client.namespace_id(reports, linearizable=True)
+    if len({*ids, reports_id}) <= len(ids):
+        usage("each --stage, and --reports, must be another namespace")
+    return StageRecord(
+        format=1,
+        rollout=secrets.token_hex(8),
+        owner="",
+        started_ms=time.time_ns() // 1_000_000,
+        files=files.digest,
+        stages=ids,
+        reports=reports_id,
+    )
+
+
+def _require_free(client: Client, stages: Sequence[Stage]) -> None:
+    for stage in stages:
+        if client.find_namespace(stage.id).has_flags:
+            message = f"{stage.title} has flags, so it would serve the saved values as flags too"
+            advice = "Roll a flag out with a rule, such as `fractional`."
+            raise Failure(REFUSED, "bad_namespace", message, advice)
+        if other := stage.read():
+            age = shown_duration(max(0, time.time_ns() // 1_000_000 - other.started_ms))
+            message = (
+                f"another rollout has held {stage.title} for {age}; its phase is {other.phase}"
+            )
+            advice = f"Wait for it, unless it was killed. {_take_over_advice(stage)}"
+            raise Failure(REFUSED, "rollout_in_progress", message, advice)
+        for mark in client.list_page(stage.id, IMPORT_PREFIX, linearizable=True).keys:
+            advice = f"Complete that import, or delete its key {mark.name}."
+            raise Failure(REFUSED, "incomplete", f"{stage.title} has a part of an import", advice)
+
+
+def _unfinished_record(stages: Sequence[Stage]) -> StageRecord:
+    for stage in stages:
+        if (record := stage.read()) and stage.id in record.stages:
+            return record
+    advice = "To take back a finished rollout, roll out the earlier files."
+    raise Failure(NOT_FOUND, "rollout_not_found", "these stages have no unfinished rollout", advice)
+
+
+def _is_free_for(record: StageRecord, stage: Stage) -> bool:
+    """Return False if another rollout has taken a stage that this one had not claimed, or freed."""
+    return (stage.read() or record).rollout == record.rollout
+
+
+def _matching_record(stages: Sequence[Stage], wanted: StageRecord) -> StageRecord:
+    record = _unfinished_record(stages)
+    for what, is_same in (
+        ("files", record.files == wanted.files),
+        ("stages", record.stages == wanted.stages),
+        ("--reports", record.reports == wanted.reports),
+    ):
+        if not is_same:
+            message = f"the unfinished rollout has other {what}"
+            raise Failure(REFUSED, "rollout_differs", message, _take_over_advice(stages[0]))
+    return record
+
+
+def _take_over_advice(stage: Stage) -> str:
+    return (
+        "Repeat its command with --continue, or run: "
+        f"kvp2p rollout --undo --stage {shlex.quote(stage.title)}"
+    )
+
+
+@contextmanager
+def _unfinished_on_errors(first: Stage) -> Iterator[None]:
+    """Turn each error, Ctrl-C and SIGTERM into a failure that says how to go on."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    except StageLost as error:
+        advice = "If that command was --continue or --undo, it now finishes the rollout."
+        raise Failure(UNFINISHED, "taken_over", str(error), advice) from error
+    except (KeyboardInterrupt, Failure, RequestFailed, OutcomeUnknown) as error:
+        message = f"the rollout is unfinished: {str(error) or 'interrupted'}"
+        advice = (isinstance(error, Failure) and error.advice) or _take_over_advice(first)
+        raise Failure(UNFINISHED, "unfinished", message, advice) from error
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def _claim(stages: Sequence[Stage], record: StageRecord, *, is_new: bool) -> Failure | None:
+    """Claim all stages. If a new rollout cannot get one, free the others, and return why."""
+    record = replace(record, owner=secrets.token_hex(8), phase=StagePhase.WAITING, plan="")
+    try:
+        for stage in stages:
+            stage.claim(record)
+    except (StageLost, RequestFailed) as error:
+        if isinstance(error, Unavailable) or not is_new:
+            raise
+        for stage in reversed(stages):
+            stage.release()
+        if isinstance(error, RequestFailed):
+            return failure_for(error)
+        return Failure(REFUSED, "rollout_in_progress", str(error), "Wait for it.")
+    return None
+
+
+def _run(steps: Rollout, files: RolloutFiles | None) -> Failure | str:
+    """Finish or undo a rollout. Return its failure, or the sentence for its success."""
+    if steps.has_phase(StagePhase.DONE):
+        steps.finish()
+        if files is None:
+            advice = "To take it back, roll out the earlier files."
+            return Failure(REFUSED, "rollout_done", "all stages had passed already", advice)
+        return "The rollout is complete."
+    if files is None:
+        steps.undo()
+        return "The rollout is undone."
+    if steps.has_phase(StagePhase.UNDOING, StagePhase.UNDONE):
+        steps.undo()
+        return Failure(UNDONE, "undone", "the rollout had failed before, and is now undone")
+    try:
+        steps.advance(files)
+    except (StageFailed, Failure, RequestFailed, OutcomeUnknown) as error:
+        details = error.details if isinstance(error, StageFailed) else []
+        say(f"Failed: {error}")
+        say_lines(details)
+        steps.undo()
+        document: dict[str, object] = {"details": details}
+        if all(result.state == "untouched" for result in steps.results.values()):
+            return Failure(REFUSED, "not_begun", f"no stage has changed. {error}", "", document)
+        first = "".join(details[:1])
+        return Failure(UNDONE, "undone", f"the rollout is undone. {error}", first, document)
+    steps.finish()
+    return "The rollout is complete."

@@ -1,0 +1,234 @@
+"""`kvp2p run`: give keys to a program as its environment.
+
+Decides: without `--restart`, the program replaces this process. So it gets signals and the terminal
+as if it had been started directly.
+Keeps true: a running program is stopped only for a state that is whole, safe and different.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from io import BytesIO
+from typing import Annotated, Final, NoReturn
+
+import click
+
+from kvp2p.cli.bulk_writes import RETRY_S
+from kvp2p.cli.commands.sync import DAY_S, Namespaces, QuietMs, StrippedPrefix
+from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT, FollowedKeys, StateRefused
+from kvp2p.cli.delivery.hooks import require_unix, signal_group
+from kvp2p.cli.delivery.safe_names import require_variables
+from kvp2p.cli.failures import NOT_STARTED, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.cli.output import say, shown
+from kvp2p.cli.parameters import PROGRAM, Option
+from kvp2p.cli.session import Token, Url, session_of
+from kvp2p.client import RequestFailed
+
+# Linux allows 128 KiB for NAME=VALUE with its NUL, and usually 2 MiB with all arguments.
+VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2
+ENVIRONMENT_BYTES_MAX: Final = 512 * 1024
+_ENDING_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGQUIT")
+_OTHER_SIGNALS: Final = ("SIGHUP", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH")
+_POLL_S: Final = 0.05
+_STEP_S: Final = 1.0
+
+
+def run(
+    namespaces: Namespaces,
+    prefix: StrippedPrefix = "",
+    restarts: Annotated[
+        bool, Option("--restart", help="Restart the program when a variable changes.")
+    ] = False,
+    allow: Annotated[
+        list[str] | None,
+        Option(
+            metavar="PATTERN",
+            help="Accept exactly these variables; * matches any text. Can be repeated.",
+        ),
+    ] = None,
+    quiet_ms: QuietMs = QUIET_MS_DEFAULT,
+    timeout: Annotated[
+        int,
+        Option(
+            metavar="SECONDS",
+            help="Limit for the wait for an incomplete change, and from SIGTERM to SIGKILL.",
+            min=1,
+            max=DAY_S,
+        ),
+    ] = 30,
+    url: Url = None,
+    token: Token = None,
+) -> None:
+    """Run a program with the keys as environment variables.
+
+    The keys are added to the present environment. The program gets the signals, and its exit
+    code is that of this command.
+
+    A name such as LD_PRELOAD, PATH or PYTHONPATH refuses the whole state. The program then does
+    not start, or goes on with its old variables. No list of such names is complete: if you do
+    not trust all writers, name the variables of your program with --allow.
+
+    Exit codes before the start: 1 the keys were refused; 3 there is no node, or a large change is
+    incomplete; 127 the program cannot be started.
+
+    Examples:
+      kvp2p run common shop-berlin --prefix env/ -- ./server --port 8080
+      kvp2p run settings --prefix env/ --allow 'APP_*' --restart -- ./server
+    """
+    require_unix("kvp2p run")
+    program: list[str] = click.get_current_context().meta[PROGRAM]
+    if not (program and program[0]):
+        usage("name the program after --, as in: kvp2p run settings -- ./server")
+    with session_of(url, token, as_json=False).client(min(timeout, RETRY_S)) as client:
+        keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000)
+        keys.connect()
+        environment = _Environment(keys, allow or ())
+        environment.wait_for_first(timeout)
+        if restarts:
+            threading.Thread(target=environment.follow, daemon=True).start()
+            raise SystemExit(_RestartedProgram(program, environment, timeout).run())
+    _replace_process(program, environment.variables)
+
+
+class _Environment:
+    """The `variables` of the last state that was accepted."""
+
+    def __init__(self, keys: FollowedKeys, allowed: Sequence[str]) -> None:
+        self._keys = keys
+        self._allowed = allowed
+        self._waiting = ""
+        self.variables: dict[str, str] = {}
+
+    def wait_for_first(self, timeout_s: int) -> None:
+        deadline = time.monotonic() + timeout_s
+        try:
+            while not self._update():
+                if time.monotonic() >= deadline:
+                    message = f"gave up after {timeout_s} s: {self._waiting}"
+                    raise Failure(REFUSED, "no_state", message)
+        except StateRefused as error:
+            raise Failure(NOT_WELL, "state_refused", str(error)) from error
+
+    def follow(self) -> None:
+        while True:
+            try:
+                self._update()
+            except StateRefused as error:
+                say(f"kvp2p: refused, and the program goes on: {error}")
+
+    def _update(self) -> bool:
+        """Wait a moment for a new state, and return whether there was one."""
+        state = self._keys.next_state(_STEP_S)
+        self._note_waiting(self._keys.problem)
+        if state is None or not self._keys.is_final():
+            return False
+        require_variables(state.keys, self._allowed)
+        _require_sizes({name: len(name) + key.size for name, key in state.keys.items()})
+        variables = {}
+        try:
+            for name, copy in self._keys.read_values(list(state.keys.values())):
+                copy((value := BytesIO()).write)
+                variables[name] = os.fsdecode(value.getvalue())
+                if "\0" in variables[name]:
+                    raise StateRefused(f"the value of {name} has a NUL, which no variable can hold")
+        except RequestFailed as error:
+            self._note_waiting(f"the values cannot be read: {error}")
+            self._keys.repeat()
+            time.sleep(_STEP_S)
+            return False
+        self.variables = variables
+        return True
+
+    def _note_waiting(self, reason: str) -> None:
+        if reason and not self._waiting:
+            say(f"kvp2p: waiting: {shown(reason)}")
+        self._waiting = reason
+
+
+def _require_sizes(sizes: dict[str, int]) -> None:
+    for name, size in sizes.items():
+        if size > VARIABLE_BYTES_MAX:
+            raise StateRefused(f"{name} has {size} bytes; the limit is {VARIABLE_BYTES_MAX}")
+    if (size := sum(sizes.values())) > ENVIRONMENT_BYTES_MAX:
+        raise StateRefused(f"the variables have {size} bytes; the limit is {ENVIRONMENT_BYTES_MAX}")
+
+
+def _replace_process(program: list[str], variables: dict[str, str]) -> NoReturn:
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and that is inherited
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvpe(program[0], program, os.environ | variables)  # noqa: S606  it needs no shell
+    except OSError as error:
+        raise _not_started(program, error) from error
+
+
+def _not_started(program: list[str], error: OSError) -> Failure:
+    return Failure(NOT_STARTED, "not_started", f"cannot start {program[0]}: {error.strerror}")
+
+
+class _RestartedProgram:
+    """A program in a session of its own. So it gets Ctrl-C only once, from this process."""
+
+    def __init__(self, program: list[str], environment: _Environment, timeout_s: int) -> None:
+        self._program = program
+        self._environment = environment
+        self._timeout_s = timeout_s
+        self._signals: list[signal.Signals] = []
+        self._is_ending = False
+
+    def run(self) -> int:
+        """Return the exit code when the program ends, except for a restart."""
+        for name in (*_ENDING_SIGNALS, *_OTHER_SIGNALS):
+            if signal.getsignal(signal.Signals[name]) is not signal.SIG_IGN:  # as under nohup
+                signal.signal(signal.Signals[name], self._note_signal)
+        while True:
+            variables = self._environment.variables
+            process = self._start(variables)
+            while process.poll() is None and (
+                self._is_ending or variables == self._environment.variables
+            ):
+                self._pass_signals(process)
+            if is_restart := process.returncode is None:
+                say("kvp2p: the variables have changed; restarting the program")
+                self._stop(process)
+            if self._is_ending or not is_restart:
+                status = process.wait()
+                return status if status >= 0 else 128 - status
+
+    def _start(self, variables: dict[str, str]) -> subprocess.Popen[bytes]:
+        try:
+            return subprocess.Popen(
+                self._program, env=os.environ | variables, start_new_session=True
+            )
+        except OSError as error:
+            raise _not_started(self._program, error) from error
+
+    def _stop(self, process: subprocess.Popen[bytes]) -> None:
+        """End the program with its children: a shell script ends sooner than its server."""
+        signal_group(process, signal.SIGTERM)
+        deadline = time.monotonic() + self._timeout_s
+        with suppress(ProcessLookupError):
+            while time.monotonic() < deadline:
+                self._pass_signals(process)
+                process.poll()
+                os.killpg(process.pid, 0)
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+    def _note_signal(self, number: int, _frame: object) -> None:
+        self._signals.append(signal.Signals(number))
+        self._is_ending |= signal.Signals(number).name in _ENDING_SIGNALS
+
+    def _pass_signals(self, process: subprocess.Popen[bytes]) -> None:
+        time.sleep(_POLL_S)
+        while self._signals:
+            if (number := self._signals.pop(0)).name in _ENDING_SIGNALS:
+                signal_group(process, number)
+            else:
+                process.send_signal(number)

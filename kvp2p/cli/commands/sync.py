@@ -1,0 +1,178 @@
+"""`kvp2p sync`: keep a directory equal to the keys. `delivery/syncer.py` has the steps.
+
+Decides: only `--once`, a signal, or a refusal of the first watch ends the command.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Annotated, Final
+
+from kvp2p.cli.bulk_writes import RETRY_S
+from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT, FollowedKeys, StateRefused
+from kvp2p.cli.delivery.hooks import require_unix
+from kvp2p.cli.delivery.reports import Reporter
+from kvp2p.cli.delivery.synced_directory import SyncedDirectory
+from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
+from kvp2p.cli.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.parameters import Argument, Option
+from kvp2p.cli.session import Token, Url, session_of
+from kvp2p.cli.standard_streams import exiting_on_signals
+
+DAY_S: Final = 86_400
+
+Namespaces = Annotated[
+    list[str],
+    Argument(metavar="NAMESPACE", help="Titles or ids. A later one overrides an earlier one."),
+]
+StrippedPrefix = Annotated[
+    str, Option(help="Use only the keys with this prefix, and remove it from their names.")
+]
+QuietMs = Annotated[
+    int,
+    Option(
+        metavar="MILLISECONDS",
+        help="Wait until no key has changed for this time, but at most ten times as long.",
+        min=0,
+        max=60_000,
+    ),
+]
+
+
+def sync(
+    namespaces: Namespaces,
+    to: Annotated[
+        Path, Option(parser=path_only, metavar="DIRECTORY", help="Where the files appear.")
+    ],
+    prefix: StrippedPrefix = "",
+    check: Annotated[
+        str | None,
+        Option(metavar="COMMAND", help="Shell command that tests a new state; {} is its folder."),
+    ] = None,
+    reload: Annotated[
+        str | None, Option(metavar="COMMAND", help="Shell command to run after each switch.")
+    ] = None,
+    template: Annotated[
+        list[str] | None,
+        Option(metavar="FILE[:NAME]", help="Also render this Jinja template. Can be repeated."),
+    ] = None,
+    mode: Annotated[str, Option(metavar="OCTAL", help="Permissions of the files.")] = "600",
+    is_once: Annotated[bool, Option("--once", help="End after one pass.")] = False,
+    quiet_ms: QuietMs = QUIET_MS_DEFAULT,
+    timeout: Annotated[
+        int,
+        Option(
+            metavar="SECONDS",
+            help="Limit for the check, for the reload, and for the wait of --once.",
+            min=1,
+            max=DAY_S,
+        ),
+    ] = 30,
+    reports: Annotated[
+        str | None,
+        Option(metavar="NAMESPACE", help="Write a report for `kvp2p rollout` to this namespace."),
+    ] = None,
+    name: Annotated[
+        str | None,
+        Option(help="Key of the report. It must be unique. Default: HOSTNAME:DIRECTORY."),
+    ] = None,
+    report_lifetime: Annotated[
+        int,
+        Option(
+            metavar="SECONDS",
+            help="The report is renewed three times within its lifetime.",
+            min=3,
+            max=DAY_S,
+        ),
+    ] = 60,
+    url: Url = None,
+    token: Token = None,
+) -> None:
+    """Keep a directory equal to the keys: each key is a file.
+
+    A new state is built beside the old one, checked, and switched in one step. If the check or
+    the reload fails, the last good state stays or returns. Without a node, the files stay.
+    Files of other programs are never deleted. A key such as ../x refuses the whole state.
+
+    A template reads values as {{ keys["db/host"] }}. An undefined name is an error. Its output
+    is NAME within the directory; app.conf.j2 makes app.conf by default.
+
+    Exit codes with --once: 0 the files are current; 1 the state was refused; 3 there is no node,
+    or a large change is incomplete.
+
+    Examples:
+      kvp2p sync settings --to ./config --once
+      kvp2p sync common shop-berlin --to /etc/till --reports health
+      kvp2p sync till --to /etc/till --check 'till --test {}' --reload 'systemctl reload till'
+      kvp2p sync site --to /srv/site --mode 644
+      kvp2p sync settings --to /etc/app --template app.conf.j2
+    """
+    require_unix("kvp2p sync")
+    session = session_of(url, token, as_json=False)
+    if not re.fullmatch("0?[4-7][0-7][0-7]", mode):
+        usage(f"invalid --mode {mode!r}; use three octal digits that let the owner read, like 644")
+    if name is not None and reports is None:
+        usage("--name is only for --reports")
+    if reports in namespaces:
+        usage("each report would change the files; use another namespace for --reports")
+    templates = []
+    if template:
+        from kvp2p.cli.delivery.templates import FileTemplate
+
+        templates = list(map(FileTemplate, template))
+        if len({made.name for made in templates}) < len(templates):
+            usage("two templates make the same file; name each output, as in FILE:NAME")
+    options = SyncOptions(
+        namespaces=namespaces, templates=templates, check=check, reload=reload, timeout_s=timeout
+    )
+    directory = SyncedDirectory(to, int(mode, 8))
+    with ExitStack() as stack:
+        stack.enter_context(exiting_on_signals())
+        try:
+            stack.enter_context(directory.locked())
+        except (OSError, StateRefused) as error:
+            raise Failure(REFUSED, "bad_directory", f"cannot use {to}: {error}") from error
+        reporter = None
+        if reports is not None:
+            # A client of its own, because the reads of a client wait for its last write.
+            writer = stack.enter_context(session.client())
+            name = name or f"{socket.gethostname()}:{directory.path}"
+            reporter = Reporter(writer, reports, name, report_lifetime)
+        client = stack.enter_context(session.client(min(timeout, RETRY_S)))
+        keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000)
+        syncer = Syncer(keys, directory, options)
+        try:
+            syncer.recover()
+            if is_once:
+                _sync_once(syncer, reporter, timeout)
+            else:
+                _sync_for_ever(syncer, reporter)
+        except KeyboardInterrupt:
+            raise SystemExit(INTERRUPTED) from None  # the usual end needs no message
+
+
+def _sync_for_ever(syncer: Syncer, reporter: Reporter | None) -> None:
+    while True:
+        syncer.step()
+        if reporter is not None:
+            reporter.update(syncer.report)
+
+
+def _sync_once(syncer: Syncer, reporter: Reporter | None, timeout_s: int) -> None:
+    deadline = time.monotonic() + timeout_s
+    while syncer.tried is None and time.monotonic() < deadline:
+        syncer.step()
+    report = syncer.report
+    if reporter is not None:
+        reporter.send(report)
+    if syncer.tried is None:
+        why = report.waiting or "the keys change faster than they can be read"
+        raise Failure(REFUSED, "no_state", f"gave up after {timeout_s} s: {why}")
+    if report.refused:
+        advice = "Correct the keys or the command, and run it again."
+        raise Failure(NOT_WELL, "state_refused", "the state of the keys was refused", advice)

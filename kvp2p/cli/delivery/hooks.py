@@ -1,0 +1,87 @@
+"""Runs the shell commands of `--check` and `--reload`.
+
+Keeps true: a command that takes too long, or whose caller fails, is killed with all its children.
+A command that ends may leave a daemon running.
+In and out: a command in; how it has failed out, with the end of its output.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from kvp2p.cli.failures import usage
+
+OUTPUT_BYTES_MAX: Final = 1_000  # a report carries them; guess
+_POLL_S: Final = 0.05
+
+
+def require_unix(command: str) -> None:
+    """Raise Failure on Windows."""
+    if os.name != "posix":
+        usage(f"`{command}` needs the links and signals of Unix, so it does not run on Windows")
+
+
+def run_hook(
+    command: str,
+    timeout_s: float,
+    variables: Mapping[str, str] | None = None,
+    meanwhile: Callable[[], object] = lambda: None,
+) -> str:
+    """Run a command. Return how it has failed, such as "exited with 1: no such file", or "".
+
+    `meanwhile` is called again and again while it runs.
+    """
+    try:
+        # A file, because a daemon would keep a pipe open.
+        with tempfile.TemporaryFile() as output:
+            process = subprocess.Popen(  # noqa: S602  the user's own command
+                command,
+                shell=True,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env={**os.environ, **(variables or {})},
+                start_new_session=True,
+            )
+            problem = _wait_for(process, timeout_s, meanwhile)
+            output.seek(max(0, output.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
+            text = " ".join(output.read(OUTPUT_BYTES_MAX).decode(errors="replace").split())
+    except OSError as error:
+        return f"could not start ({error.strerror})"
+    return f"{problem}: {text}" if problem and text else problem
+
+
+def _wait_for(
+    process: subprocess.Popen[bytes], timeout_s: float, meanwhile: Callable[[], object]
+) -> str:
+    deadline = time.monotonic() + timeout_s
+    try:
+        while time.monotonic() < deadline:
+            with suppress(subprocess.TimeoutExpired):
+                return describe_exit(process.wait(_POLL_S))
+            meanwhile()
+        return f"did not end within {timeout_s:g} s"
+    finally:
+        if process.returncode is None:
+            signal_group(process, signal.SIGKILL)
+            process.wait()
+
+
+def signal_group(process: subprocess.Popen[bytes], number: int) -> None:
+    """Send a signal to a process that has its own session, and to its children."""
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, number)
+
+
+def describe_exit(status: int) -> str:
+    """Return how a process has failed, or "" for the status 0."""
+    if status < 0:
+        return f"was ended by signal {-status}"
+    return f"exited with {status}" if status else ""

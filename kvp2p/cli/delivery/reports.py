@@ -1,0 +1,100 @@
+"""The report of a machine: `kvp2p sync --reports` writes it, and `kvp2p rollout` reads it.
+
+Decides: a report is a plain put with a lifetime, so it passes an edge that may only write.
+Keeps true: a report that cannot be written never delays the files.
+In and out: `Reporter` gets each new report, and its thread sends the newest one.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec import field
+from msgspec.structs import replace
+
+from kvp2p.cli.output import say
+from kvp2p.client import OutcomeUnknown, RequestFailed
+from kvp2p.core.formats import MapStruct
+
+if TYPE_CHECKING:
+    from kvp2p.client.client import Client
+
+MESSAGE_CHARS_MAX: Final = 1_500  # a sentence, and the output of a hook
+_RENEWALS_PER_LIFETIME: Final = 3  # so one may be lost
+_RETRY_PAUSE_S: Final = 1.0  # guess
+
+
+class SyncReport(MapStruct, frozen=True):
+    """The value of a report, as JSON. Its key is the name of the machine.
+
+    `running` has each namespace, with the version of the newest key in the files, or null.
+    `refused` says why the files are not those of the last state that the machine has tried.
+    `rollouts` has the version that the reserved key of each rollout had in that state.
+    `waiting` says why the machine gets no newer state. `edge` is the edge that it uses.
+    """
+
+    running: dict[str, str | None] = field(name="running")
+    refused: str | None = field(name="refused", default=None)
+    rollouts: dict[str, str] = field(name="rollouts", default_factory=dict)
+    waiting: str | None = field(name="waiting", default=None)
+    edge: str | None = field(name="edge", default=None)
+
+
+def parse_report(value: bytes) -> SyncReport | None:
+    """Return the report in a value, or None if it is something else."""
+    try:
+        return msgspec.json.decode(value, type=SyncReport)
+    except (ValueError, RecursionError):
+        return None
+
+
+class Reporter:
+    """Writes the reports of one machine to the key `name`."""
+
+    def __init__(self, client: Client, namespace: str, name: str, lifetime_s: int) -> None:
+        self._client = client
+        self._namespace = namespace
+        self._name = name
+        self._lifetime_s = lifetime_s
+        self._report: SyncReport | None = None
+        self._is_due = threading.Event()
+        self._is_failing = False
+
+    def update(self, report: SyncReport) -> None:
+        """Let the thread send a report at once if it differs. The first call starts the thread."""
+        earlier, self._report = self._report, report
+        if earlier is None:
+            threading.Thread(target=self._renew, daemon=True).start()
+        elif report != earlier:
+            self._is_due.set()
+
+    def _renew(self) -> None:
+        while True:
+            self._is_due.clear()
+            assert self._report is not None
+            is_sent = self.send(self._report)
+            renewal_s = self._lifetime_s / _RENEWALS_PER_LIFETIME
+            self._is_due.wait(renewal_s if is_sent else _RETRY_PAUSE_S)
+
+    def send(self, report: SyncReport) -> bool:
+        """Write a report now, and return whether it is stored."""
+        try:
+            node = self._client.health()
+            self._client.put(
+                self._namespace,
+                self._name,
+                msgspec.json.encode(replace(report, edge=node.name if node.is_edge else None)),
+                headers={"content-type": "application/json"},
+                expires_in_s=self._lifetime_s,
+            )
+        except (RequestFailed, OutcomeUnknown) as error:
+            if not self._is_failing:
+                say(f"Warning: the report {self._name} cannot be written: {error}")
+            self._is_failing = True
+            return False
+        if self._is_failing:
+            say("The report is written again.")
+        self._is_failing = False
+        return True

@@ -1,0 +1,241 @@
+"""The course of a rollout: claim all stages, change one after the other, and finish or undo.
+
+Decides: each failure undoes the rollout, also one of an earlier stage, or of the cluster.
+Keeps true:
+* A stage changes only after all earlier ones have passed, and while they are well.
+* The first stage is claimed first, and released last. Its phase `done` commits the rollout.
+* Once any stage is `undoing` or `undone`, no process continues the rollout.
+In and out: files and options in; writes, and lines on stderr, out.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import Struct
+
+from kvp2p.cli.bulk_writes import KeyWrite
+from kvp2p.cli.delivery.hooks import run_hook
+from kvp2p.cli.delivery.rollout_records import KeyContent, PlannedChange, StagePhase, StagePlan
+from kvp2p.cli.delivery.stage import Stage
+from kvp2p.cli.delivery.stage_health import POLL_S, StageFailed, StageHealth
+from kvp2p.cli.failures import Failure
+from kvp2p.cli.output import say, shown
+from kvp2p.cli.spool import SpooledValue
+from kvp2p.client import OutcomeUnknown, RequestFailed
+from kvp2p.client.status.wording import counted
+
+CHECK_INTERVAL_S: Final = 10.0  # about as often as Prometheus has new samples
+_LINES_SHOWN_MAX: Final = 50  # --json has all
+
+
+class RolloutFiles:
+    """The `contents` of a directory by key, its `values` by digest, and its own `digest`."""
+
+    def __init__(self, writes: Iterable[KeyWrite]) -> None:
+        self.contents: dict[str, KeyContent] = {}
+        self.values: dict[str, SpooledValue] = {}
+        for write in writes:
+            assert write.value is not None
+            content = KeyContent.of(write.value.read(), headers=dict(write.headers or {}))
+            self.contents[write.key] = content
+            self.values[content.digest] = write.value
+        # Without the types, because another machine may guess other ones.
+        digests = sorted((key, content.digest) for key, content in self.contents.items())
+        self.digest = KeyContent.of(json.dumps(digests).encode()).digest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RolloutOptions:
+    """The options of the command."""
+
+    bake_s: int
+    check: str | None
+    closed_max: int
+    timeout_s: int
+
+
+class StageResult(Struct, kw_only=True):
+    """A stage for --json. `state` is untouched, changed, passed or undone.
+
+    `closed` describes who was missing before the change, and `unconfirmed` who lacks the undo.
+    """
+
+    namespace: str
+    state: str = "untouched"
+    create: int = 0
+    overwrite: int = 0
+    delete: int = 0
+    machines: int = 0
+    closed: list[str] = []
+    left_alone: list[str] = []
+    unconfirmed: list[str] = []
+
+
+class Rollout:
+    """The steps of a rollout whose stages this process has claimed."""
+
+    def __init__(
+        self,
+        stages: Sequence[Stage],
+        health: StageHealth,
+        options: RolloutOptions,
+        show: Callable[[str], None],
+    ) -> None:
+        self._stages = stages
+        self._health = health
+        self._options = options
+        self._show = show
+        self.results = {stage: StageResult(namespace=stage.title) for stage in stages}
+
+    def has_phase(self, *phases: StagePhase) -> bool:
+        """Return whether any stage is in one of these phases."""
+        return any(stage.own_record.phase in phases for stage in self._stages)
+
+    def advance(self, files: RolloutFiles) -> None:
+        """Bring all stages to `passed`. Raises StageFailed, and the errors of a stage."""
+        if self._stages[0].own_record.phase is StagePhase.WAITING:
+            if not any(stage.differences(files.contents) for stage in self._stages):
+                say("No stage differs from the directory.")
+                return
+            for stage in self._stages[1:]:  # fail now, and not after all earlier stages
+                self._health.call_roll(stage, self._options.closed_max)
+        for number, stage in enumerate(self._stages, start=1):
+            say(f"Stage {number} of {len(self._stages)}: {shown(stage.title)}")
+            self._advance(stage, files)
+
+    def _advance(self, stage: Stage, files: RolloutFiles) -> None:
+        health, result = self._health, self.results[stage]
+        phase = stage.own_record.phase
+        plan = self._prepare(stage, files) if phase is StagePhase.WAITING else stage.plan()
+        counts = Counter(map(_kind_of, plan.changes))
+        result.create, result.overwrite = counts["create"], counts["overwrite"]
+        result.delete = counts["delete"]
+        say(
+            f"  creates {counted(result.create, 'key')}, overwrites {result.overwrite}, and "
+            f"deletes {result.delete}"
+        )
+        health.observe(stage, plan.roll_call)
+        if phase in (StagePhase.WAITING, StagePhase.WRITING):
+            health.require_health()
+            stage.apply(plan, files.values)
+            _require_no_other_writer(stage, stage.left_alone)
+        result.state = "changed"
+        health.confirm(stage)
+        if phase is not StagePhase.PASSED:
+            say(f"  has arrived; watching it for {self._options.bake_s} s")
+            self._bake(stage, files)
+            stage.enter(StagePhase.PASSED)
+        result.state = "passed"
+        result.machines = len(health.machines[stage])
+        machines = f" on {counted(result.machines, 'machine')}" if result.machines else ""
+        say(f"  has passed{machines}")
+
+    def _prepare(self, stage: Stage, files: RolloutFiles) -> StagePlan:
+        roll_call, closed = self._health.call_roll(stage, self._options.closed_max)
+        self.results[stage].closed = closed
+        say_lines(f"closed before the change: {line}" for line in closed)
+        plan = StagePlan(stage.differences(files.contents), roll_call)
+        stage.save(plan)
+        return plan
+
+    def _bake(self, stage: Stage, files: RolloutFiles) -> None:
+        """Watch a stage. At the end, it and all earlier ones must prove their health once more."""
+        end = time.monotonic() + self._options.bake_s
+        while True:
+            check_at = min(time.monotonic() + CHECK_INTERVAL_S, end)
+            while time.monotonic() < check_at:
+                self._health.require_health()
+                self._show(f"{stage.title}: {end - time.monotonic():.0f} s left")
+                time.sleep(POLL_S)
+            stage.require_owned()
+            self._check(stage)
+            if check_at == end:
+                break
+        changed = list(self._health.machines)
+        for earlier in changed:
+            earlier.touch()
+        for earlier in changed:
+            self._health.confirm(earlier)
+            # Otherwise a repair by hand would let the faulty files pass.
+            differences = earlier.differences(files.contents)
+            _require_no_other_writer(earlier, list(_with_other_values(differences)))
+
+    def _check(self, stage: Stage) -> None:
+        if self._options.check is None:
+            return
+        self._show(f"{stage.title}: running the check")
+        if problem := run_hook(
+            self._options.check,
+            self._options.timeout_s,
+            variables={"KVP2P_STAGE": stage.title},
+            meanwhile=self._health.require_health,
+        ):
+            raise StageFailed(stage, f"the check {problem}")
+
+    def finish(self) -> None:
+        """Commit the rollout, and free its stages."""
+        self._stages[0].enter(StagePhase.DONE)
+        self._release()
+
+    def undo(self) -> None:
+        """Undo all stages, wait for that to arrive, and free them."""
+        errors: list[Exception] = []
+        undone = []
+        for stage in reversed(self._stages):
+            try:
+                stage.undo()
+            except (Failure, RequestFailed, OutcomeUnknown) as error:
+                errors.append(error)  # the other stages must not keep the change
+            else:
+                undone += [stage] if stage.own_record.plan else []
+        for stage in undone:
+            result = self.results[stage]
+            result.state = "undone"
+            result.left_alone = stage.left_alone
+            say(f"{shown(stage.title)} has its old keys again")
+            say_lines(f"{key}: changed meanwhile, and left alone" for key in stage.left_alone)
+        if errors:
+            raise errors[0]
+        for stage in undone:
+            self.results[stage].unconfirmed = lines = self._health.confirm_undo(stage)
+            outcome = "is not confirmed by:" if lines else "has arrived"
+            say(f"The undo of {shown(stage.title)} {outcome}")
+            say_lines(lines)
+        self._release()
+
+    def _release(self) -> None:
+        for stage in reversed(self._stages):
+            stage.release()
+
+
+def say_lines(lines: Iterable[str]) -> None:
+    """Print the first of some details, indented."""
+    ordered = sorted(lines)
+    for line in ordered[:_LINES_SHOWN_MAX]:
+        say(f"  {shown(line)}")
+    if len(ordered) > _LINES_SHOWN_MAX:
+        say(f"  and {len(ordered) - _LINES_SHOWN_MAX} more")
+
+
+def _kind_of(change: PlannedChange) -> str:
+    if change.old is None:
+        return "create"
+    return "delete" if change.new is None else "overwrite"
+
+
+def _with_other_values(changes: Iterable[PlannedChange]) -> Iterable[str]:
+    """Yield the keys that differ in more than their types or metadata."""
+    for change in changes:
+        if not (change.old and change.new and change.old.digest == change.new.digest):
+            yield change.key
+
+
+def _require_no_other_writer(stage: Stage, keys: Sequence[str]) -> None:
+    if keys:
+        raise StageFailed(stage, f"another writer has changed {counted(len(keys), 'key')}", keys)

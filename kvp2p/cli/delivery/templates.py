@@ -1,0 +1,104 @@
+"""The files that `kvp2p sync --template` renders from the keys, with Jinja.
+
+Decides: a template is a local file. Values are only its data, and are never rendered themselves.
+Keeps true: an undefined name or key is an error. A value is read only if the template uses it, and
+the output has a limit [I9].
+In and out: the files of a new state in; the parts of one more file out. Raises StateRefused.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
+
+from jinja2 import StrictUndefined, TemplateSyntaxError, Undefined
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+from kvp2p.cli.delivery.followed_keys import StateRefused
+from kvp2p.cli.delivery.safe_names import why_no_path
+from kvp2p.cli.failures import usage
+from kvp2p.cli.file_arguments import open_file
+from kvp2p.core.limits import VALUE_BYTES_MAX
+
+
+class FileTemplate:
+    """The template of an option FILE or FILE:NAME. Raises Failure."""
+
+    def __init__(self, option: str) -> None:
+        file, colon, name = option.partition(":")
+        self.name = name if colon else Path(file).stem
+        if why := why_no_path(self.name):
+            usage(f"--template cannot write {self.name!r}: {why}. Name a path within --to")
+        environment = _Sandbox(
+            undefined=_UndefinedName, keep_trailing_newline=True, finalize=_require_data
+        )
+        environment.filters["fromjson"] = lambda text: json.loads(str(text))
+        try:
+            with open_file(Path(file)) as stream:
+                self.text = stream.read().decode()
+            self._template = environment.from_string(self.text)
+        except UnicodeDecodeError:
+            usage(f"the template {file} is not UTF-8")
+        except TemplateSyntaxError as error:
+            usage(f"the template {file} is invalid in line {error.lineno}: {error.message}")
+
+    def render(
+        self, folder: Path, names: Collection[str], write: Callable[[bytes], object]
+    ) -> None:
+        """Pass the output to `write`. Each of `names` is a key, whose value is in `folder`."""
+        size = 0
+        try:
+            for text in self._template.generate(keys=_KeyTexts(folder, names)):
+                size += len(part := text.encode())
+                if size > VALUE_BYTES_MAX:
+                    raise ValueError(f"its output exceeds the limit of {VALUE_BYTES_MAX} bytes")
+                write(part)
+        except Exception as error:  # the expressions of a template can raise any error
+            raise StateRefused(f"the template of {self.name} has failed: {error}") from error
+
+
+class _KeyTexts(Mapping[str, str]):
+    """The variable `keys` of a template, in the order of the names."""
+
+    def __init__(self, folder: Path, names: Collection[str]) -> None:
+        self._folder = folder
+        self._names = names
+
+    def __getitem__(self, name: str) -> str:
+        if name not in self._names:
+            raise KeyError(name)
+        try:
+            return (self._folder / name).read_bytes().decode()
+        except UnicodeDecodeError:
+            raise ValueError(f"the value of {name!r} is not UTF-8") from None
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._names
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(sorted(self._names))
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+
+class _Sandbox(ImmutableSandboxedEnvironment):
+    """Jinja would answer `keys["items"]` with the method if there is no such key."""
+
+    def getitem(self, obj: object, argument: object) -> object:
+        if isinstance(obj, _KeyTexts) and argument not in obj:
+            return self.undefined(hint=f"there is no key {argument!r}")
+        return super().getitem(obj, argument)
+
+
+class _UndefinedName(StrictUndefined):
+    """Also fails inside a list, where Jinja would print the word `Undefined`."""
+
+    __repr__ = StrictUndefined.__str__
+
+
+def _require_data(printed: object) -> object:
+    if callable(printed) and not isinstance(printed, Undefined):
+        raise TypeError('it prints a method; for a key with this name, write keys["NAME"]')
+    return printed

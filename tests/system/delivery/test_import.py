@@ -1,0 +1,91 @@
+"""`kvp2p import` of a directory or a flat object, and the mark of a large import."""
+
+import os
+import signal
+
+import pytest
+
+from tests.system.delivery.rig import Fleet, write_files
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+MANY = {f"many/{number}": bytes(30_000) for number in range(20)}  # several batches
+
+
+def test_directory_becomes_keys_and_only_differences_are_written(fleet: Fleet) -> None:
+    space = fleet.namespace({"stale": b"1", ".kvp2p/later": b"1"})
+    files = {"css/site.css": b"p {}\n", "app.conf": b"a\nb\n", "logo.png": b"\x89PNG"}
+    source = fleet.source(files)
+    fleet.run("import", space, source, "--replace", "--yes")
+    assert fleet.keys(space) == files | {".kvp2p/later": b"1"}
+    before = fleet.kv.get_many(space, ["css/site.css"])
+    assert before["css/site.css"].headers == {"content-type": "text/css; charset=utf-8"}
+    preview = ("import", space, source, "--replace", "--dry-run", "--exit-code")
+    fleet.run(*preview)
+    write_files(source, {"app.conf": b"a\n\x1bc\n", "logo.png": b"\x89PNG2"})
+    diff = fleet.run(*preview, status=1)
+    assert "--- a/app.conf\n+++ b/app.conf\n@@ -1,2 +1,2 @@\n a\n-b\n+\\x1bc\n" in diff
+    assert "+++ b/logo.png\n-(4 bytes" in diff
+    assert "2 of 2 done" in fleet.run("import", space, source)
+    assert fleet.kv.get_many(space, ["css/site.css"]) == before
+
+
+def test_git_and_links_that_leave_the_directory_are_not_read(fleet: Fleet) -> None:
+    write_files(fleet.folder, {"secret": b"secret"})
+    source = fleet.source({"a/b": b"1", ".git/config": b"secret", "a/.git": b"secret"})
+    for name, target in {
+        "out": "../secret",
+        "up": "..",
+        "git": ".git/config",
+        "a/again": "..",
+        "loop": "loop",
+        "through-loop": "loop/../out",
+        "inside": "a",
+    }.items():
+        (source / name).symlink_to(target)
+    os.mkfifo(source / "pipe")
+    printed = fleet.run("import", space := fleet.namespace(), source)
+    assert fleet.keys(space) == {"a/b": b"1", "inside/b": b"1"}
+    assert "Skipped out: the link leaves the directory." in printed
+
+
+def test_flat_object_keeps_the_text_of_its_values(fleet: Fleet) -> None:
+    space = fleet.namespace()
+    flat = b'{"a": "x", "release": 1.10, "port": 80, "on": true, ".kvp2p/rollout": "1"}'
+    write_files(fleet.folder, {"flat": flat, "nested": b'{"b": "1", "c": {}}'})
+    fleet.run("import", space, "flat")
+    assert "the field 'c' must be" in fleet.run("import", space, "nested", status=2)
+    assert fleet.keys(space) == {"a": b"x", "release": b"1.10", "port": b"80", "on": b"true"}
+
+
+def test_sync_shows_nothing_of_a_killed_import_until_it_is_repeated(fleet: Fleet) -> None:
+    space = fleet.namespace({"a": b"1"})
+    machine = fleet.machine("till", space)
+    command = ("import", space, fleet.source(MANY), "--parallel", 1)
+    fleet.start(*command, dies_at="KILL:write:3").ends_with(-signal.SIGKILL)
+    assert 0 < len(fleet.keys(space).keys() & MANY) < len(MANY)
+    machine.wait_for("as incomplete")
+    assert "another import" in fleet.run("import", space, fleet.source({"b": b"2"}))
+    assert "a part of an import" in fleet.run(*fleet.rollout({"c": b"3"}, space), status=3)
+    assert fleet.files("till") == {"a": b"1"}
+    fleet.run(*command)
+    wait_until(lambda: fleet.files("till") == MANY | {"a": b"1", "b": b"2"})
+
+
+def test_replacing_import_removes_the_mark_of_a_killed_one(fleet: Fleet) -> None:
+    space = fleet.namespace()
+    killed = fleet.start("import", space, fleet.source(MANY), dies_at="KILL:write:2")
+    killed.ends_with(-signal.SIGKILL)
+    replacing = ("import", space, fleet.source({"a": b"1"}), "--replace", "--yes")
+    assert "another import" in fleet.run(*replacing, "--prefix", "a")
+    fleet.run(*replacing)
+    assert fleet.keys(space) == {"a": b"1"}
+
+
+def test_token_for_a_prefix_imports_and_syncs_with_a_warning(fleet: Fleet) -> None:
+    space = fleet.namespace()
+    options = ("--prefix", "many/", "--token", fleet.token("--write", space, "--prefix", "many/"))
+    assert "may show a part" in fleet.run("import", space, fleet.source(MANY), *options)
+    assert "in parts" in fleet.run("sync", space, "--to", "till", "--once", *options)
+    assert len(fleet.files("till")) == len(MANY)
