@@ -1,4 +1,4 @@
-"""The last steps of the demo: a site of edges is cut off, keeps answering, and catches up.
+"""The steps of the demo in which a site of edges is cut off, keeps answering, and catches up.
 
 They have a cluster of their own, because only links through the fault proxy can be cut. That proxy
 would slow down the earlier steps.
@@ -22,6 +22,7 @@ from scripts.programs.cluster.start_nodes import add_edges, start_cluster
 from scripts.programs.cluster.state_file import STATE_FILE, State, read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.demo.output import Summary, console, heading
+from scripts.programs.demo.rollout import show_rollout
 from scripts.programs.demo.steps import CLIENT, WAIT_SECONDS_MAX, StepFailed, in_parallel
 from scripts.programs.outcome_client import Acked, OutcomeClient
 
@@ -34,11 +35,12 @@ _Statuses = dict[str, dict[str, Any]]  # by the name of the edge
 
 
 def show_shop(directory: Path, settings: Mapping[str, object], summary: Summary) -> None:
-    """Run these steps on a new cluster in `directory`, and stop it."""
+    """Run these steps, and those of the rollout, on a new cluster in `directory`, and stop it."""
     heading(f"8  Another cluster: one member, and a shop with {EDGES} edges that hold {PRICES!r}")
     try:
         start_cluster(directory, 1, gateways=1, has_faults=True, settings=settings)
         trio.run(_Shop(directory, summary).run)
+        show_rollout(directory, summary)
     finally:
         if (directory / STATE_FILE).exists():
             stop_cluster(directory)
