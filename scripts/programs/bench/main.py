@@ -13,6 +13,7 @@ figures:
     propagation     from the acknowledgement of a write until all 5 nodes show it
     watch           1000 watchers: from a write until the last one has it, and what each one costs
     flags           evaluations against GETs; from a write until a page in Chromium shows it
+    delivery        from a write to the files of `sync`; the undo of a rollout to 200 machines
     edges           1000 edges or sites at one member; waits; thin lines; what an edge costs
     history         overwrites with the history of keys, against a node that keeps none
     archive         in SeaweedFS: writes lost with all machines, PUT, GET, restore, requests
@@ -57,6 +58,7 @@ from scripts.programs.bench.figures import (
     catch_up,
     catch_up_bytes,
     clients,
+    delivery,
     edges,
     encryption,
     failover,
@@ -89,6 +91,7 @@ FIGURES: dict[str, Measure] = {
     "propagation": propagation.measure,
     "watch": watch.measure,
     "flags": flags.measure,
+    "delivery": delivery.measure,
     "edges": edges.measure,
     "history": history.measure,
     "archive": archive.measure,
