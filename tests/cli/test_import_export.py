@@ -132,6 +132,7 @@ def test_import_reads_stdin_for_a_dash(kvp2p: Run, node: Node) -> None:
     [
         {"key": "k", "value": "v"},
         {"k": None},
+        {},
         ["k"],
         [{"key": "k"}],
         [{"key": "", "value": "v"}],

@@ -32,6 +32,8 @@ def read_directory(directory: Path, spool: Spool) -> list[KeyWrite]:
     """Return a put for each file, with the type that its name suggests."""
     writes = []
     try:
+        directory.stat()  # `resolve` would raise another error for a loop of links
+        require_inside_checkout(directory)
         with count_progress("reading", None) as advance:
             for count, (key, path) in enumerate(_paths([directory.resolve()], ""), start=1):
                 if count > PATHS_MAX:
@@ -41,7 +43,20 @@ def read_directory(directory: Path, spool: Spool) -> list[KeyWrite]:
                     advance()
     except OSError as error:
         usage(f"cannot read {error.filename or directory}: {error.strerror}")
+    if not writes:  # such as a submodule that was not fetched
+        usage(f"{directory} has no files; check the path")
     return writes
+
+
+def require_inside_checkout(path: Path) -> None:
+    """Refuse a path if a link in a git checkout leads it out of that checkout, or into `.git`."""
+    if any(map(_is_git, path.resolve().parts)):
+        usage(f"{path} leads into .git, which is never read")
+    for link in filter(Path.is_symlink, (path.absolute(), *path.absolute().parents)):
+        folders = (link.parent.resolve() / link.name).parents
+        checkout = next((folder for folder in folders if (folder / ".git").exists()), None)
+        if checkout is not None and not link.resolve().is_relative_to(checkout):
+            usage(f"the link {link} leaves its git checkout; if you mean its target, name that")
 
 
 def _paths(folders: list[Path], prefix: str) -> Iterator[tuple[str, Path]]:

@@ -20,6 +20,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -209,7 +210,11 @@ def import_file(
             say_first_keys(gone)
             if not yes:
                 confirm("Import the file, and delete these keys?", "nothing was imported")
-        is_atomic = fits_atomic_write(changes.writes, has_flags=found.has_flags)
+        fits = partial(fits_atomic_write, has_flags=found.has_flags)
+        is_atomic = fits(changes.writes)
+        last = [write for write in changes.writes if write.key not in named]
+        if fits([*changes.writes, *mark.deletes()]):
+            last += mark.deletes()  # within a quota, the last key may need the room of the mark
         try:
             if not is_atomic and len(changes.writes) > 1:
                 mark.put()
@@ -221,7 +226,7 @@ def import_file(
                 namespace,
                 [write for write in changes.writes if write.key in named],
                 parallel,
-                last=[write for write in changes.writes if write.key not in named],
+                last=last,
                 is_atomic=is_atomic,
             )
     mark.end(tally)

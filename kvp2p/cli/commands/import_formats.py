@@ -26,6 +26,7 @@ from typing import Any, Final, TextIO
 
 from kvp2p.cli.bulk_writes import KeyWrite
 from kvp2p.cli.commands.flagd_file import flags_of
+from kvp2p.cli.commands.import_directory import require_inside_checkout
 from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import open_input
@@ -97,7 +98,8 @@ def read_items(
             entries = _from_consul(document)
         elif dump_format is DumpFormat.FLAGD:
             entries = (("a flag", {"key": key, "value": flag}) for key, flag in flags_of(document))
-        elif isinstance(document, dict):
+        elif isinstance(document, dict) and document:
+            require_inside_checkout(file)  # a link to credentials may stand for a directory
             entries = _from_flat_object(document)
         else:
             entries = _entries(document, dump_format)

@@ -14,7 +14,7 @@ import json
 from collections.abc import Iterable
 from contextlib import suppress
 
-from kvp2p.cli.bulk_writes import RETRY_S, Tally
+from kvp2p.cli.bulk_writes import RETRY_S, KeyWrite, Tally
 from kvp2p.cli.commands.import_changes import unless_forbidden
 from kvp2p.cli.failures import Failure
 from kvp2p.cli.output import say
@@ -45,6 +45,10 @@ class ImportMark:
                 else:
                     self._others.append(mark.name)
             self._is_first_attempt = self._key not in self._own
+
+    def deletes(self) -> list[KeyWrite]:
+        """Return the deletes of the marks that earlier attempts have left."""
+        return list(map(KeyWrite, self._own))
 
     def put(self) -> None:
         """Store the mark. If the token or the quota does not allow that, only warn."""
@@ -86,6 +90,6 @@ class ImportMark:
     def _remove(self, keys: Iterable[str]) -> None:
         with self._session.client(RETRY_S) as client:
             for key in keys:
-                with suppress(ConditionFailed):  # the same import has begun again elsewhere
+                with suppress(ConditionFailed):  # it is gone, or the import has begun again
                     client.delete(self._namespace, key, if_version=self._own[key])
                 del self._own[key]

@@ -48,6 +48,9 @@ def test_git_and_links_that_leave_the_directory_are_not_read(fleet: Fleet) -> No
     printed = fleet.run("import", space := fleet.namespace(), source)
     assert fleet.keys(space) == {"a/b": b"1", "inside/b": b"1"}
     assert "Skipped out: the link leaves the directory." in printed
+    (source / "config").symlink_to(".git")
+    assert "into .git" in fleet.run("import", space, source / "config", status=2)
+    assert "leaves its git checkout" in fleet.run("import", space, source / "up", status=2)
 
 
 def test_flat_object_keeps_the_text_of_its_values(fleet: Fleet) -> None:
@@ -89,3 +92,15 @@ def test_token_for_a_prefix_imports_and_syncs_with_a_warning(fleet: Fleet) -> No
     assert "may show a part" in fleet.run("import", space, fleet.source(MANY), *options)
     assert "in parts" in fleet.run("sync", space, "--to", "till", "--once", *options)
     assert len(fleet.files("till")) == len(MANY)
+
+
+@pytest.mark.long
+def test_import_that_fills_its_quota_exactly_is_complete_after_a_second_run(fleet: Fleet) -> None:
+    account = fleet.kv.admin("POST", "/accounts", {"name": "small"})["id"]
+    fleet.run("account", "quota", account, "--keys", len(MANY))
+    token = ("--token", fleet.token("--account", account, "--permission", "admin"))
+    fleet.run("namespace", "create", "full", *token)
+    command = ("import", "full", fleet.source(MANY), *token)
+    fleet.run(*command, status=3)
+    fleet.run(*command)
+    assert fleet.run("list", "full", *token).split() == sorted(MANY)
