@@ -362,7 +362,9 @@ OF_COMMANDS = {
     name: Example(record, msgspec.json.encode, msgspec.json.Decoder(type(record)).decode)
     for name, record in {
         "sync_report": SyncReport({"eu": "v1"}, "refused", {"eu": "v2"}, "waiting", "e1"),
-        "sync_manifest": StateManifest({"d/a": SyncedFile("v1", "d1", 2, 3)}, ["d"], {"eu": "v1"}),
+        "sync_manifest": StateManifest(
+            {"d/a": SyncedFile("v1", "d1", 2, 3)}, ["", "d"], ["d"], {"eu": "v1"}
+        ),
         "rollout_plan": StagePlan(
             [PlannedChange("a", "v1", _CONTENT, None)], RollCall(["till"], ["e1"])
         ),
@@ -374,6 +376,8 @@ OF_COMMANDS = {
             files="d1",
             stages=["n1"],
             reports="n2",
+            bake_s=2,
+            has_check=True,
             phase=StagePhase.BAKING,
             plan="d2",
         ),

@@ -91,7 +91,7 @@ def rollout(
 
     Each stage becomes equal to the directory, so keys that it lacks are deleted. The command
     waits until the change has arrived, and then watches the stage for the time of --bake.
-    --check runs every 10 seconds of that time, and at its end.
+    --check runs every 10 seconds of that time, and at its end for each stage so far.
 
     All stages so far are undone if a machine refuses the change or falls silent, if the check
     fails, or if another writer changes a key. That key is left alone.
@@ -125,28 +125,29 @@ def rollout(
         files = None
         if directory is not None and not undoes:
             files = RolloutFiles(read_directory(directory, spool))
-            if not files.contents:
-                usage(f"{directory} has no files, so the rollout would delete all keys")
         with _progress_of(stages) as show:
             open_stage = partial(Stage, client, spool=spool, show=show)
             stages += [open_stage(_find_stage(client, title)) for title in titles]
+            unreachable: list[str] = []
             if files is None:
                 record = _unfinished_record(stages)
-                found = map(open_stage, _existing_namespaces(client, record.stages))
+                found = list(map(open_stage, _existing_namespaces(client, record.stages)))
+                unreachable = sorted(set(record.stages) - {stage.id for stage in found})
                 stages[:] = [stage for stage in found if _is_free_for(record, stage)]
             else:
-                record = _new_record(client, stages, files, reports)
+                record = _new_record(client, stages, files, reports, options)
                 if continues:
                     record = _matching_record(stages, record)
                 else:
                     _require_free(client, stages)
-            # An undo must work even if the reports are gone.
-            has_reports = record.reports and _existing_namespaces(client, [record.reports])
-            health = StageHealth(client, record.reports if has_reports else None, timeout, show)
+            health = StageHealth(client, timeout, show)
+            if record.reports is not None:
+                _follow_reports(health, record.reports, undoes=undoes)
             steps = Rollout(stages, health, options, show)
-            with _unfinished_on_errors(stages[0]):
-                refusal = _claim(stages, record, is_new=not (undoes or continues))
-                outcome = refusal or _run(steps, files)
+            claim = _take_over if undoes or continues else _claim
+            own = replace(record, owner=secrets.token_hex(8), phase=StagePhase.WAITING, plan="")
+            with _unfinished_on_errors(titles[0]):
+                outcome = claim(stages, own) or _run(steps, files, unreachable)
     document: dict[str, object] = {"stages": list(steps.results.values())}
     if isinstance(outcome, Failure):
         outcome.document |= document
@@ -183,14 +184,25 @@ def _existing_namespaces(client: Client, ids: Sequence[str]) -> list[Namespace]:
         except RequestFailed as error:
             if not error.is_missing_namespace:
                 raise
-            say(
-                f"Warning: skipped the namespace {namespace}: it is deleted, or the token lacks it."
-            )
     return found
 
 
+def _follow_reports(health: StageHealth, namespace: str, *, undoes: bool) -> None:
+    try:
+        health.follow_reports(namespace)
+    except RequestFailed as error:
+        why = "their namespace has over 64 MiB" if error.code == "mirror_too_large" else error
+        if not undoes:  # no shop may prevent an undo
+            raise Failure(REFUSED, error.code, f"the reports cannot be read: {why}") from error
+        say(f"Warning: no machine can confirm the undo, because the reports cannot be read: {why}")
+
+
 def _new_record(
-    client: Client, stages: Sequence[Stage], files: RolloutFiles, reports: str | None
+    client: Client,
+    stages: Sequence[Stage],
+    files: RolloutFiles,
+    reports: str | None,
+    options: RolloutOptions,
 ) -> StageRecord:
     ids = [stage.id for stage in stages]
     reports_id = None if reports is None else client.namespace_id(reports, linearizable=True)
@@ -204,12 +216,14 @@ def _new_record(
         files=files.digest,
         stages=ids,
         reports=reports_id,
+        bake_s=options.bake_s,
+        has_check=options.check is not None,
     )
 
 
 def _require_free(client: Client, stages: Sequence[Stage]) -> None:
     for stage in stages:
-        if client.find_namespace(stage.id).has_flags:
+        if stage.has_flags:
             message = f"{stage.title} has flags, so it would serve the saved values as flags too"
             advice = "Roll a flag out with a rule, such as `fractional`."
             raise Failure(REFUSED, "bad_namespace", message, advice)
@@ -218,7 +232,7 @@ def _require_free(client: Client, stages: Sequence[Stage]) -> None:
             message = (
                 f"another rollout has held {stage.title} for {age}; its phase is {other.phase}"
             )
-            advice = f"Wait for it, unless it was killed. {_take_over_advice(stage)}"
+            advice = f"Wait for it, unless it was killed. {_take_over_advice(stage.title)}"
             raise Failure(REFUSED, "rollout_in_progress", message, advice)
         for mark in client.list_page(stage.id, IMPORT_PREFIX, linearizable=True).keys:
             advice = f"Complete that import, or delete its key {mark.name}."
@@ -229,8 +243,14 @@ def _unfinished_record(stages: Sequence[Stage]) -> StageRecord:
     for stage in stages:
         if (record := stage.read()) and stage.id in record.stages:
             return record
+    raise _no_rollout()
+
+
+def _no_rollout() -> Failure:
     advice = "To take back a finished rollout, roll out the earlier files."
-    raise Failure(NOT_FOUND, "rollout_not_found", "these stages have no unfinished rollout", advice)
+    return Failure(
+        NOT_FOUND, "rollout_not_found", "these stages have no unfinished rollout", advice
+    )
 
 
 def _is_free_for(record: StageRecord, stage: Stage) -> bool:
@@ -240,26 +260,28 @@ def _is_free_for(record: StageRecord, stage: Stage) -> bool:
 
 def _matching_record(stages: Sequence[Stage], wanted: StageRecord) -> StageRecord:
     record = _unfinished_record(stages)
-    for what, is_same in (
-        ("files", record.files == wanted.files),
-        ("stages", record.stages == wanted.stages),
-        ("--reports", record.reports == wanted.reports),
+    for what, matches in (
+        ("other files", record.files == wanted.files),
+        ("other stages", record.stages == wanted.stages),
+        ("other --reports", record.reports == wanted.reports),
+        (f"--bake {record.bake_s}s", record.bake_s <= wanted.bake_s),
+        ("a --check", wanted.has_check or not record.has_check),
     ):
-        if not is_same:
-            message = f"the unfinished rollout has other {what}"
-            raise Failure(REFUSED, "rollout_differs", message, _take_over_advice(stages[0]))
+        if not matches:
+            message = f"the unfinished rollout has {what}"
+            raise Failure(REFUSED, "rollout_differs", message, _take_over_advice(stages[0].title))
     return record
 
 
-def _take_over_advice(stage: Stage) -> str:
+def _take_over_advice(title: str) -> str:
     return (
         "Repeat its command with --continue, or run: "
-        f"kvp2p rollout --undo --stage {shlex.quote(stage.title)}"
+        f"kvp2p rollout --undo --stage {shlex.quote(title)}"
     )
 
 
 @contextmanager
-def _unfinished_on_errors(first: Stage) -> Iterator[None]:
+def _unfinished_on_errors(first: str) -> Iterator[None]:
     """Turn each error, Ctrl-C and SIGTERM into a failure that says how to go on."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -275,14 +297,25 @@ def _unfinished_on_errors(first: Stage) -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def _claim(stages: Sequence[Stage], record: StageRecord, *, is_new: bool) -> Failure | None:
-    """Claim all stages. If a new rollout cannot get one, free the others, and return why."""
-    record = replace(record, owner=secrets.token_hex(8), phase=StagePhase.WAITING, plan="")
+def _take_over(stages: Sequence[Stage], record: StageRecord) -> Failure | None:
+    """Claim the stages of an unfinished rollout. Return a failure if it has ended meanwhile."""
+    for stage in stages:
+        stage.claim(record, only_if_held=True)
+    if not any(stage.is_owned for stage in stages):
+        return _no_rollout()
+    for stage in stages:
+        if not stage.is_owned:
+            stage.claim(record)
+    return None
+
+
+def _claim(stages: Sequence[Stage], record: StageRecord) -> Failure | None:
+    """Claim the stages of a new rollout. If one is refused, free the others, and return why."""
     try:
         for stage in stages:
             stage.claim(record)
     except (StageLost, RequestFailed) as error:
-        if isinstance(error, Unavailable) or not is_new:
+        if isinstance(error, Unavailable):
             raise
         for stage in reversed(stages):
             stage.release()
@@ -292,7 +325,7 @@ def _claim(stages: Sequence[Stage], record: StageRecord, *, is_new: bool) -> Fai
     return None
 
 
-def _run(steps: Rollout, files: RolloutFiles | None) -> Failure | str:
+def _run(steps: Rollout, files: RolloutFiles | None, unreachable: Sequence[str]) -> Failure | str:
     """Finish or undo a rollout. Return its failure, or the sentence for its success."""
     if steps.has_phase(StagePhase.DONE):
         steps.finish()
@@ -301,22 +334,20 @@ def _run(steps: Rollout, files: RolloutFiles | None) -> Failure | str:
             return Failure(REFUSED, "rollout_done", "all stages had passed already", advice)
         return "The rollout is complete."
     if files is None:
-        steps.undo()
-        return "The rollout is undone."
+        return f"The rollout is {steps.undo(unreachable)}."
     if steps.has_phase(StagePhase.UNDOING, StagePhase.UNDONE):
-        steps.undo()
-        return Failure(UNDONE, "undone", "the rollout had failed before, and is now undone")
+        return Failure(UNDONE, "undone", f"the rollout had failed before. It is {steps.undo()}")
     try:
         steps.advance(files)
     except (StageFailed, Failure, RequestFailed, OutcomeUnknown) as error:
         details = error.details if isinstance(error, StageFailed) else []
         say(f"Failed: {error}")
         say_lines(details)
-        steps.undo()
+        outcome = steps.undo()
         document: dict[str, object] = {"details": details}
         if all(result.state == "untouched" for result in steps.results.values()):
             return Failure(REFUSED, "not_begun", f"no stage has changed. {error}", "", document)
         first = "".join(details[:1])
-        return Failure(UNDONE, "undone", f"the rollout is undone. {error}", first, document)
+        return Failure(UNDONE, "undone", f"the rollout is {outcome}. {error}", first, document)
     steps.finish()
     return "The rollout is complete."

@@ -109,7 +109,7 @@ def sync(
       kvp2p sync settings --to ./config --once
       kvp2p sync common shop-berlin --to /etc/till --reports health
       kvp2p sync till --to /etc/till --check 'till --test {}' --reload 'systemctl reload till'
-      kvp2p sync site --to /srv/site --mode 644
+      kvp2p sync assets --to /srv/assets --mode 644
       kvp2p sync settings --to /etc/app --template app.conf.j2
     """
     require_unix("kvp2p sync")

@@ -24,7 +24,7 @@ from kvp2p.cli.delivery.hooks import run_hook
 from kvp2p.cli.delivery.rollout_records import KeyContent, PlannedChange, StagePhase, StagePlan
 from kvp2p.cli.delivery.stage import Stage
 from kvp2p.cli.delivery.stage_health import POLL_S, StageFailed, StageHealth
-from kvp2p.cli.failures import Failure
+from kvp2p.cli.failures import NOT_FOUND, Failure
 from kvp2p.cli.output import say, shown
 from kvp2p.cli.spool import SpooledValue
 from kvp2p.client import OutcomeUnknown, RequestFailed
@@ -154,10 +154,12 @@ class Rollout:
                 self._show(f"{stage.title}: {end - time.monotonic():.0f} s left")
                 time.sleep(POLL_S)
             stage.require_owned()
-            self._check(stage)
             if check_at == end:
                 break
+            self._check(stage)
         changed = list(self._health.machines)
+        for earlier in changed:
+            self._check(earlier)
         for earlier in changed:
             earlier.touch()
         for earlier in changed:
@@ -183,15 +185,20 @@ class Rollout:
         self._stages[0].enter(StagePhase.DONE)
         self._release()
 
-    def undo(self) -> None:
-        """Undo all stages, wait for that to arrive, and free them."""
-        errors: list[Exception] = []
+    def undo(self, unreachable: Sequence[str] = ()) -> str:
+        """Undo all stages, wait for that to arrive, and free them. Return the outcome in words.
+
+        With the ids of `unreachable` stages, the others stay claimed, so that nobody continues.
+        """
+        errors: list[Exception] = list(map(_unreachable, unreachable))
         undone = []
         for stage in reversed(self._stages):
             try:
                 stage.undo()
             except (Failure, RequestFailed, OutcomeUnknown) as error:
-                errors.append(error)  # the other stages must not keep the change
+                is_gone = isinstance(error, RequestFailed) and error.is_missing_namespace
+                # Go on: the other stages must not keep the change.
+                errors.append(_unreachable(stage.id) if is_gone else error)
             else:
                 undone += [stage] if stage.own_record.plan else []
         for stage in undone:
@@ -208,6 +215,12 @@ class Rollout:
             say(f"The undo of {shown(stage.title)} {outcome}")
             say_lines(lines)
         self._release()
+        count = sum(len(result.unconfirmed) for result in self.results.values())
+        return (
+            f"undone, but {count} of its machines and nodes did not confirm that"
+            if count
+            else "undone"
+        )
 
     def _release(self) -> None:
         for stage in reversed(self._stages):
@@ -221,6 +234,15 @@ def say_lines(lines: Iterable[str]) -> None:
         say(f"  {shown(line)}")
     if len(ordered) > _LINES_SHOWN_MAX:
         say(f"  and {len(ordered) - _LINES_SHOWN_MAX} more")
+
+
+def _unreachable(namespace: str) -> Failure:
+    advice = (
+        "Undelete it, or use a token for all stages, and run `kvp2p rollout --undo`. If it is gone "
+        "for good, free each other stage: kvp2p delete STAGE --prefix .kvp2p/"
+    )
+    message = f"the stage {namespace} is deleted, or the token has no right there"
+    return Failure(NOT_FOUND, "namespace_not_found", message, advice)
 
 
 def _kind_of(change: PlannedChange) -> str:

@@ -46,6 +46,8 @@ class StageRecord(MapStruct, frozen=True, kw_only=True):
     files: str = field(name="files")
     stages: list[str] = field(name="stages")
     reports: str | None = field(name="reports")
+    bake_s: int = field(name="bake_s")
+    has_check: bool = field(name="has_check")
     phase: StagePhase = field(name="phase", default=StagePhase.WAITING)
     plan: str = field(name="plan", default="")
 

@@ -78,6 +78,7 @@ class Stage:
     ) -> None:
         self.id = namespace.id
         self.title = namespace.title
+        self.has_flags = namespace.has_flags
         self.record: StageRecord | None = None
         self.version: str | None = None
         self.changed_versions: set[str] = set()
@@ -117,11 +118,13 @@ class Stage:
             self.read()
         return self.own_record
 
-    def claim(self, fresh: StageRecord) -> None:
-        """Take the stage if it is free, or from an earlier process of the same rollout."""
+    def claim(self, fresh: StageRecord, *, only_if_held: bool = False) -> None:
+        """Take the stage from an earlier process of the same rollout, or if it is free."""
 
         def attempt() -> None:
-            record = self.read() or fresh
+            if self.read() is None and only_if_held:
+                return
+            record = self.record or fresh
             if record.rollout != fresh.rollout:
                 raise StageLost(f"another rollout holds {self.title}")
             self._commit(replace(record, owner=fresh.owner))
@@ -153,7 +156,7 @@ class Stage:
 
     def differences(self, wanted: Mapping[str, KeyContent]) -> list[PlannedChange]:
         """Return the changes that make the namespace equal to `wanted`."""
-        present = self.retrying(self._present_keys)
+        present = self.retrying(lambda: self._present_keys(lambda key: not is_reserved(key)))
         changes = []
         for key in sorted(present.keys() | wanted.keys()):
             version, content = present.get(key, _PresentKey())
@@ -217,7 +220,8 @@ class Stage:
 
     def _compare(self, plan: StagePlan) -> dict[str, _PresentKey]:
         """Return the keys of a plan as they are now, and set `left_alone`."""
-        found = self._present_keys()
+        planned = {change.key for change in plan.changes}
+        found = self._present_keys(lambda key: key in planned)
         present = {change.key: found.get(change.key, _PresentKey()) for change in plan.changes}
         self.left_alone = [
             change.key
@@ -233,8 +237,8 @@ class Stage:
         keys = self._client.list(self.id, prefix, linearizable=True)
         return {key.name: key.version for key in keys}
 
-    def _present_keys(self) -> dict[str, _PresentKey]:
-        versions = {key: at for key, at in self._versions("").items() if not is_reserved(key)}
+    def _present_keys(self, wants: Callable[[str], bool]) -> dict[str, _PresentKey]:
+        versions = {key: at for key, at in self._versions("").items() if wants(key)}
         unread = {
             key: version
             for key, version in versions.items()

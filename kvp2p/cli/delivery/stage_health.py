@@ -48,25 +48,26 @@ class StageFailed(Exception):
 class StageHealth:
     """The health of all stages of one rollout. `timeout_s` limits each wait."""
 
-    def __init__(
-        self, client: Client, reports: str | None, timeout_s: int, show: Callable[[str], None]
-    ) -> None:
+    def __init__(self, client: Client, timeout_s: int, show: Callable[[str], None]) -> None:
         self._client = client
         self._timeout_s = timeout_s
         self._show = show
-        self._has_reports = reports is not None
+        self._has_reports = False
         # The thread of the mirror writes these two, so this thread reads only copies.
         self._reports: dict[str, SyncReport] = {}
         self._refusals: dict[str, SyncReport] = {}
         self.machines: dict[Stage, set[str]] = {}  # those that must stay well
         self._closed_edges: dict[Stage, set[str]] = {}
         self._given_up: set[str] = set()  # the machines that have let a wait time out
-        if reports is not None:
-            mirror = client.mirror(reports)
-            mirror.on_change(self._note_reports)
-            for name, value in mirror.items():
-                if report := parse_report(value):
-                    self._reports.setdefault(name, report)
+
+    def follow_reports(self, namespace: str) -> None:
+        """Read the reports in a namespace from now on, and require some for each stage."""
+        mirror = self._client.mirror(namespace)
+        mirror.on_change(self._note_reports)
+        self._has_reports = True
+        for name, value in mirror.items():
+            if report := parse_report(value):
+                self._reports.setdefault(name, report)
 
     def _note_reports(self, changes: Mapping[str, bytes | None]) -> None:
         for name, value in changes.items():

@@ -56,9 +56,10 @@ class SyncedFile(MapStruct, frozen=True):
 
 
 class StateManifest(MapStruct, frozen=True):
-    """The files of a state by their paths, its links at the top, and `KeyState.versions`."""
+    """The files, folders and top links that `sync` has made, and `KeyState.versions`."""
 
     files: dict[str, SyncedFile] = field(name="files")
+    folders: list[str] = field(name="folders")
     links: list[str] = field(name="links")
     versions: dict[str, str] = field(name="versions")
 
@@ -73,8 +74,12 @@ class ShownState:
         self.foreign: list[str] = []
         if manifest is None:
             return
-        for name, entry in _files_below(folder):
-            if (made := manifest.files.get(name)) is None:
+        own_folders = set(manifest.folders)
+        for name, entry in _entries_below(folder):
+            is_folder = entry.is_dir(follow_symlinks=False)
+            if is_folder and name in own_folders:
+                continue
+            if is_folder or (made := manifest.files.get(name)) is None:
                 self.foreign.append(name)
                 continue
             found = entry.stat(follow_symlinks=False)
@@ -100,7 +105,8 @@ class NewState:
         self.files: dict[str, SyncedFile] = {}
         self.written = 0
         self._mode = mode
-        self._folders = {""}
+        self.folders = {""}
+        self._foreign_folders: dict[str, os.stat_result] = {}
         _make_folder(folder, _folder_mode(mode))
 
     def keep(self, names: Collection[str]) -> None:
@@ -131,18 +137,31 @@ class NewState:
         self.written += 1
 
     def keep_foreign_files(self) -> None:
-        """Add the foreign files of the current state. Call this last."""
+        """Add the foreign files and folders of the current state. Call this last."""
         for name in self.shown.foreign:
             try:
-                self._link([name])
+                if stat.S_ISDIR((found := (self.shown.folder / name).lstat()).st_mode):
+                    self._copy_folder(name, found)
+                else:
+                    self._link([name])
             except FileNotFoundError:
                 continue  # its program has removed it meanwhile
             except FileExistsError:
                 raise _in_the_way(self.shown.folder / name) from None
+        for name, original in reversed(self._foreign_folders.items()):
+            os.chown(self.folder / name, original.st_uid, original.st_gid)
+            (self.folder / name).chmod(stat.S_IMODE(original.st_mode) | 0o700)
+
+    def _copy_folder(self, name: str, original: os.stat_result) -> None:
+        """Make an empty folder. Its owner gets it last, and so cannot plant a link on our way."""
+        self._make_folders_of(name)
+        (self.folder / name).mkdir(0o700)
+        self.folders.add(name)
+        self._foreign_folders[name] = original
 
     def sync(self) -> None:
         """Write all names to the disk."""
-        for folder in self._folders:
+        for folder in self.folders:
             sync_directory(self.folder / folder)
         sync_directory(self.folder.parent)
 
@@ -153,10 +172,10 @@ class NewState:
                 os.link(name, name, src_dir_fd=old, dst_dir_fd=new, follow_symlinks=False)
 
     def _make_folders_of(self, name: str) -> None:
-        if (folder := name.rpartition("/")[0]) not in self._folders:
+        if (folder := name.rpartition("/")[0]) not in self.folders:
             self._make_folders_of(folder)
             _make_folder(self.folder / folder, _folder_mode(self._mode))
-            self._folders.add(folder)
+            self.folders.add(folder)
 
 
 class SyncedDirectory:
@@ -226,7 +245,8 @@ class SyncedDirectory:
         """Show a new state in one step. A reload is due afterwards."""
         old_links = new.shown.manifest.links if new.shown.manifest else []
         links = _top_names(new.files) | _top_names(new.shown.foreign).intersection(old_links)
-        manifest = StateManifest(new.files, sorted(links), versions)
+        folders = sorted(new.folders.difference(new.shown.foreign))
+        manifest = StateManifest(new.files, folders, sorted(links), versions)
         missing = self._missing_links(manifest.links)
         new.sync()
         self._store_manifest(new.folder.name, manifest)
@@ -237,7 +257,7 @@ class SyncedDirectory:
     def relabel(self, files: dict[str, SyncedFile], versions: dict[str, str]) -> None:
         """Record that the current files are also those of other versions."""
         if (old := self.manifest) and (old.files, old.versions) != (files, versions):
-            manifest = StateManifest(files, old.links, versions)
+            manifest = replace(old, files=files, versions=versions)
             self._store_manifest(_target_of(self._current), manifest)
 
     def switch_back(self) -> bool:
@@ -317,7 +337,9 @@ class SyncedDirectory:
 
     def _clear(self, folder: Path, *, is_kept: bool) -> None:
         manifest = self._manifest_of(folder.name)
-        for name, _ in _files_below(folder):
+        for name, entry in _entries_below(folder):
+            if entry.is_dir(follow_symlinks=False):
+                continue
             if manifest is not None and name in manifest.files:
                 is_obsolete = not is_kept
             else:
@@ -363,14 +385,13 @@ def _opened(folder: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _files_below(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """Yield all entries but folders, each with its relative path. No link is followed."""
+def _entries_below(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.DirEntry[str]]]:
+    """Yield each entry with its relative path, a folder before its content. No link is followed."""
     with _opened(folder) as descriptor:
         for entry in list(os.scandir(descriptor)):
+            yield prefix + entry.name, entry
             if entry.is_dir(follow_symlinks=False):
-                yield from _files_below(folder / entry.name, f"{prefix}{entry.name}/")
-            else:
-                yield prefix + entry.name, entry
+                yield from _entries_below(folder / entry.name, f"{prefix}{entry.name}/")
 
 
 def _top_names(names: Iterable[str]) -> set[str]:

@@ -3,7 +3,8 @@
     python dying.py SIGNAL:KIND:NUMBER ARGUMENTS...
 
 The kind `file` counts changes of names and starts of programs, `write` the requests that may write,
-and `upload` the PUTs of keys that are not reserved.
+and `upload` the PUTs of keys that are not reserved. LOSE:answer:NUMBER sends no signal, but drops
+the answer to a write.
 """
 
 import itertools
@@ -11,8 +12,11 @@ import os
 import signal
 import sys
 from typing import Any
+from unittest.mock import patch
 
 from kvp2p.cli.main import main
+from kvp2p.client.steps import SendRequest, Unanswered
+from kvp2p.client.transport.blocking import BlockingTransport
 
 FILE_EVENTS = ("link", "symlink", "rename", "remove", "mkdir", "rmdir", "chmod", "Popen")
 
@@ -37,5 +41,16 @@ if __name__ == "__main__":
             os.write(2, f"{name} now\n".encode())
             signal.raise_signal(signal.Signals[f"SIG{name}"])
 
-    sys.addaudithook(count_step)
+    def send(transport: BlockingTransport, request: SendRequest) -> object:
+        result = real_send(transport, request)
+        if request.is_write and next(steps) == int(number):
+            os.write(2, b"LOSE now\n")
+            return Unanswered("the answer was lost"), None
+        return result
+
+    real_send = BlockingTransport.send
+    if name == "LOSE":
+        patch.object(BlockingTransport, "send", send).start()
+    else:
+        sys.addaudithook(count_step)
     main()

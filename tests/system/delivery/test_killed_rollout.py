@@ -47,3 +47,17 @@ def test_rollout_that_is_killed_at_each_step_ends_whole(
         "old 3 a 200000 gone 200003 total",
         "new 3 a 200000 added 200003 total",
     }
+
+
+@pytest.mark.parametrize(("check", "status"), [("true", 0), ("false", 8)])
+def test_rollout_outlasts_the_lost_answer_of_each_write(
+    fleet: Fleet, check: str, status: int
+) -> None:
+    for step in itertools.count(1):
+        stage = fleet.namespace(OLD)
+        command = ("rollout", fleet.source(NEW), "--stage", stage, "--bake", 0, "--check", check)
+        printed = fleet.start(*command, dies_at=f"LOSE:answer:{step}").ends_with(status)
+        assert fleet.keys(stage) == (OLD if status else NEW), step
+        if "LOSE now" not in printed:
+            assert step > 10
+            break

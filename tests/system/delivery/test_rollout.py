@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.programs.cluster.node_status import find_leader
 from scripts.programs.cluster.signals import signal_node, stop_cluster
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.other_commits import checkout_of, has_history
@@ -69,6 +70,7 @@ def test_second_rollout_is_refused_and_another_writer_is_left_alone(fleet: Fleet
     running = held_in_check(fleet, *fleet.rollout(NEW, first, second))
     assert "another rollout" in fleet.run(*fleet.rollout(BAD, second), status=3)
     assert "other files" in fleet.run(*fleet.rollout(BAD, first, second), "--continue", status=3)
+    assert "a --check" in fleet.run(*fleet.rollout(NEW, first, second), "--continue", status=3)
     fleet.kv.put(first, "a", "by hand")
     (fleet.folder / "go").touch()
     assert "a: changed meanwhile, and left alone" in running.ends_with(8)
@@ -93,7 +95,7 @@ def test_stage_without_a_sign_of_health_changes_nothing(fleet: Fleet) -> None:
 @pytest.mark.parametrize("how", ["its report has expired", "it does not answer"])
 def test_machine_that_falls_silent_after_the_change_fails_it(fleet: Fleet, how: str) -> None:
     machine = fleet.machine("till", space := fleet.namespace(OLD), "--report-lifetime", 600)
-    command = fleet.rollout(NEW, space)
+    command = [*fleet.rollout(NEW, space), "--check", "true"]
     running = held_in_check(fleet, *command)
     running.process.terminate()
     assert "--continue" in running.ends_with(9)
@@ -155,7 +157,42 @@ def test_release_0_1_0_serves_rollouts_also_when_its_leader_dies(short_tmp_path:
         roll_out_bad_and_good(fleet)
         fleet.machine("till", space := fleet.namespace(OLD))
         running = held_in_check(fleet, *fleet.rollout(NEW, space))
-        signal_node(state.nodes[0], signal.SIGKILL)
+        leader, _ = wait_until(lambda: find_leader(state))
+        signal_node(leader, signal.SIGKILL)
         (fleet.folder / "go").touch()
         running.ends_with(0)
         assert fleet.keys(space) == fleet.files("till") == NEW
+
+
+@pytest.mark.long
+def test_undo_that_loses_the_race_with_the_end_does_not_claim_success(fleet: Fleet) -> None:
+    stages = two_stages(fleet)
+    running = held_in_check(fleet, *fleet.rollout(NEW, *stages))
+    undo = fleet.start("rollout", "--undo", "--stage", stages[1], dies_at="STOP:write:1")
+    undo.wait_for("STOP now")
+    (fleet.folder / "go").touch()
+    running.ends_with(0)
+    undo.process.send_signal(signal.SIGCONT)
+    assert "no unfinished rollout" in undo.ends_with(1)
+    assert list(map(fleet.keys, stages)) == [NEW, NEW]
+
+
+@pytest.mark.long
+def test_undo_needs_all_stages_but_not_the_reports(fleet: Fleet) -> None:
+    first, second = two_stages(fleet)
+    running = held_in_check(fleet, *fleet.rollout(NEW, first, second))
+    running.process.terminate()
+    running.ends_with(9)
+    undo = ("rollout", "--undo", "--stage", second, "--token")
+    assert "no right there" in fleet.run(*undo, fleet.token("--write", second), status=9)
+    token = fleet.token("--write", first, "--write", second)
+    assert "the reports cannot be read" in fleet.run(*undo, token)
+    assert fleet.keys(first) == fleet.keys(second) == OLD
+
+
+@pytest.mark.long
+def test_check_fails_an_earlier_stage_that_has_passed(fleet: Fleet) -> None:
+    first, second = two_stages(fleet)
+    once = "mkdir checked-$KVP2P_STAGE"
+    printed = fleet.run(*fleet.rollout(NEW, first, second), "--check", once, status=8)
+    assert f"Failed: {first}: the check" in printed.partition("Stage 2 of 2")[2]

@@ -63,7 +63,8 @@ def test_foreign_files_stay_and_edited_files_are_repaired(fleet: Fleet) -> None:
     fleet.run(*command)
     foreign = {"mine": b"top", "d/mine": b"inner"}
     write_files(fleet.folder / "till", foreign | {"b": b"edited"})
-    for key in (*foreign, "mine/x", "d/mine/x"):
+    (fleet.folder / "till/d/cache").mkdir(0o710)
+    for key in (*foreign, "mine/x", "d/mine/x", "d/cache/x"):
         fleet.kv.put(space, key, "x")
         assert "which `sync` did not make" in fleet.run(*command, status=1)
         fleet.kv.delete(space, key)
@@ -71,6 +72,7 @@ def test_foreign_files_stay_and_edited_files_are_repaired(fleet: Fleet) -> None:
     fleet.run(*command)
     fleet.run(*command)
     assert fleet.files("till") == foreign | {"b": b"1"}
+    assert (fleet.folder / "till/d/cache").stat().st_mode & 0o777 == 0o710
     assert len(list(fleet.folder.glob("till/.kvp2p/state-*"))) == 1
 
 
@@ -86,6 +88,13 @@ def test_files_stay_with_a_revoked_token_and_without_a_node(fleet: Fleet) -> Non
     fleet.run(*command, status=3)
     fleet.run(*command, "--once", "--timeout", 1, "--url", "http://127.0.0.1:2", status=3)
     assert fleet.files("till") == {"a": b"1"}
+
+
+def test_interrupted_reload_is_repeated_without_a_node(fleet: Fleet) -> None:
+    command = ("sync", fleet.namespace({"a": b"1"}), "--to", "till", "--reload")
+    fleet.run(*command, "kill -9 $PPID", status=-signal.SIGKILL)
+    fleet.start(*command, "touch loaded", "--url", "http://127.0.0.1:2")
+    wait_until((fleet.folder / "loaded").exists)
 
 
 def test_template_follows_its_keys_and_a_missing_key_keeps_the_files(fleet: Fleet) -> None:
@@ -116,10 +125,9 @@ def test_reader_never_sees_a_part_of_an_atomic_write(fleet: Fleet) -> None:
     till = fleet.folder / "till"
 
     def write() -> None:
-        for number in range(1, 151):
+        for number in range(1, 101):
             fleet.kv.write(space, [KeyPut(name, f"{number} " * 9_000) for name in names])
-            if number % 5 == 0:
-                wait_until(lambda wanted=number: seen == wanted)  # type: ignore[misc]
+            wait_until(lambda wanted=number: seen == wanted)  # type: ignore[misc]
 
     seen = 0
     with ThreadPoolExecutor() as threads:
