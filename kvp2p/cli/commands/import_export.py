@@ -28,6 +28,7 @@ from kvp2p.cli.bulk_reads import find_large, pages_ahead
 from kvp2p.cli.bulk_writes import (
     PARALLEL_DEFAULT,
     RETRY_S,
+    KeyWrite,
     Tally,
     report_tally,
     say_first_keys,
@@ -174,12 +175,11 @@ def import_file(
         usage("--exit-code is only for --dry-run")
     with open_spool() as spool:
         if is_directory:
-            items = read_directory(file, spool)
+            writes = _with_prefix(read_directory(file, spool), prefix)
+            if not writes:
+                usage(f"no path in {file} begins with {prefix!r}; --prefix only chooses among them")
         else:
-            items = read_items(file, dump_format, leases, time.time(), spool)
-        writes = [entry for entry in items if entry.key.startswith(prefix)]
-        if len(writes) < len(items):
-            say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
+            writes = _with_prefix(read_items(file, dump_format, leases, time.time(), spool), prefix)
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
         namespace = wait.namespace if wait else namespace
         with session.client() as client:
@@ -236,6 +236,13 @@ def import_file(
             "all its keys are stored, or none." if tally.unknown else "none of its keys is stored."
         )
     report_tally(session, tally, "import", advice, counts, wait)
+
+
+def _with_prefix(items: list[KeyWrite], prefix: str) -> list[KeyWrite]:
+    writes = [entry for entry in items if entry.key.startswith(prefix)]
+    if len(writes) < len(items):
+        say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
+    return writes
 
 
 def export(

@@ -305,7 +305,9 @@ def _take_over(stages: Sequence[Stage], record: StageRecord) -> Failure | None:
         return _no_rollout()
     for stage in stages:
         if not stage.is_owned:
-            stage.claim(record)
+            # Saved values show that somebody has deleted the reserved key after the change began.
+            phase = StagePhase.BAKING if stage.has_saved_values() else StagePhase.WAITING
+            stage.claim(replace(record, phase=phase))
     return None
 
 
@@ -340,6 +342,7 @@ def _run(steps: Rollout, files: RolloutFiles | None, unreachable: Sequence[str])
     try:
         steps.advance(files)
     except (StageFailed, Failure, RequestFailed, OutcomeUnknown) as error:
+        steps.require_owned()  # after a takeover, the machines answer the other process
         details = error.details if isinstance(error, StageFailed) else []
         say(f"Failed: {error}")
         say_lines(details)
@@ -347,7 +350,7 @@ def _run(steps: Rollout, files: RolloutFiles | None, unreachable: Sequence[str])
         document: dict[str, object] = {"details": details}
         if all(result.state == "untouched" for result in steps.results.values()):
             return Failure(REFUSED, "not_begun", f"no stage has changed. {error}", "", document)
-        first = "".join(details[:1])
+        first = "".join(details[:1]) + (f" (and {len(details) - 1} more)" if details[1:] else "")
         return Failure(UNDONE, "undone", f"the rollout is {outcome}. {error}", first, document)
     steps.finish()
     return "The rollout is complete."

@@ -1,6 +1,7 @@
 """`kvp2p sync`: keep a directory equal to the keys. `delivery/syncer.py` has the steps.
 
-Decides: only `--once`, a signal, or a refusal of the first watch ends the command.
+Decides: only `--once`, a signal, a refusal of the first watch, or the loss of the directory ends
+the command.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import re
 import socket
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Final
@@ -134,7 +136,7 @@ def sync(
     with ExitStack() as stack:
         stack.enter_context(exiting_on_signals())
         try:
-            stack.enter_context(directory.locked())
+            has_lock = stack.enter_context(directory.locked())
         except (OSError, StateRefused) as error:
             raise Failure(REFUSED, "bad_directory", f"cannot use {to}: {error}") from error
         reporter = None
@@ -151,13 +153,15 @@ def sync(
             if is_once:
                 _sync_once(syncer, reporter, timeout)
             else:
-                _sync_for_ever(syncer, reporter)
+                _sync_while(has_lock, syncer, reporter)
+                message = f"{to} was removed or replaced"
+                raise Failure(REFUSED, "bad_directory", message, "Start `kvp2p sync` again.")
         except KeyboardInterrupt:
             raise SystemExit(INTERRUPTED) from None  # the usual end needs no message
 
 
-def _sync_for_ever(syncer: Syncer, reporter: Reporter | None) -> None:
-    while True:
+def _sync_while(has_lock: Callable[[], bool], syncer: Syncer, reporter: Reporter | None) -> None:
+    while has_lock():
         syncer.step()
         if reporter is not None:
             reporter.update(syncer.report)

@@ -97,11 +97,15 @@ class Rollout:
         """Return whether any stage is in one of these phases."""
         return any(stage.own_record.phase in phases for stage in self._stages)
 
+    def require_owned(self) -> None:
+        """Raise StageLost after a takeover, which begins with the first stage."""
+        self._stages[0].require_owned()
+
     def advance(self, files: RolloutFiles) -> None:
         """Bring all stages to `passed`. Raises StageFailed, and the errors of a stage."""
         if self._stages[0].own_record.phase is StagePhase.WAITING:
             if not any(stage.differences(files.contents) for stage in self._stages):
-                say("No stage differs from the directory.")
+                say("No stage differs from the directory, so nothing is written or checked.")
                 return
             for stage in self._stages[1:]:  # fail now, and not after all earlier stages
                 self._health.call_roll(stage, self._options.closed_max)
@@ -153,7 +157,7 @@ class Rollout:
                 self._health.require_health()
                 self._show(f"{stage.title}: {end - time.monotonic():.0f} s left")
                 time.sleep(POLL_S)
-            stage.require_owned()
+            self.require_owned()
             if check_at == end:
                 break
             self._check(stage)
@@ -195,6 +199,8 @@ class Rollout:
         for stage in reversed(self._stages):
             try:
                 stage.undo()
+                if stage is not self._stages[0]:
+                    stage.delete_saved_values()  # within a quota, earlier stages may need the room
             except (Failure, RequestFailed, OutcomeUnknown) as error:
                 is_gone = isinstance(error, RequestFailed) and error.is_missing_namespace
                 # Go on: the other stages must not keep the change.

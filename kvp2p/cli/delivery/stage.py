@@ -113,8 +113,8 @@ class Stage:
         return self.record
 
     def require_owned(self) -> StageRecord:
-        """Raise StageLost if another process has taken over. An outage leaves that open."""
-        with suppress(Unavailable):
+        """Raise StageLost if another process has taken over. A failed read leaves that open."""
+        with suppress(RequestFailed):
             self.read()
         return self.own_record
 
@@ -140,13 +140,22 @@ class Stage:
         """Give the reserved key a new version. Each `sync` answers that with a report."""
         self.retrying(lambda: self._commit(self.own_record))
 
+    def has_saved_values(self) -> bool:
+        return bool(self.retrying(lambda: self._versions(SAVED_PREFIX)))
+
+    def delete_saved_values(self) -> None:
+        def attempt() -> None:
+            if self.is_owned and (saved := self._versions(SAVED_PREFIX)):
+                self._write(list(map(KeyWrite, saved)), self.own_record, self.own_record)
+
+        self.retrying(attempt)
+
     def release(self) -> None:
         """Delete the saved values, and then the reserved key."""
+        self.delete_saved_values()
 
         def attempt() -> None:
             if self.is_owned:
-                if saved := self._versions(SAVED_PREFIX):
-                    self._write(list(map(KeyWrite, saved)), self.own_record, self.own_record)
                 self._client.delete(self.id, ROLLOUT_KEY, if_version=self.version)
                 self.record = self.version = None
 
@@ -180,7 +189,8 @@ class Stage:
 
     def plan(self) -> StagePlan:
         """Read the plan that was saved."""
-        digest = self.own_record.plan
+        if not (digest := self.own_record.plan):
+            raise self._unusable(f"{self.title} may have the change: its {ROLLOUT_KEY} was deleted")
         saved = self.retrying(lambda: self._load_saved({digest}))
         return msgspec.json.decode(saved[digest].read(), type=StagePlan)
 

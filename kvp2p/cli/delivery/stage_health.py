@@ -27,6 +27,7 @@ from kvp2p.core.limits import WAIT_LISTED_MAX
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
+    from kvp2p.client.mirror import Mirror
 
 POLL_S: Final = 0.05
 _WAIT_STEP_S: Final = 1  # no refusal is noticed during one request of `wait`
@@ -52,7 +53,7 @@ class StageHealth:
         self._client = client
         self._timeout_s = timeout_s
         self._show = show
-        self._has_reports = False
+        self._mirror: Mirror | None = None
         # The thread of the mirror writes these two, so this thread reads only copies.
         self._reports: dict[str, SyncReport] = {}
         self._refusals: dict[str, SyncReport] = {}
@@ -64,7 +65,7 @@ class StageHealth:
         """Read the reports in a namespace from now on, and require some for each stage."""
         mirror = self._client.mirror(namespace)
         mirror.on_change(self._note_reports)
-        self._has_reports = True
+        self._mirror = mirror
         for name, value in mirror.items():
             if report := parse_report(value):
                 self._reports.setdefault(name, report)
@@ -123,7 +124,7 @@ class StageHealth:
             known |= (reporting := self._reports_of(stage))
             answers = self._answers(stage)
             self._show(f"{stage.title}: roll call; {len(answers)} of {len(known)} machines answer")
-            has_all = reporting.keys() <= answers and bool(answers) == self._has_reports
+            has_all = reporting.keys() <= answers and (bool(answers) or self._mirror is None)
             if has_all or is_last:
                 edges = [node for node in self._missing_nodes(stage) if node.role == "edge"]
                 if all(edge.reason in _WITHOUT_CONTACT for edge in edges):
@@ -138,7 +139,7 @@ class StageHealth:
         if closed > closed_max:
             message = f"closed sites and machines: {closed}; --closed-max allows {closed_max}"
             raise StageFailed(stage, message, lines)
-        if self._has_reports and not answers:
+        if self._mirror is not None and not answers:
             message = "no machine reports on this namespace; start `kvp2p sync` with --reports"
             raise StageFailed(stage, message, lines)
         return RollCall(sorted(answers), sorted(closed_edges)), lines
@@ -162,6 +163,8 @@ class StageHealth:
                 message = f"{counted(len(lines), 'machine')} refused the change"
                 raise StageFailed(stage, message, lines)
             if silent := machines - reports.keys():
+                if self._mirror is not None and (error := self._mirror.error):
+                    raise StageFailed(stage, f"the reports cannot be read: {error}")
                 lines = [_describe_silent(name, None) for name in silent]
                 raise StageFailed(stage, f"{counted(len(lines), 'machine')} fell silent", lines)
             machines.update(self._answers(stage))  # a closed shop has opened

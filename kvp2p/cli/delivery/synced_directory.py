@@ -24,7 +24,7 @@ import os
 import secrets
 import shutil
 import stat
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
@@ -193,8 +193,11 @@ class SyncedDirectory:
         self._warned_of: set[Path] = set()
 
     @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Make and lock the directory, and tidy up after a crash."""
+    def locked(self) -> Iterator[Callable[[], bool]]:
+        """Make and lock the directory, and tidy up after a crash.
+
+        Yields a function that returns whether the lock still exists.
+        """
         import fcntl
 
         if not self.path.exists():
@@ -212,7 +215,8 @@ class SyncedDirectory:
                 raise StateRefused("another `kvp2p sync` uses it") from None
             _set_folder_mode(self._own, 0o711)  # others cannot list the old states
             self.remove_old_states()
-            yield
+            path, held = Path(lock.name), os.fstat(lock.fileno())
+            yield lambda: path.exists() and os.path.samestat(path.stat(), held)
 
     @property
     def manifest(self) -> StateManifest | None:

@@ -27,6 +27,7 @@ def test_directory_becomes_keys_and_only_differences_are_written(fleet: Fleet) -
     diff = fleet.run(*preview, status=1)
     assert "--- a/app.conf\n+++ b/app.conf\n@@ -1,2 +1,2 @@\n a\n-b\n+\\x1bc\n" in diff
     assert "+++ b/logo.png\n-(4 bytes" in diff
+    assert "no path" in fleet.run("import", space, source, "--prefix", "x/", status=2)
     assert "2 of 2 done" in fleet.run("import", space, source)
     assert fleet.kv.get_many(space, ["css/site.css"]) == before
 

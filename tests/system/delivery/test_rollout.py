@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p import Client
 from scripts.programs.cluster.node_status import find_leader
 from scripts.programs.cluster.signals import signal_node, stop_cluster
 from scripts.programs.cluster.start_nodes import start_cluster
@@ -196,3 +197,28 @@ def test_check_fails_an_earlier_stage_that_has_passed(fleet: Fleet) -> None:
     once = "mkdir checked-$KVP2P_STAGE"
     printed = fleet.run(*fleet.rollout(NEW, first, second), "--check", once, status=8)
     assert f"Failed: {first}: the check" in printed.partition("Stage 2 of 2")[2]
+
+
+@pytest.mark.long
+def test_saved_values_do_not_take_the_quota_that_the_undo_needs(fleet: Fleet) -> None:
+    account = fleet.kv.admin("POST", "/accounts", {"name": "small"})["id"]
+    fleet.run("account", "quota", account, "--bytes", 350_000)
+    token = fleet.token("--account", account, "--permission", "admin")
+    with Client(fleet.kv.url, token) as kv:
+        for stage in ("one", "two"):
+            kv.put(kv.create_namespace(stage).id, "a", bytes(100_000))
+        options = ("--bake", 0, "--check", "test $KVP2P_STAGE = one", "--token", token)
+        fleet.run("rollout", fleet.source(BAD), "--stage=one", "--stage=two", *options, status=8)
+        assert kv.get("one", "a") == kv.get("two", "a") == bytes(100_000)
+
+
+@pytest.mark.long
+def test_undo_names_a_stage_whose_reserved_key_was_deleted(fleet: Fleet) -> None:
+    first, second = two_stages(fleet)
+    running = held_in_check(fleet, *fleet.rollout(NEW, first, second))
+    fleet.kv.delete(first, ".kvp2p/rollout")
+    (fleet.folder / "go").touch()
+    running.ends_with(9)
+    printed = fleet.run("rollout", "--undo", "--stage", second, status=9)
+    assert f"{first} may have the change" in printed
+    assert b"old" in fleet.keys(first).values(), "the saved values stay"

@@ -97,6 +97,12 @@ def test_interrupted_reload_is_repeated_without_a_node(fleet: Fleet) -> None:
     wait_until((fleet.folder / "loaded").exists)
 
 
+def test_sync_ends_when_its_directory_is_gone(fleet: Fleet) -> None:
+    machine = fleet.machine("till", fleet.namespace({"a": b"1"}))
+    (fleet.folder / "till").rename(fleet.folder / "moved")
+    assert "was removed or replaced" in machine.ends_with(3)
+
+
 def test_template_follows_its_keys_and_a_missing_key_keeps_the_files(fleet: Fleet) -> None:
     space = fleet.namespace({"app/port": b"80", "other": b"1"})
     write_files(fleet.folder, {"app.conf.j2": b'listen {{ keys["port"] }};\n'})
