@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import time
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 
 from kvp2p.cli.bulk_writes import RETRY_S, KeyWrite, Tally
 from kvp2p.cli.commands.import_changes import unless_forbidden
@@ -20,7 +22,7 @@ from kvp2p.cli.failures import Failure
 from kvp2p.cli.output import say
 from kvp2p.cli.reserved_keys import IMPORT_PREFIX, change_mark
 from kvp2p.cli.session import Session
-from kvp2p.client import ConditionFailed, RequestFailed
+from kvp2p.client import ConditionFailed, OutcomeUnknown, RequestFailed
 
 
 class ImportMark:
@@ -53,13 +55,15 @@ class ImportMark:
     def put(self) -> None:
         """Store the mark. If the token or the quota does not allow that, only warn."""
         with self._session.client(RETRY_S) as client:
+            metadata = change_mark(is_incomplete=True)
+            put = partial(client.put, self._namespace, self._key, self._value, metadata=metadata)
             try:
-                self._own[self._key] = client.put(
-                    self._namespace,
-                    self._key,
-                    self._value,
-                    metadata=change_mark(is_incomplete=True),
-                )
+                try:
+                    self._own[self._key] = put()
+                except OutcomeUnknown as error:
+                    say(f"The mark of the import got no answer; retrying in {error.wait_s:.0f} s.")
+                    time.sleep(error.wait_s)  # or that put could arrive after the removal
+                    self._own[self._key] = put()
             except RequestFailed as error:
                 if error.code not in ("forbidden", "quota_exceeded"):
                     raise
@@ -90,6 +94,10 @@ class ImportMark:
     def _remove(self, keys: Iterable[str]) -> None:
         with self._session.client(RETRY_S) as client:
             for key in keys:
+                delete = partial(client.delete, self._namespace, key, if_version=self._own[key])
                 with suppress(ConditionFailed):  # it is gone, or the import has begun again
-                    client.delete(self._namespace, key, if_version=self._own[key])
+                    try:
+                        delete()
+                    except OutcomeUnknown:
+                        delete()  # the condition makes this safe
                 del self._own[key]
