@@ -99,7 +99,7 @@ def read_items(
         elif dump_format is DumpFormat.FLAGD:
             entries = (("a flag", {"key": key, "value": flag}) for key, flag in flags_of(document))
         elif isinstance(document, dict) and document:
-            require_inside_checkout(file)  # a link to credentials may stand for a directory
+            require_inside_checkout(file)  # the path could be a link to a file of credentials
             entries = _from_flat_object(document)
         else:
             entries = _entries(document, dump_format)

@@ -305,7 +305,7 @@ def _take_over(stages: Sequence[Stage], record: StageRecord) -> Failure | None:
         return _no_rollout()
     for stage in stages:
         if not stage.is_owned:
-            # Saved values show that somebody has deleted the reserved key after the change began.
+            # If saved values exist, the reserved key was deleted after the change began.
             phase = StagePhase.BAKING if stage.has_saved_values() else StagePhase.WAITING
             stage.claim(replace(record, phase=phase))
     return None

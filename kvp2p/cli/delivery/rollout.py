@@ -192,7 +192,7 @@ class Rollout:
     def undo(self, unreachable: Sequence[str] = ()) -> str:
         """Undo all stages, wait for that to arrive, and free them. Return the outcome in words.
 
-        With the ids of `unreachable` stages, the others stay claimed, so that nobody continues.
+        If any stage is `unreachable`, undo the other stages, keep them claimed, and raise Failure.
         """
         errors: list[Exception] = list(map(_unreachable, unreachable))
         undone = []

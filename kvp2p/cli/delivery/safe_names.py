@@ -32,7 +32,7 @@ _UNSAFE_VARIABLES: Final = (
     "JAVA_* *JAVA_OPTIONS JVM_* CLASSPATH DOTNET_* CORECLR_* COMPLUS_* GODEBUG GOFLAGS",
     # plug-ins of libraries
     "GIT_* SSH_* GTK_* GDK_* GIO_* GST_* QT_* LIBGL_* KRB5* SASL_PATH OPENSSL_*",
-    # whom the program trusts, and where it sends its secrets
+    # proxies, trusted certificates, and the addresses that receive secrets
     "*_PROXY SSL_CERT_* SSLKEYLOGFILE *_CA_BUNDLE NODE_EXTRA_CA_CERTS NODE_TLS_* KVP2P_*",
     "*SSLROOTCERT *_SSL_ROOTS_* NOTIFY_SOCKET LISTEN_FDS LISTEN_PID",
 )

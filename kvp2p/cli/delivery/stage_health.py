@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.05
 _WAIT_STEP_S: Final = 1  # no refusal is noticed during one request of `wait`
 _WITHOUT_CONTACT: Final = ("silent", "no_report")
-# Stands for the missing edges that `wait` does not name.
+# `wait` lists a limited number of missing nodes. This entry represents the rest.
 _UNLISTED: Final = MissingNode(
     name="more edges", role="edge", reason="unlisted", message="not listed", silent_ms=None
 )

@@ -220,7 +220,7 @@ class SyncedDirectory:
 
     @property
     def manifest(self) -> StateManifest | None:
-        """The manifest of the current state, or None if there is none, or if it is damaged."""
+        """The manifest of the current state, or None if it is missing or damaged."""
         return self._manifest_of(_target_of(self._current))
 
     @property
@@ -230,7 +230,7 @@ class SyncedDirectory:
     def inspect(self) -> ShownState:
         """Look at all files of the current state."""
         folder = self._own / _target_of(self._current)
-        if not folder.is_dir():  # somebody has deleted it
+        if not folder.is_dir():  # another program has deleted the current state
             return ShownState(self._own, None, self._mode)
         return ShownState(folder, self.manifest, self._mode)
 
@@ -265,7 +265,7 @@ class SyncedDirectory:
             self._store_manifest(_target_of(self._current), manifest)
 
     def switch_back(self) -> bool:
-        """Show the last good state again. Return False if it is shown already, or there is none."""
+        """Switch to the last good state. Return False if it is missing or already current."""
         good = _target_of(self._good)
         manifest = self._manifest_of(good)
         if manifest is None or good == _target_of(self._current):
