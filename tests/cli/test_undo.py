@@ -491,3 +491,11 @@ def test_command_stays_with_its_namespace_when_the_title_moves(
     monkeypatch.setattr(module, "confirm", move_title)
     assert run_command(command, space, *options, stdin=as_file()).status == 0
     assert (kv.get(first, "k"), kv.get(space, "k")) == (None, b"second")
+
+
+def test_undo_leaves_the_state_of_a_rollout_alone(kv: Client, space: str, run_command: Run) -> None:
+    before = kv.put(space, ".kvp2p/saved/old", "1")
+    kv.delete(space, ".kvp2p/saved/old")
+    kv.put_many(space, {".kvp2p/rollout": "1", "created": "1"})
+    assert run_command("undo", space, "--to", before, "--yes").status == 0
+    assert [key.name for key in kv.list(space)] == [".kvp2p/rollout"]
