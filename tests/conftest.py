@@ -178,6 +178,20 @@ def default_logging() -> Iterator[None]:
     structlog.reset_defaults()
 
 
+@pytest.fixture(autouse=True)
+def restored_signal_handlers() -> Iterator[None]:
+    """Undo a test's changes to the signal handlers.
+
+    The `main` of a program sets handlers for the life of its process. They would change the result
+    of later tests, depending on which tests xdist has sent to the same process.
+    """
+    before = {number: signal.getsignal(number) for number in signal.Signals}
+    yield
+    for number, handler in before.items():
+        if signal.getsignal(number) is not handler:
+            signal.signal(number, handler)
+
+
 @pytest.fixture
 def short_tmp_path() -> Iterator[Path]:
     """Return an empty directory whose path is short enough for the unix sockets of a node."""

@@ -235,12 +235,11 @@ def test_full_non_blocking_pipe_delays_the_output(kvp2p: Run, node: Node) -> Non
 
 
 def test_ctrl_c_ends_a_command_whose_reader_has_stopped_reading(kvp2p: Run) -> None:
-    before = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
     with full_pipe() as stdout, descriptor_replaced(1, stdout):
         os.set_blocking(1, True)
         signal.setitimer(signal.ITIMER_REAL, 0.1)
         assert kvp2p("--version").status == 130
-    signal.signal(signal.SIGALRM, before)
 
 
 @pytest.mark.long

@@ -43,11 +43,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.fixture(autouse=True)
 def deadline() -> Iterator[None]:
     """Fail a test that waits for an event that never comes: a watch has no timeout."""
-    before = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test takes too long"))
+    signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test takes too long"))
     signal.alarm(DEADLINE_S)
     yield
     signal.alarm(0)
-    signal.signal(signal.SIGALRM, before)
 
 
 @pytest.fixture(scope="package")

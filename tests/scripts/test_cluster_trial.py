@@ -4,7 +4,6 @@ import argparse
 import os
 import signal
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +12,6 @@ import trio
 
 from scripts.programs import cluster_trial
 from scripts.programs.cluster.state_file import STATE_FILE, CannotError
-
-
-@pytest.fixture(autouse=True)
-def handlers() -> Iterator[None]:
-    """Restore the signal handlers that `run_trial` replaces."""
-    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    yield
-    for number, handler in before.items():
-        signal.signal(number, handler)
 
 
 async def make_state_file(directory: Path) -> None:
