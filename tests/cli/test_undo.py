@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvp2p import Client
 from kvp2p.cli.commands import import_export, keys, undo
 from kvp2p.cli.reserved_keys import is_reserved
-from kvp2p.client import BatchIncomplete, RequestFailed
+from kvp2p.client import BatchIncomplete, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
 from tests.system.cluster.rig import Cluster, running_cluster
@@ -499,3 +499,29 @@ def test_undo_leaves_the_state_of_a_rollout_alone(kv: Client, space: str, run_co
     kv.put_many(space, {".kvp2p/rollout": "1", "created": "1"})
     assert run_command("undo", space, "--to", before, "--yes").status == 0
     assert [key.name for key in kv.list(space)] == [".kvp2p/rollout"]
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+@pytest.mark.parametrize("method", ["put", "delete"])
+def test_import_completes_if_a_write_of_its_mark_gets_no_answer(
+    kv: Client, space: str, run_command: Run, method: str, is_applied: bool
+) -> None:
+    wait_s = 0.2
+    write = getattr(Client, method)
+    times: list[float] = []
+
+    def lose_first_answer(*arguments: object, **options: object) -> object:
+        times.append(time.monotonic())
+        if len(times) > 1:
+            return write(*arguments, **options)
+        if is_applied:
+            write(*arguments, **options)
+        raise OutcomeUnknown("the answer was lost", wait_s)
+
+    values = {f"k{number}": "x" * 30_000 for number in range(20)}  # too large for one atomic write
+    with patch.object(Client, method, lose_first_answer):
+        result = run_command("import", space, "-", "--replace", "--yes", stdin=as_file(**values))
+    assert (result.status, [key.name for key in kv.list(space)]) == (0, sorted(values))
+    first, second = times
+    if method == "put":  # a put that arrives after the import would bring the mark back
+        assert second - first >= wait_s
