@@ -151,7 +151,7 @@ def test_memory_does_not_grow_with_the_size_of_the_files(fleet: Fleet) -> None:
     space = fleet.namespace({"a": b"1"})
     pid = fleet.machine("till", space).process.pid
     before_mb = peak_mb(pid)
-    fleet.kv.put_many(space, {f"small/{number}": bytes([1]) * 30_000 for number in range(1_000)})
+    fleet.kv.put_many(space, {f"small/{number}": b"x" * 30_000 for number in range(1_000)})
     version = fleet.kv.put(space, "large", bytes(25 << 20))
     wait_until(lambda: fleet.report("till").running[space] == version)
     assert peak_mb(pid) < before_mb + 20
