@@ -23,7 +23,7 @@ import os
 import threading
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -176,9 +176,11 @@ class Environment:
 
     def open_tables(self, names: Iterable[str]) -> None:
         """Open tables for all later transactions. This thread must have no write transaction."""
-        self.tables.update(
-            {name: self.handle.open_db(name.encode(), create=False) for name in names}
-        )
+        # Without a transaction, `open_db` begins one, and keeps the interpreter's lock while it
+        # waits for the writer. If that is another thread, both wait for ever.
+        with nullcontext() if self.is_readonly else self.handle.begin(write=True) as txn:
+            opened = {name: self.handle.open_db(name.encode(), txn, create=False) for name in names}
+        self.tables.update(opened)
 
     def require_known_tables(self, command: str) -> None:
         """Raise StoreVersionError if the store has a table that a command would leave out."""

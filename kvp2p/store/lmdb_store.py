@@ -177,6 +177,8 @@ class LmdbStore:
     def begin(self, *, write: bool = False, views: bool = False) -> lmdb.Transaction[bytes]:
         """Begin a transaction that has all tables. Raises StoreFormatError and lmdb.Error."""
         while True:
+            # A transaction cannot use a table that another thread opens after its start.
+            opened = len(self.environment.tables)
             transaction = cast(
                 "lmdb.Transaction[bytes]",
                 self.environment.handle.begin(write=write, buffers=cast("Any", views)),
@@ -186,7 +188,7 @@ class LmdbStore:
             except (StoreError, lmdb.Error):
                 transaction.abort()
                 raise
-            if not missing:
+            if not missing and opened == len(self.environment.tables):
                 return transaction
             transaction.abort()
             self.environment.open_tables(missing)
