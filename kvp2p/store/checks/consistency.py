@@ -71,6 +71,8 @@ from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import backlog, history, layout
 from kvp2p.store.tables.layout import scan_rows, split_key
 from kvp2p.store.tables.meta import FIELDS
+from kvp2p.store.tables.store_format import format_in
+from kvp2p.store.tables.upgrade_steps import added_tables
 
 # Added to the length of each entry, because checking even a short entry takes some time; guess.
 _ENTRY_BYTES: Final = 64
@@ -153,6 +155,9 @@ class StoreCheck:
         if not self._has_facts and not self._check_facts(reader):
             self.give_up()  # the other checks need these values
             return CheckedSlice(self.damage, seen)
+        if self._reader is None:
+            added = added_tables(format_in(reader.tables).version)
+            self._stages += ((table, partial(self._only_read, table)) for table in added)
         self._is_one_transaction = self._is_one_transaction and self._reader in (None, reader)
         self._reader = reader
         view = CheckedView(reader.ignoring_losses())
