@@ -5,7 +5,8 @@ array, and a field with a `Packing` has that form.
 Keeps true
 * A decoded field has the exact type and is within its limits. `True` is not a number, and text is
   not a byte string.
-* Each Struct has one array: no field may be missing, even if it has a default.
+* Each Struct has one array: no field may be missing, even if it has a default. Only an array that
+  may grow can lack those with defaults, because an older release does not send them.
 * An error names the field. It never contains received text or bytes.
 In and out: decoding raises RemoteProtocolError.
 """
@@ -40,6 +41,8 @@ class ArrayLayout(Generic[_Struct]):
         self._head = [] if config.tag is None else [config.tag]
         self._names = ["tag"] * len(self._head) + list(kind.__struct_fields__)
         self._may_grow = not config.forbid_unknown_fields
+        defaults = kind.__struct_defaults__ if self._may_grow else ()
+        self._count_min = len(self._names) - len(defaults)
         self._packed: list[tuple[int, Packer]] = []
         self._enums: list[int] = []
         for index, field in enumerate(fields(kind), start=len(self._head)):
@@ -60,7 +63,7 @@ class ArrayLayout(Generic[_Struct]):
 
     def from_array(self, array: object) -> _Struct:
         """Convert an array to a Struct, changing the array. The caller must call `check`."""
-        count = len(self._names)
+        count = self._count_min
         if type(array) is not list or (
             len(array) < count if self._may_grow else len(array) != count
         ):
@@ -68,7 +71,8 @@ class ArrayLayout(Generic[_Struct]):
                 f"{self._kind.__name__} must be an array of {', '.join(self._names)}"
             )
         for index, packer in self._packed:
-            if type(array[index]) is list:  # msgspec rejects all else, except an allowed null
+            # msgspec rejects all but a list, except an allowed null.
+            if index < len(array) and type(array[index]) is list:
                 try:
                     array[index] = packer.unpack(array[index])
                 except RemoteProtocolError as error:
